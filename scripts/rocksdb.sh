@@ -14,14 +14,14 @@ if [ ! -s "$lib/librocksdb.a" ]; then
   exec 9>"$cache/rocksdb.lock"
   flock 9
   if [ ! -s "$lib/librocksdb.a" ]; then
-    echo "compiling RocksDB $version, once for this machine (ten to twenty minutes on two cores)" >&2
-    env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC cargo build --locked --release -p librocksdb-sys \
-      --target-dir "$cache/rocksdb-build" >&2
+    echo "compiling RocksDB $version, once for this machine (five to ten minutes on two cores)" >&2
+    # Without debug information: every test is linked with it, in a fraction of the time and the room.
+    env -u ROCKSDB_LIB_DIR -u ROCKSDB_STATIC CARGO_PROFILE_RELEASE_DEBUG=false \
+      QUARRY_CXX="${CXX:-c++}" CXX="$PWD/scripts/rocksdb-c++.sh" \
+      cargo build --locked --release -p librocksdb-sys --target-dir "$cache/rocksdb-build" >&2
     found=$(find "$cache/rocksdb-build/release/build" -name librocksdb.a -print -quit)
     mkdir -p "$lib"
     cp "$found" "$lib/librocksdb.a.new"
-    # Every test is linked with it: without debug information in a fraction of the time and the room.
-    strip --strip-debug "$lib/librocksdb.a.new"
     mv "$lib/librocksdb.a.new" "$lib/librocksdb.a"
     rm -rf "$cache/rocksdb-build"
   fi
