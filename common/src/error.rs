@@ -117,7 +117,7 @@ codes! {
     Overloaded = 1000 => Kind::Retry,
     /// This metaserver does not lead; the text names the leader if it is known.
     NotLeader = 1001 => Kind::Retry,
-    /// A member that is filling does not have the chunk yet.
+    /// A member that is filling does not have the chunk yet, or members have not confirmed one yet.
     NotYet = 1002 => Kind::Retry,
     /// A pool has too few disks for a write.
     TooFewDisks = 1003 => Kind::Retry,

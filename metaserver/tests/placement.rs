@@ -96,14 +96,15 @@ async fn a_receipt_of_former_members_counts_once_the_present_ones_have_confirmed
     assert_eq!(refused.code, Code::BadReceipt);
     assert!(present.iter().all(|one| one.asked().is_empty()));
 
-    // A member that can not yet: the same request later.
+    // A member that can not yet: that is an answer, so that the session goes on. Another request later.
     spare[0].confirms(Confirms::Refuses(Code::Overloaded));
     let request = cluster.mutation(commit(file, slow.clone()));
     for _ in 0..2 {
         let refused = cluster.client.ask(request.clone()).await.unwrap_err();
-        assert_eq!(refused.code, Code::Overloaded, "{refused}");
+        assert_eq!(refused.code, Code::NotYet, "{refused}");
+        spare[0].confirms(Confirms::Signs);
     }
-    spare[0].confirms(Confirms::Signs);
+    let request = cluster.mutation(commit(file, slow.clone()));
     let done = cluster.client.ask(request.clone()).await.unwrap();
     assert!(matches!(done, MetaReply::Done(_)));
     assert_eq!(cluster.client.ask(request).await.unwrap(), done);
@@ -136,7 +137,7 @@ async fn members_that_change_while_they_confirm_are_asked_again() {
     let substitute = spare.swap_remove(first);
     // It never answers, and goes: the next one is asked.
     substitute.confirms(Confirms::Never);
-    let request = cluster.mutation(commit(file, old));
+    let mut request = cluster.mutation(commit(file, old.clone()));
     let asking = {
         let (client, request) = (cluster.client.clone(), request.clone());
         tokio::spawn(async move { client.ask(request).await })
@@ -151,9 +152,10 @@ async fn members_that_change_while_they_confirm_are_asked_again() {
     let answer = asking.await.unwrap();
     if let Err(error) = &answer {
         assert!(
-            matches!(error.code, Code::Overloaded | Code::Disconnected),
+            matches!(error.code, Code::NotYet | Code::Disconnected),
             "{error}"
         );
+        request = cluster.mutation(commit(file, old));
     }
     let done = cluster.client.ask(request).await.unwrap();
     assert!(matches!(done, MetaReply::Done(_)), "{done:?}");

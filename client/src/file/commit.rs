@@ -26,7 +26,7 @@ impl Client {
     pub(crate) async fn commit_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
         let begun = Instant::now();
         let deadline = begun + self.shared.options.data_deadline;
-        let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(2));
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
         loop {
             match self.mutate_in(only, op.clone()).await {
                 Err(error)

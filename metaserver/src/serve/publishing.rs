@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// A member may have to fetch chunks before it confirms them. What is not done by then goes on there, and the client, which
-/// gives an attempt five seconds, sends the same request again.
+/// gives an attempt five seconds, asks again.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(4);
 
 /// Confirmations of one request under way at a time: half of what one dataserver copies at once for all of them.
@@ -46,7 +46,7 @@ impl Serving {
     /// Proposes a change; first has the receipts in it confirmed that are of former members.
     ///
     /// # Errors
-    /// The operation's own; `Overloaded` while present members do not answer: the same request again, later.
+    /// The operation's own; `NotYet` while present members do not answer: a new request, later.
     pub(super) async fn mutate(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         if receipts_of(&mutation.op).next().is_none() {
             return self.propose(mutation.seen, mutation.action(None)).await;
@@ -57,7 +57,7 @@ impl Serving {
             let old = old_receipts(&mutation.op, &map);
             let confirmed = match old.is_empty() {
                 true => None,
-                false => Some(self.confirm_in_time(&map, old).await?),
+                false => Some(self.confirm_in_time(&map, old).await),
             };
             let action = mutation.clone().action(confirmed);
             match self.propose(mutation.seen, action).await {
@@ -75,23 +75,24 @@ impl Serving {
         }
     }
 
-    /// What the members said, or why they can not, which is an answer too.
+    /// What the members said.
     ///
     /// # Errors
-    /// `Overloaded` if that is not known yet.
+    /// `BadReceipt` if they never can, else `NotYet`. Both are recorded as the answer: a request that stayed open for as long as
+    /// dataservers are away would hold up all later ones of its session, whose open numbers are bounded.
     async fn confirm_in_time(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
         old: Vec<Receipt>,
-    ) -> Result<Result<Vec<Receipt>>> {
+    ) -> Result<Vec<Receipt>> {
         match tokio::time::timeout(CONFIRM_WITHIN, self.confirm(map, old)).await {
             Ok(Err(error)) if error.code != Code::BadReceipt => {
-                Err(Error::new(Code::Overloaded, error.text))
+                Err(Error::new(Code::NotYet, error.text))
             }
-            Ok(known) => Ok(known),
+            Ok(known) => known,
             Err(_) => {
                 let text = "the members of the chunks' groups have changed and still fetch what they are to confirm: try again";
-                Err(Error::new(Code::Overloaded, text))
+                Err(Error::new(Code::NotYet, text))
             }
         }
     }
@@ -249,7 +250,7 @@ fn refused(receipt: &Receipt, disk: DiskId, error: Error) -> Error {
             let text = format!(
                 "the members of chunk {chunk} of pool {pool} have changed, and disk {disk} has not confirmed it yet: {error}"
             );
-            Error::new(Code::Overloaded, text)
+            Error::new(Code::NotYet, text)
         }
     }
 }
