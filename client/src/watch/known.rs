@@ -199,6 +199,12 @@ impl Known {
             .find_map(|dirs| dirs.get(&parent)?.names.get(name).copied())
     }
 
+    /// The names in a directory of which anything is known.
+    pub fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &[u8]> {
+        let known = self.names.iter().filter_map(move |dirs| dirs.get(&dir));
+        known.flat_map(|dir| dir.names.keys().map(AsRef::as_ref))
+    }
+
     /// Whether all names in a directory are known: one that is not is not there.
     pub fn is_whole(&self, dir: InodeId, now: Instant) -> bool {
         if self.leaving.contains_key(&dir) {

@@ -109,6 +109,7 @@ pub fn set(
             xattrs::forget(txn, inode, record, name)?;
         }
     }
+    txn.touch_rights(inode, record);
     record.ctime = txn.time();
     Ok(())
 }

@@ -17,7 +17,7 @@ use quarry_common::ids::{ChunkId, InodeId, SessionId, Slot, Version};
 use quarry_common::map::Topology;
 use quarry_common::time::Nanos;
 use quarry_common::token::Receipt;
-use quarry_common::wire::meta::{Attr, Caller, View};
+use quarry_common::wire::meta::{Attr, Caller, SEARCH_RIGHT, View};
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
@@ -271,6 +271,13 @@ impl<'a> Txn<'a> {
         touched.sort_unstable();
         touched.dedup();
         touched
+    }
+
+    /// Who may do what with an inode is changed.
+    pub fn touch_rights(&mut self, inode: InodeId, record: &InodeRecord) {
+        if record.is_directory() {
+            self.touch(Family::Dentries, &keys::dentry(inode, SEARCH_RIGHT).into());
+        }
     }
 
     fn touch(&mut self, family: Family, key: &Bytes) {

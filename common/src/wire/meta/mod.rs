@@ -23,7 +23,9 @@ pub use op::{
     Caller, CloneRange, Contents, Expectation, NewExtent, NodeKind, Op, OpReply, Publish, Range,
     RangeGrant, RenameMode, Source, XattrMode,
 };
-pub use push::{Changes, Push, PushReply, Shown, Watched, left_by_op, shown_by_op, shown_by_read};
+pub use push::{
+    Changes, Push, PushReply, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op, shown_by_read,
+};
 pub use read::{DirEntry, Extent, ExtentPage, ExtentSource, Page, Read, ReadReply, Resolved, View};
 pub use removed::{Policy, Removed};
 pub use schedule::{Plan, Schedule, ScheduleChange, When};

@@ -4,11 +4,15 @@
 //! interest to the watch, each inode and each name by itself, until it is told once that it changed. [`shown_by_read`] and
 //! [`shown_by_op`] say what an answer shows, for the leader, which remembers it, and for the client, which keeps it.
 
-use super::{Attr, Op, OpReply, Read, ReadReply, RenameMode, View};
+use super::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
 use crate::error::{Code, Error};
 use crate::ids::InodeId;
 use crate::limits::PUSHED_AT_ONCE_MAX;
 use serde::{Deserialize, Serialize};
+
+/// The name that stands for the right to search its directory, and leads to nothing. It is shown to who asks for that right and has it, and
+/// changes with the mode, the owners and the access list of the directory: far less often than its inode.
+pub const SEARCH_RIGHT: &[u8] = b"";
 
 /// What changed: who has any of it cached forgets it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -108,6 +112,11 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
         }
         (Read::Stat { .. }, Ok(ReadReply::Attrs(attrs))) => {
             attrs.iter().flatten().map(of_attr).collect()
+        }
+        (Read::Open { inode, want, .. }, Ok(ReadReply::Opened { attr, .. }))
+            if attr.kind == FileKind::Directory && want & 1 != 0 =>
+        {
+            vec![Shown::Name(*inode, SEARCH_RIGHT, None), of_attr(attr)]
         }
         // Names alone are read anew each time.
         (Read::List { dir, .. }, Ok(ReadReply::Page(page))) => page

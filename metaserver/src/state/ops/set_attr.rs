@@ -73,6 +73,9 @@ pub fn set_attr(
             record.mode &= !SET_GID;
         }
     }
+    if set.mode.is_some() || set.uid.is_some() || set.gid.is_some() {
+        txn.touch_rights(inode, &record);
+    }
     if let Some(time) = set.mtime {
         record.mtime = point(txn, time);
     }

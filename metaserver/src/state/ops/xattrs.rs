@@ -197,6 +197,9 @@ pub fn remove_xattr(
             false => Err(no_attribute(&record, name).into()),
         };
     }
+    if is_acl {
+        txn.touch_rights(inode, &record);
+    }
     record.ctime = txn.time();
     txn.put_inode(inode, &mut record)?;
     Ok(OpReply::Nothing)
