@@ -1,6 +1,8 @@
 //! Tasks of a server: started under a name, stopped together; and what a panic does.
 
 use std::future::Future;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -81,6 +83,12 @@ impl Stop {
         self.tasks.close();
         self.tasks.wait().await;
     }
+}
+
+/// Polls with a waker that does nothing: a future that is not ready is to be polled again by a task,
+/// with the task's waker.
+pub fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
+    future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
 /// From now on a panic anywhere ends the process, after it was logged: a server that lost a task

@@ -1,6 +1,7 @@
 //! What all requests of a mount share.
 
 use crate::attributes;
+use crate::dir_cache::DirCache;
 use crate::dropping::Dropper;
 use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
@@ -44,14 +45,18 @@ pub struct Core {
     pub files: Handles<OpenFile>,
     /// Open directories.
     pub dirs: Handles<OpenDir>,
+    /// Listings that the kernel keeps.
+    pub dir_cache: Arc<DirCache>,
     /// What snapshots show.
     pub past: Past,
     /// How long the kernel may believe what it is told, where nobody tells of changes.
     pub ttl: Ttl,
     /// Whether the metaserver is to tell of changes.
     pub is_told: bool,
-    /// Whether the kernel can be told that names have changed, and checks who may use them: only then it keeps them.
+    /// Whether the kernel can be told that names have changed: only then it keeps them.
     pub keeps_names: AtomicBool,
+    /// Whether all reads and writes go past the kernel's pages: nothing is to be cached, and files can be mapped all the same.
+    pub is_direct: AtomicBool,
     /// What the kernel has looked for lately.
     pub looks: Looks,
     /// What this mount is changing.
@@ -89,7 +94,7 @@ impl Core {
             ttl.attributes = IF_TOLD;
         }
         if let Some(Named { parent, name }) = named
-            && self.keeps_names()
+            && self.keeps_names_in(known, parent)
             && known.name(parent, name, now) == Some(Some(attr.inode))
         {
             ttl.names = IF_TOLD;
@@ -99,12 +104,12 @@ impl Core {
 
     /// Whether the kernel may believe for long that there is no such name.
     pub fn is_absent(&self, known: &Known, Named { parent, name }: Named<'_>) -> bool {
-        self.keeps_names() && known.name(parent, name, Instant::now()) == Some(None)
+        self.keeps_names_in(known, parent) && known.name(parent, name, Instant::now()) == Some(None)
     }
 
     /// At the beginning: whether the kernel can be told of names.
     pub fn set_keeps_names(&self, can_expire: bool) {
-        let keeps = can_expire && self.is_told && self.rights.are_the_kernels();
+        let keeps = can_expire && self.is_told;
         self.keeps_names.store(keeps, Ordering::Relaxed);
     }
 
@@ -115,7 +120,7 @@ impl Core {
 
     /// Whether names and attributes that nobody asked for yet are worth being told: they are forgotten at once otherwise.
     pub fn tells_more(&self) -> bool {
-        (self.keeps_names() || self.ttl.keeps_names()) && self.rights.are_the_kernels()
+        self.keeps_names() || self.ttl.keeps_names()
     }
 
     /// A request of the kernel changes a directory, or two, which it has locked until the answer comes.

@@ -23,6 +23,9 @@ pub const ALL: Range<u64> = 0..END;
 /// No file is longer.
 const END: u64 = i64::MAX as u64;
 
+/// The page that is locked to make a file longer is so far from its end, where those read who follow it.
+const LOCKED_BEFORE_END: u64 = 64 << 20;
+
 /// Drops pages, in order with reads that are under way.
 pub struct Dropper {
     inodes: Arc<Inodes>,
@@ -60,6 +63,12 @@ impl Reads {
             waiting: Vec::new(),
         });
         self.next
+    }
+
+    /// Whether the page at an offset is being read.
+    fn cover(&self, inode: InodeId, offset: u64) -> bool {
+        let mut reads = self.under_way.get(&inode).into_iter().flatten();
+        reads.any(|read| read.range.contains(&offset))
     }
 
     /// Returns its pages if they are to be dropped, and who waits for that.
@@ -196,6 +205,26 @@ impl Dropper {
             end.await.ok();
         }
         is_known
+    }
+
+    /// Makes a file at least so long for the kernel, which locks one page for that. False if that page is being read: nothing was done.
+    pub async fn try_grow(self: &Arc<Self>, inode: InodeId, len: u64) -> bool {
+        let Some(notifier) = self.notifier.get().filter(|_| len > 0).cloned() else {
+            return true;
+        };
+        let (dropper, at) = (self.clone(), len.saturating_sub(LOCKED_BEFORE_END));
+        let growing = spawn_blocking(move || {
+            if dropper.reads().cover(inode, at) {
+                return false;
+            }
+            if let Err(error) = notifier.grow(dropper.inodes.number(inode), at, (len - at) as u32) {
+                // Above all that it has forgotten the file.
+                tracing::debug!("length of inode {inode}: {error}");
+            }
+            true
+        });
+        // Else the mount ends.
+        growing.await.unwrap_or(true)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The inodes that the kernel knows, and their numbers there.
 
+use crate::remembered::Remembered;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::Attr;
-use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,7 +23,7 @@ const COMES_WITHIN: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct Inodes {
     root: InodeId,
-    known: Mutex<HashMap<InodeId, Known>>,
+    known: Mutex<Remembered<InodeId, Known>>,
     hasher: RandomState,
     /// How often names were taken from the kernel to make room for others.
     names_taken: AtomicU64,
@@ -32,14 +32,12 @@ pub struct Inodes {
 /// What is remembered of an inode while the kernel knows it.
 #[derive(Clone, Copy, Debug)]
 struct Known {
-    /// How often the kernel was told of it, less what it has forgotten.
-    lookups: u64,
     /// The permission bits that were told last, and what extended attributes there are.
     mode: u16,
     xattrs: HasXattrs,
-    /// The version of the contents of which it was told last.
+    /// The version of the contents that is the oldest of which it was told: it may have ignored all others.
     contents: Version,
-    /// When they were, if that is so still.
+    /// When it was told last, if that is so still.
     noted_at: Option<Instant>,
     /// By which name the kernel was told of it last so that it believes that for long, and its attributes too.
     believed_by: Option<NameNumber>,
@@ -104,7 +102,7 @@ impl Inodes {
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<InodeId, Known>> {
+    fn known(&self) -> MutexGuard<'_, Remembered<InodeId, Known>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -135,9 +133,7 @@ impl Inodes {
     pub fn add_lookup(&self, attr: &Attr) {
         let (mode, xattrs) = (attr.mode, HasXattrs::of(attr));
         let mut known = self.known();
-        let entry = known.entry(attr.inode);
-        let entry = entry.or_insert(Known {
-            lookups: 0,
+        let new = Known {
             mode,
             xattrs,
             contents: attr.data_version,
@@ -145,10 +141,10 @@ impl Inodes {
             believed_by: None,
             pages: Pages::None,
             dropped_at: None,
-        });
-        entry.lookups += 1;
+        };
+        let entry = known.add_lookup(attr.inode, new);
         (entry.mode, entry.xattrs) = (mode, xattrs);
-        entry.contents = attr.data_version;
+        entry.contents = entry.contents.min(attr.data_version);
         entry.noted_at = Some(Instant::now());
     }
 
@@ -183,17 +179,16 @@ impl Inodes {
     pub fn note(&self, attr: &Attr) {
         if let Some(known) = self.known().get_mut(&attr.inode) {
             (known.mode, known.xattrs) = (attr.mode, HasXattrs::of(attr));
-            known.contents = attr.data_version;
             known.noted_at = Some(Instant::now());
         }
     }
 
-    /// Whether the kernel was told attributes of these contents last.
+    /// Whether the kernel was told attributes of no older contents than these.
     pub fn is_told_of(&self, inode: InodeId, contents: Version) -> bool {
         let known = self.known();
         known
             .get(&inode)
-            .is_some_and(|known| known.contents == contents)
+            .is_none_or(|known| known.contents == contents)
     }
 
     /// What was told of its mode and lists is not so any more.
@@ -243,7 +238,9 @@ impl Inodes {
 
     /// The kernel was told to keep its pages, or to drop them.
     pub fn note_pages(&self, inode: InodeId, pages: Pages) {
-        if let Some(known) = self.known().get_mut(&inode) {
+        let mut all = self.known();
+        all.handle_opened(&inode);
+        if let Some(known) = all.get_mut(&inode) {
             known.pages = pages;
         }
     }
@@ -274,18 +271,13 @@ impl Inodes {
 
     /// The kernel forgets so many lookups of an inode.
     pub fn forget(&self, number: INodeNo, lookups: u64) {
-        let inode = self.inode(number);
-        let mut known = self.known();
-        if let Some(entry) = known.get_mut(&inode) {
-            entry.lookups = entry.lookups.saturating_sub(lookups);
-            if entry.lookups == 0 {
-                known.remove(&inode);
-            }
-        }
-        // A million files that were seen once do not hold their room for ever.
-        if known.capacity() > 1024 && known.len() < known.capacity() / 4 {
-            known.shrink_to_fit();
-        }
+        self.known().forget(&self.inode(number), lookups);
+    }
+
+    /// As [`Remembered::surplus`].
+    pub fn surplus(&self, most: usize) -> Vec<INodeNo> {
+        let surplus = self.known().surplus(most).into_iter();
+        surplus.map(|inode| self.number(inode)).collect()
     }
 }
 

@@ -5,6 +5,8 @@
 //! timer went off, so a request is given up only when its caller is being killed, which is looked for from the first signal on.
 
 use fuser::RequestId;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -12,6 +14,9 @@ use tokio::sync::oneshot;
 
 /// How often it is looked whether a caller that got a signal is being killed.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
+
+/// How often it is looked whether one is still there for whom the kernel reads ahead.
+const ENDED_LOOK_EVERY: Duration = Duration::from_secs(2);
 
 /// A caller whose process can not be seen from here, as one in a container with another /proc, waits so long after a signal.
 const UNSEEN_PATIENCE: Duration = Duration::from_secs(10);
@@ -113,6 +118,18 @@ impl Asked {
         }
         while !is_being_killed(self.pid) {
             tokio::time::sleep(LOOK_EVERY).await;
+        }
+    }
+}
+
+/// Waits until a thread is no more; for ever if it can not be seen from here.
+pub async fn has_ended(thread: u32) {
+    let thread = Pid::from_raw(thread.cast_signed());
+    loop {
+        tokio::time::sleep(ENDED_LOOK_EVERY).await;
+        // Not by /proc, which may hide it.
+        if thread.is_some_and(|thread| test_kill_process(thread) == Err(Errno::SRCH)) {
+            return;
         }
     }
 }

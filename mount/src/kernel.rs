@@ -16,7 +16,7 @@ use crate::inodes::{Pages, WAKES_WITHIN};
 use fuser::{INodeNo, Notifier};
 use quarry_client::{Doing, Names as KnownNames, OwnChange, Watcher};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::Changes;
+use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -126,8 +126,11 @@ impl Kernel {
         }
     }
 
-    /// Drops the pages of a file that is open, if others have changed its contents.
+    /// Drops the pages of a file or directory that is open, if others have changed its contents.
     async fn drop_old_pages(&self, core: &Core, inode: InodeId) {
+        if core.dir_cache.handle_changed(inode) {
+            core.drop_pages(inode).await;
+        }
         let open = core.client.shared_if_open(inode);
         let Some(file) = open.filter(|_| core.inodes.pages(inode) != Pages::None) else {
             return;
@@ -201,7 +204,7 @@ impl Kernel {
 
     /// The same of one directory, until it is done or the directory is locked by a request that may wait for others to be told,
     /// who may wait for us: then it is done when that has ended.
-    async fn drop_names_in(&self, core: &Core, dir: InodeId, names: Names, are_wrong: bool) {
+    pub async fn drop_names_in(&self, core: &Core, dir: InodeId, names: Names, are_wrong: bool) {
         let mut dropping = self.drop_names(names, are_wrong);
         let begun = Instant::now();
         while timeout(LOOK_AGAIN, &mut dropping).await.is_err() {
@@ -211,7 +214,7 @@ impl Kernel {
         }
     }
 
-    /// Drops everything: these names, and the attributes of all inodes.
+    /// Drops everything: these names, listings, and the attributes of all inodes.
     async fn drop_all(&self, core: &Core, known: &KnownNames) {
         let notifier = self.notifier.clone();
         let inodes = core.inodes.all().into_iter();
@@ -223,6 +226,9 @@ impl Kernel {
                 }
             }
         });
+        for dir in core.dir_cache.claimed() {
+            self.drop_old_pages(core, dir).await;
+        }
         for (dir, names) in known {
             let parent = core.inodes.number(*dir);
             let names = names.iter().map(|name| (parent, name.to_vec())).collect();
@@ -247,10 +253,21 @@ impl Watcher for Kernel {
             }
             let mut dirs: HashMap<InodeId, Names> = HashMap::new();
             for (dir, name) in changes.names {
+                if name == SEARCH_RIGHT {
+                    core.check_search_right(dir).await;
+                    // Once more, as when all has changed.
+                    let core = core.clone();
+                    self.runtime.spawn(async move {
+                        sleep(WAKES_WITHIN).await;
+                        core.check_search_right(dir).await;
+                    });
+                    continue;
+                }
                 let parent = core.inodes.number(dir);
                 dirs.entry(dir).or_default().push((parent, name));
             }
             for (dir, names) in dirs {
+                self.drop_old_pages(&core, dir).await;
                 self.drop_names_in(&core, dir, names, true).await;
             }
         })
@@ -265,6 +282,12 @@ impl Watcher for Kernel {
                 core.inodes.handle_written(change.inode, from, to);
             }
             core.forget_attributes(change.inode);
+            if core.dir_cache.handle_changed(change.inode) {
+                // The kernel knows by itself that the listing is old, unless whoever changed it was killed before the answer.
+                let (core, dir) = (core.clone(), change.inode);
+                self.runtime
+                    .spawn(async move { core.drop_pages(dir).await });
+            }
         }
     }
 

@@ -1,6 +1,6 @@
 //! A cluster as a file system of this machine: FUSE on top of the client library (DESIGN §5.2).
 //!
-//! The kernel asks, one request a system call and more; `fs` answers each from a task of its own. Everything that
+//! The kernel asks, one request a system call and more; `fs` answers each. Everything that
 //! makes an outage invisible is the client library's: here are names for inodes, handles, whose rights count, and what
 //! FUSE wants to have said in its own way.
 
@@ -8,6 +8,7 @@ mod access;
 mod attributes;
 mod caller;
 mod core;
+mod dir_cache;
 mod dropping;
 mod errno;
 mod fs;
@@ -22,10 +23,13 @@ mod options;
 mod origin;
 mod pages;
 mod past;
+mod remembered;
 mod rights;
+mod search;
 mod serve;
 mod source;
 mod space;
+mod sync;
 mod ttl;
 mod umount;
 

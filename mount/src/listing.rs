@@ -12,6 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Mutex;
+use tokio_util::task::AbortOnDropHandle;
 
 /// Pages that are kept.
 const KEPT_PAGES: usize = 3;
@@ -28,7 +29,23 @@ const UNTOLD_ENTRIES: u32 = 150;
 pub struct Listing {
     dir: InodeId,
     with_attrs: bool,
-    places: Mutex<Places>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    places: Places,
+    /// The page after a name, which is fetched while the kernel takes the one before it.
+    ahead: Option<(Vec<u8>, AbortOnDropHandle<Result<Page>>)>,
+}
+
+impl State {
+    fn new() -> State {
+        State {
+            places: Places::new(),
+            ahead: None,
+        }
+    }
 }
 
 /// Some entries, of one state of the directory.
@@ -42,6 +59,11 @@ pub struct Entries {
 impl Entries {
     fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
+    }
+
+    /// All of them.
+    pub fn all(&self) -> &[DirEntry] {
+        &self.entries
     }
 
     /// Entries from a number on, each with its number.
@@ -134,13 +156,30 @@ impl Listing {
         Listing {
             dir,
             with_attrs,
-            places: Mutex::new(Places::new()),
+            state: Mutex::new(State::new()),
         }
+    }
+
+    /// Takes these for the whole directory, as if they had been listed.
+    pub fn take_whole(&mut self, entries: Arc<Entries>) {
+        self.state.get_mut().places = Places {
+            pages: vec![(0, None)],
+            next: (entries.end(), None),
+            kept: VecDeque::from([entries]),
+            more: false,
+        };
+    }
+
+    /// All that was listed, if that is the whole directory and one page.
+    pub async fn whole(&self) -> Option<Arc<Entries>> {
+        let places = &self.state.lock().await.places;
+        let is_whole = !places.more && places.pages.len() == 1;
+        places.kept.front().filter(|_| is_whole).cloned()
     }
 
     /// Begins again, with the directory as it is now.
     pub async fn rewind(&self) {
-        *self.places.lock().await = Places::new();
+        *self.state.lock().await = State::new();
     }
 
     /// The whole directory, if it is known and one page has room for it.
@@ -154,6 +193,14 @@ impl Listing {
         })
     }
 
+    /// Begins to fetch the page after a name.
+    fn fetch(&self, client: &Client, after: &[u8], limit: u32) -> AbortOnDropHandle<Result<Page>> {
+        let (client, after) = (client.clone(), after.to_vec());
+        let (dir, with_attrs) = (self.dir, self.with_attrs);
+        let page = async move { client.list_page(dir, Some(&after), limit, with_attrs).await };
+        AbortOnDropHandle::new(tokio::spawn(page))
+    }
+
     /// Entries from a number on, and whether they were asked for just now: `None` at the end.
     ///
     /// # Errors
@@ -163,7 +210,8 @@ impl Listing {
         client: &Client,
         number: u64,
     ) -> Result<Option<(Arc<Entries>, bool)>> {
-        let mut places = self.places.lock().await;
+        let mut state = self.state.lock().await;
+        let State { places, ahead } = &mut *state;
         let limit = match self.with_attrs {
             true if client.known().watch(Instant::now()).is_none() => UNTOLD_ENTRIES,
             true => PAGE_ENTRIES.1,
@@ -176,9 +224,13 @@ impl Listing {
                 Place::End => return Ok(None),
                 Place::After(name) => {
                     let is_first = name.is_none();
-                    let known = match name {
-                        None => self.known(client, limit),
-                        Some(_) => None,
+                    let known = match (&name, ahead.take()) {
+                        (None, _) => self.known(client, limit),
+                        // What has failed some time ago is asked for again.
+                        (Some(name), Some((after, page))) if *name == after => {
+                            page.await.ok().and_then(Result::ok)
+                        }
+                        (Some(_), _) => None,
                     };
                     is_new = known.is_none();
                     let page = match known {
@@ -192,6 +244,12 @@ impl Listing {
                     };
                     if self.with_attrs {
                         client.handle_listed(self.dir, &page.entries, is_first);
+                    }
+                    if page.more
+                        && limit != UNTOLD_ENTRIES
+                        && let Some(last) = page.entries.last()
+                    {
+                        *ahead = Some((last.name.clone(), self.fetch(client, &last.name, limit)));
                     }
                     places.take(page);
                 }

@@ -91,6 +91,10 @@ impl CacheDir {
 /// Memory of a mount for bytes of files, unless it is told otherwise: an eighth of the machine's, and no more than this.
 const MEMORY_MAX: u64 = 256 << 20;
 
+/// Inodes that the kernel may remember however small the cache is, and the bytes that each takes here with its share of snapshots.
+const INODES_LEAST: u64 = 1 << 18;
+const INODE_LEN: u64 = 256;
+
 /// Options of mount(8) and fstab(5) that say nothing to a file system, or what is so in any case.
 const OF_MOUNT: [&str; 19] = [
     "defaults",
@@ -142,6 +146,21 @@ impl MountOptions {
         let all = u128::from(machine.totalram) * u128::from(machine.mem_unit);
         let eighth = u64::try_from(all / 8).unwrap_or(MEMORY_MAX);
         self.cache.unwrap_or(MEMORY_MAX.min(eighth))
+    }
+
+    /// The part of that for inodes beyond [`INODES_LEAST`]: a quarter of what was given beyond the usual.
+    fn inodes_len(&self) -> u64 {
+        self.memory_max().saturating_sub(MEMORY_MAX) / 4
+    }
+
+    /// The part of it for bytes of files.
+    pub(crate) fn bytes_max(&self) -> u64 {
+        self.memory_max() - self.inodes_len()
+    }
+
+    /// Inodes that the kernel may remember.
+    pub(crate) fn inodes_max(&self) -> usize {
+        usize::try_from(INODES_LEAST + self.inodes_len() / INODE_LEN).unwrap_or(usize::MAX)
     }
 
     /// Adds what a list of `-o` says: `ro,timeout=30`.

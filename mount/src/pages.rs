@@ -9,6 +9,10 @@
 //! - at an open, where the contents are others than before;
 //! - when bytes were written past them, or they were dropped while bytes that were written into them were on their way;
 //! - and while nobody tells of changes, when a look at the file shows some.
+//!
+//! That an open file has grown the kernel is told right after its pages were dropped, and not by an answer (fs/fuse/inode.c of Linux
+//! 7.2, `fuse_change_attributes_i`). It ignores an answer that the next change overtakes, and whoever asked reads up to the old end.
+//! And whoever gets a new length clears the last page beyond it, as soon as that is not locked: by then the file may be longer still.
 
 use crate::core::Core;
 use crate::dropping::{ALL, PAGE_LEN};
@@ -46,16 +50,38 @@ impl Core {
             return;
         }
         let (inode, contents) = (attr.inode, self.contents(attr));
-        match self.inodes.pages(inode) {
-            Pages::None => {}
-            Pages::Of(pages) if pages == contents => {}
-            Pages::Of(_) | Pages::Mixed => {
-                // What is read after it is not older than the attributes.
-                if self.drop_pages(inode).await {
-                    self.inodes.note_pages(inode, Pages::Of(contents));
-                }
-            }
+        let fits = match self.inodes.pages(inode) {
+            Pages::None => self.inodes.is_told_of(inode, contents.version),
+            pages => pages == Pages::Of(contents),
+        };
+        if !fits {
+            // If somebody reads them for long they are dropped after that, and the next look at the file does the rest.
+            timeout(PAGES_PATIENCE, self.renew_pages(attr)).await.ok();
         }
+    }
+
+    /// Drops the pages of a file, after those that are being read, and makes it as long as these attributes say: what is read
+    /// from then on is not older than they. False if the kernel does not take it.
+    pub async fn renew_pages(&self, attr: &Attr) -> bool {
+        let (inode, contents) = (attr.inode, self.contents(attr));
+        if !self.dropper.drop_pages(inode, ALL, true).await {
+            return false;
+        }
+        let is_cut = || {
+            let known = self.client.known();
+            let now = known.attr(inode, Instant::now());
+            now.is_some_and(|now| now.data_version > attr.data_version && now.size < attr.size)
+        };
+        while !is_cut() && !self.dropper.try_grow(inode, attr.size).await {
+            sleep(ANSWERED_WITHIN).await;
+        }
+        if is_cut() {
+            // Its new last page may have been read meanwhile, and would seem to go on with zeros.
+            self.inodes.note_pages(inode, Pages::Mixed);
+            return self.dropper.drop_pages(inode, ALL, true).await;
+        }
+        self.inodes.note_pages(inode, Pages::Of(contents));
+        true
     }
 
     /// Drops the pages of a file, which may be older than its contents by now.
@@ -131,6 +157,10 @@ pub async fn look_after(core: Arc<Core>) {
                 continue;
             }
             match timeout(LOOK_WITHIN, open.file.attr()).await {
+                // Of libaio and io_uring the kernel ends reads past its pages at the length that it has, without asking.
+                Ok(Ok(attr)) if !core.is_told => {
+                    all_seen &= core.dropper.try_grow(attr.inode, attr.size).await
+                }
                 Ok(Ok(attr)) => core.fit_pages(&attr).await,
                 // It can not be read any more.
                 Ok(Err(_)) if open.file.check().is_err() => {}

@@ -57,6 +57,14 @@ impl Rights {
         matches!(self, Rights::Callers)
     }
 
+    /// Whether the cluster lets the mount itself do everything: it need not be asked who may read what.
+    pub fn are_an_admins(&self) -> bool {
+        match self {
+            Rights::Callers => true,
+            Rights::One(one) => one.user.superuser,
+        }
+    }
+
     /// The client that changes something as whoever asks for it.
     pub fn client(&self, client: &Client, asker: Asker) -> Client {
         match self {

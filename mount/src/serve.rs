@@ -11,15 +11,17 @@ use crate::mountpoint::{mounted_at, resolved};
 use crate::options::MountOptions;
 use crate::pages::look_after;
 use crate::past::Past;
+use crate::remembered::keep_few;
 use crate::rights::Rights;
 use crate::space::Room;
+use crate::sync::{self, Listening};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -28,7 +30,7 @@ use tokio::task::JoinHandle;
 /// As long as nobody can wait: without `timeout` an operation waits until the cluster is there again.
 const FOR_EVER: Duration = Duration::from_secs(50 * 365 * 86_400);
 
-/// Threads that take requests from the kernel. They only hand them on.
+/// Threads that take requests from the kernel. They answer those that need not wait, and hand the others on.
 const THREADS: usize = 2;
 
 /// What the kernel reads ahead of a program that reads on and on, in KiB: four of its longest requests.
@@ -46,6 +48,7 @@ pub struct Mounted {
     core: Arc<Core>,
     place: PathBuf,
     unmounter: SessionUnmounter,
+    syncs: Option<Listening>,
     answering: JoinHandle<std::io::Result<()>>,
 }
 
@@ -63,7 +66,7 @@ async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
         Ok::<_, Error>((cache.dir.clone(), size?))
     });
     let options = Options {
-        memory_max: options.memory_max(),
+        memory_max: options.bytes_max(),
         disk_cache: disk_cache.transpose()?,
         meta_deadline: patience,
         data_deadline: patience,
@@ -114,10 +117,12 @@ pub async fn mount(
         inodes,
         files: Handles::default(),
         dirs: Handles::default(),
+        dir_cache: Arc::default(),
         past: Past::default(),
         ttl: options.ttl.unwrap_or_default(),
         is_told: options.ttl.is_none(),
         keeps_names: AtomicBool::default(),
+        is_direct: AtomicBool::default(),
         looks: Looks::default(),
         busy: Busy::default(),
         kernel: OnceLock::new(),
@@ -128,6 +133,7 @@ pub async fn mount(
         },
         notifier: OnceLock::new(),
     });
+    let syncs = listen_to_sync(&core, options).await;
     let system = FileSystem::new(core.clone(), Handle::current());
     let config = config(&core, source, options);
     let at = place.to_owned();
@@ -142,14 +148,35 @@ pub async fn mount(
         let kernel = Kernel::new(Arc::downgrade(&core), session.notifier(), Handle::current());
         core.client.watch(Arc::new(kernel.clone()));
         core.kernel.get_or_init(|| kernel);
+    }
+    if core.is_told || core.is_direct.load(Ordering::Relaxed) {
         tokio::spawn(look_after(core.clone()));
     }
+    tokio::spawn(keep_few(
+        core.clone(),
+        session.notifier(),
+        options.inodes_max(),
+    ));
     Ok(Mounted {
+        syncs,
         core,
         place: place.to_owned(),
         unmounter: session.unmount_callable(),
         answering: tokio::task::spawn_blocking(move || session.run()),
     })
+}
+
+/// Has sync(2) wait for this mount, where the system allows that.
+async fn listen_to_sync(core: &Core, options: &MountOptions) -> Option<Listening> {
+    let (client, patience) = (core.client.clone(), options.timeout.unwrap_or(FOR_EVER));
+    let listening = tokio::task::spawn_blocking(move || sync::listen(client, patience)).await;
+    let listening = listening.unwrap_or_else(|error| Err(error.into()));
+    if let Err(error) = &listening {
+        tracing::info!(
+            "sync(2) does not wait for this mount, which takes root, a loop device and Linux 6.18: {error}"
+        );
+    }
+    listening.ok()
 }
 
 fn config(core: &Core, source: &str, options: &MountOptions) -> Config {
@@ -201,6 +228,7 @@ impl Mounted {
             core,
             place,
             mut unmounter,
+            syncs: _syncs,
             mut answering,
         } = self;
         let ended = tokio::select! {

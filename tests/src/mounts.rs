@@ -93,3 +93,13 @@ pub fn with_helpers(links: &Path) -> Result<Command> {
     command.args(["--mount", "sh", "-c", bind]).arg(links);
     Ok(command)
 }
+
+/// Whether the kernel is of this version or a later one.
+pub fn is_linux_at_least(major: u32, minor: u32) -> bool {
+    let system = rustix::system::uname();
+    let release = system.release().to_string_lossy();
+    let numbers = release
+        .split(['.', '-'])
+        .map_while(|number| number.parse::<u32>().ok());
+    numbers.ge([major, minor])
+}

@@ -108,8 +108,8 @@ fn a_mount_takes_no_more_memory_than_it_may_and_keeps_what_it_read_where_it_is_t
 const DIRS: u64 = 100;
 const DIR_LEN: u64 = 10_000;
 
-/// What each file may take that the kernel has heard of (`quarry mount --help`).
-const KNOWN_BYTES: u64 = 300;
+/// What comes to `--cache` with as many files as the kernel may remember (`quarry mount --help`).
+const BESIDE_WITH_FILES_MIB: u64 = 200;
 
 async fn make_great_tree(file: ClientFile) -> Result<()> {
     let client = Client::connect(file).await?;
@@ -170,7 +170,14 @@ fn a_million_files_are_found_and_take_what_is_documented() -> Result<()> {
         );
         ensure!(found == expected, "{found} of {expected} {what}");
     }
-    let may = CACHE_MIB + BESIDE_MIB + ((DIRS * DIR_LEN * KNOWN_BYTES) >> 20);
+    for dir in fs::read_dir(path)? {
+        for file in fs::read_dir(dir?.path())? {
+            File::open(file?.path())?;
+        }
+    }
+    println!("figure | all were opened | {} MiB", resident_mib(&mount)?);
+    // Nothing was written or read, for which the cache is.
+    let may = BESIDE_WITH_FILES_MIB;
     let resident = resident_mib(&mount)?;
     ensure!(resident <= may, "{resident} MiB, not {may}");
     mount.end()

@@ -44,8 +44,8 @@ pub struct Mount {
     #[arg(long)]
     allow_other: bool,
     /// Memory for what is written and not yet stored, and for what is being read [default: an eighth of the machine's, at most
-    /// 256M]. The mount takes up to 100M beside it, and 300 bytes for each file that the kernel remembers. What was read stays in the
-    /// page cache of the system, which is not counted
+    /// 256M]. The mount takes up to 200M beside it, with which the kernel remembers 260,000 files; each further gigabyte lets it
+    /// remember a million more. What was read stays in the page cache of the system, which is not counted
     #[arg(long, value_name = "SIZE", value_parser = quarry_mount::parse_memory)]
     cache: Option<u64>,
     /// Keep what is read on a disk of this machine too, for clusters that are far away: it is there after a restart, several

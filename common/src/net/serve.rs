@@ -4,12 +4,12 @@ use super::connection::{EndCode, refuse};
 use super::frames::{Frame, FrameReader, FrameWriter};
 use super::request::{GATHERED_LEN_MAX, MANY, PIECE_LEN_MAX};
 use crate::error::{Code, Error, Result};
+use crate::task::poll_once;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::task::Poll;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 
 /// An answer, and the place in flight that it holds until it was handed to QUIC.
@@ -120,12 +120,6 @@ where
             }
         }
     }
-}
-
-/// Polls with a waker that does nothing: a future that is not ready is polled again by its task,
-/// with the task's waker.
-fn poll_once<F: Future>(future: Pin<&mut F>) -> Poll<F::Output> {
-    future.poll(&mut Context::from_waker(Waker::noop()))
 }
 
 async fn write_answers(

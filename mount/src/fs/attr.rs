@@ -108,6 +108,7 @@ impl Core {
                     }
                     _ => client.set_attr_inode(inode, set).await?,
                 };
+                self.check_search_right(inode).await;
                 Ok(self.with_written(attr).await?)
             }
         }

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use fuser::{Errno, WriteFlags};
 use quarry_client::Reading;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -26,6 +27,10 @@ pub type BytesRead = (Vec<Bytes>, Reading);
 
 impl Core {
     pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> Answer<BytesRead> {
+        if !open.is_past && self.is_direct.load(Ordering::Relaxed) {
+            // The kernel asks for nothing before such a read, and where the bytes are would be believed for a while.
+            open.file.attr_placed().await?;
+        }
         let mut room = self.client.room_to_read(len.into()).await;
         let reading = open.file.read_at(offset, len as usize);
         tokio::pin!(reading);

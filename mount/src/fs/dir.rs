@@ -4,10 +4,13 @@ use super::Refusable;
 use crate::access::Want;
 use crate::attributes::{file_type, no_attr};
 use crate::core::{Core, Named};
+use crate::dir_cache::{Claim, Stamp};
 use crate::errno::Answer;
-use crate::listing::{Entries, Listing};
+use crate::listing::{Entries, Listing, PAGE_ENTRIES};
 use crate::ttl::{IF_TOLD, IN_SNAPSHOT};
-use fuser::{Errno, FileAttr, FileType, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus};
+use fuser::{
+    Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus,
+};
 use quarry_client::{Client, Known, ReadTimes};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, DirEntry, FileKind};
@@ -21,7 +24,7 @@ use std::time::Instant;
 pub const DOTS: u64 = 2;
 
 /// A reply has so many entries with attributes at most: of each it is looked whether it is open here.
-const WITH_ATTRS_MAX: usize = 1_024;
+const WITH_ATTRS_MAX: usize = 256;
 
 /// An open directory.
 pub struct OpenDir {
@@ -31,6 +34,10 @@ pub struct OpenDir {
     dir: Attr,
     parent: InodeId,
     listing: Listing,
+    /// If the kernel keeps what is listed through this one.
+    claim: Option<Claim>,
+    /// How the kernel is to treat it.
+    pub flags: FopenFlags,
 }
 
 /// What comes after a position in a directory: more than one reply may have room for.
@@ -132,10 +139,6 @@ impl Room for ReplyDirectoryPlus {
         let (ttl, unused) = (ttl.names.min(ttl.attributes), Generation(0));
         let watch = known.watch(Instant::now()).filter(|_| ttl == IF_TOLD);
         let by = watch.map(|watch| core.inodes.name_number(watch, entry.dir, entry.name));
-        if by.is_some_and(|by| core.inodes.is_believed(attr.inode, by)) {
-            // Told again it would forget what it has found out since: that there are no access control lists, say.
-            return self.add_name(entry.number, entry.position, entry.kind, entry.name, None);
-        }
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, unused);
         if !full && !matches!(entry.name, b"." | b"..") {
             core.inodes.add_lookup(attr);
@@ -170,11 +173,23 @@ pub fn listed<R: Room>(core: &Core, mut reply: R, listed: Listed) {
     reply.send();
 }
 
+/// The state of a directory that had these attributes when it was opened, if it is known and `..` is the same.
+fn stamp(known: &Known, opened: &Attr) -> Option<Stamp> {
+    let now = Instant::now();
+    let dir = known
+        .attr(opened.inode, now)
+        .filter(|dir| dir.parent == opened.parent)?;
+    Some(Stamp {
+        watch: known.watch(now)?,
+        modified_at: dir.modified_at,
+    })
+}
+
 impl Core {
     pub async fn opendir(&self, number: INodeNo) -> Answer<OpenDir> {
         let inode = self.inodes.inode(number);
-        let (client, dir) = match self.rights.are_the_kernels() {
-            // It has checked the caller, and an admin may go on whatever becomes of the mode.
+        let (client, dir) = match self.rights.are_an_admins() {
+            // The kernel has checked other callers, and an admin may go on whatever becomes of the mode.
             true => (self.client.clone(), self.client.stat_inode(inode).await?),
             false => self.client.having_open(inode, Want::READ.bits()).await?,
         };
@@ -185,15 +200,58 @@ impl Core {
             true => inode,
             false => dir.parent,
         };
-        // Attributes of others than the kernel's own choice need the right to search, which a lister may lack.
         let with_attrs = self.tells_more();
-        Ok(OpenDir {
+        let mut open = OpenDir {
             reading: client.reading(&dir),
             client,
             dir,
             parent,
             listing: Listing::new(inode, with_attrs),
-        })
+            claim: None,
+            // The pages are another's.
+            flags: FopenFlags::FOPEN_KEEP_CACHE,
+        };
+        if (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size) {
+            self.claim_pages(&mut open);
+        }
+        Ok(open)
+    }
+
+    /// Lets the kernel keep the listing, or use the one that it has kept.
+    fn claim_pages(&self, open: &mut OpenDir) {
+        let dir = open.dir.inode;
+        // Held, so that a change that is told meanwhile finds the claim.
+        let known = self.client.known();
+        let Some((claim, kept)) =
+            stamp(&known, &open.dir).and_then(|now| self.dir_cache.claim(dir, now))
+        else {
+            return;
+        };
+        drop(known);
+        (open.claim, open.flags) = (Some(claim), FopenFlags::FOPEN_CACHE_DIR);
+        if let Some(entries) = kept {
+            // It may list them without a word.
+            if self.atimes.directories && self.client.note_read(&open.reading, None) {
+                self.forget_attributes(dir);
+            }
+            open.client.handle_listed(dir, entries.all(), true);
+            open.listing.take_whole(entries);
+            open.flags |= FopenFlags::FOPEN_KEEP_CACHE;
+        }
+    }
+
+    /// Tells the claim of an open directory how that is now, and drops its pages if it says so.
+    async fn fit_listing(
+        &self,
+        open: &OpenDir,
+        is_old: impl FnOnce(&Claim, Option<Stamp>) -> bool,
+    ) {
+        let dir = open.dir.inode;
+        // What is known is held, as above.
+        let is_old = |claim| is_old(claim, stamp(&self.client.known(), &open.dir));
+        if open.claim.as_ref().is_some_and(is_old) {
+            self.drop_pages(dir).await;
+        }
     }
 
     pub async fn readdir(
@@ -203,6 +261,8 @@ impl Core {
         with_attrs: bool,
     ) -> Answer<Listed> {
         if position == 0 {
+            self.learn_search_right(open.dir.inode).await?;
+            self.fit_listing(&open, Claim::handle_begun).await;
             open.listing.rewind().await;
             if self.atimes.directories {
                 self.client.note_read(&open.reading, None);
@@ -211,6 +271,11 @@ impl Core {
         let number = position.saturating_sub(DOTS);
         let found = open.listing.entries(&open.client, number).await?;
         let (entries, are_new) = found.unzip();
+        if entries.is_none() && position >= DOTS {
+            let whole = open.listing.whole().await;
+            self.fit_listing(&open, |claim, now| claim.handle_ended(now, whole))
+                .await;
+        }
         let mut written = HashMap::new();
         if let (Some(entries), true) = (&entries, with_attrs) {
             for (_, entry) in entries.from(number).take(WITH_ATTRS_MAX) {
@@ -259,20 +324,23 @@ impl Core {
             false => usize::MAX,
         };
         let number = listed.position.saturating_sub(DOTS);
+        let watch = known.watch(Instant::now());
+        // Told again the kernel would forget what it has found out since: that there are no access control lists, say.
+        let is_believed = |found: &DirEntry| {
+            let by = watch.map(|watch| self.inodes.name_number(watch, open.dir.inode, &found.name));
+            by.is_some_and(|by| self.inodes.is_believed(found.inode, by))
+        };
         for (number, found) in entries.from(number).take(most) {
-            if R::WITH_ATTRS && found.attr.is_none() {
-                // It was removed while the page was made.
-                continue;
-            }
             let written = listed.written.get(&found.inode);
-            let attr = written.or(found.attr.as_ref());
+            // Who may not search the directory gets none.
+            let attr = found.attr.as_ref().map(|attr| written.unwrap_or(attr));
             let entry = Entry {
                 dir: open.dir.inode,
                 number: self.inodes.number(found.inode),
                 position: number + DOTS + 1,
                 kind: file_type(found.kind),
                 name: &found.name,
-                attr: attr.filter(|_| listed.is_as_found(known, found)),
+                attr: attr.filter(|_| !is_believed(found) && listed.is_as_found(known, found)),
             };
             if reply.add_entry(self, known, &entry) {
                 return;

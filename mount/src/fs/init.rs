@@ -1,7 +1,9 @@
 //! What is agreed with the kernel before its first request.
 
 use crate::core::Core;
+use crate::ttl::Ttl;
 use fuser::{InitFlags, KernelConfig};
+use std::sync::atomic::Ordering;
 
 /// A write of the kernel has at most so many bytes; a longer one of a program is several.
 const WRITE_LEN_MAX: u32 = 1 << 20;
@@ -41,6 +43,11 @@ pub fn init(core: &Core, config: &mut KernelConfig) -> std::io::Result<()> {
         .capabilities()
         .contains(InitFlags::FUSE_HAS_EXPIRE_ONLY);
     core.set_keeps_names(can_expire);
+    let can_map = config
+        .capabilities()
+        .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
+    core.is_direct
+        .store(core.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
     wanted.push(match core.is_told {
         true => InitFlags::FUSE_EXPLICIT_INVAL_DATA,
         // Pages go when size or time of a file show that another client wrote to it.

@@ -2,7 +2,6 @@
 
 use super::open::OpenFile;
 use crate::core::Core;
-use crate::dropping::ALL;
 use crate::errno::Answer;
 use crate::inodes::Pages;
 use fuser::{Errno, FileHandle, LockOwner};
@@ -163,9 +162,8 @@ impl Core {
             return;
         }
         // After those that are being read, however long that takes.
-        if self.dropper.drop_pages(attr.inode, ALL, true).await {
+        if self.renew_pages(attr).await {
             *cached = attr.data_version;
-            self.inodes.note_pages(attr.inode, contents);
         } else {
             let inode = attr.inode;
             tracing::warn!("inode {inode}: the kernel may show what was there before the lock");

@@ -1,4 +1,4 @@
-//! The requests of the kernel: each is answered from a task of its own.
+//! The requests of the kernel: each is answered by the thread that read it, or from a task of its own if it has to wait.
 
 mod attr;
 mod data;
@@ -27,6 +27,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
     ReplyStatx, ReplyWrite, ReplyXattr, Request,
 };
+use quarry_common::task::poll_once;
 use quarry_common::wire::meta::Attr;
 use std::ffi::OsStr;
 use std::io::IoSlice;
@@ -128,6 +129,15 @@ impl FileSystem {
         }
     }
 
+    /// Runs a request here until it has to wait. Most never do, and waking another thread takes longer than they.
+    fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
+        let _within = self.runtime.enter();
+        let mut request = Box::pin(request);
+        if poll_once(request.as_mut()).is_pending() {
+            self.runtime.spawn(request);
+        }
+    }
+
     /// Does what a request asks for and answers it. If its caller is killed the answer is `EINTR`, and what was begun goes on to
     /// its end, unless it is [`Doing::while_wanted`].
     fn answer<R, T, F>(
@@ -151,7 +161,7 @@ impl FileSystem {
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
         let core = self.core.clone();
         let work = work(self.core.clone());
-        self.runtime.spawn(async move {
+        self.begin(async move {
             tokio::pin!(work);
             tokio::select! {
                 biased;
@@ -275,8 +285,8 @@ fn renamed(core: &Core, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)>) {
     }
     let known = core.client.known();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
-        let now = Instant::now();
-        known.name(core.inodes.inode(*parent), name, now).is_none()
+        let (dir, now) = (core.inodes.inode(*parent), Instant::now());
+        !core.keeps_names_in(&known, dir) || known.name(dir, name, now).is_none()
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
     if let Some(kernel) = core.kernel.get() {

@@ -6,9 +6,10 @@ use crate::core::Core;
 use crate::errno::Answer;
 use crate::listing::PAGE_ENTRIES;
 use fuser::{Errno, INodeNo, RenameFlags};
+use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
-use quarry_common::wire::meta::{Attr, NewMode, NodeKind, Op, RenameMode};
+use quarry_common::wire::meta::{Attr, FileKind, NewMode, NodeKind, Op, RenameMode};
 use std::time::Instant;
 
 /// The permission bits of a mode.
@@ -37,10 +38,14 @@ impl Core {
 
     async fn find(&self, parent: INodeNo, name: &[u8]) -> Answer<Attr> {
         let parent = self.inodes.inode(parent);
+        self.learn_search_right(parent).await?;
         let attr = match self.known_attr(parent, name)? {
             Some(attr) => attr,
             None => self.ask_for(parent, name).await?,
         };
+        if attr.kind == FileKind::Directory {
+            self.check_search_right(attr.inode).await;
+        }
         Ok(self.with_written(attr).await?)
     }
 
@@ -49,7 +54,12 @@ impl Core {
         let dir = self.client.known().attr(parent, Instant::now()).cloned();
         if dir.is_some_and(|dir| self.keeps_names() && self.looks.are_many(parent, dir.size)) {
             let most = PAGE_ENTRIES.1;
-            self.client.list_page(parent, None, most, true).await?;
+            // A user may be allowed to search it and not to list it.
+            if let Err(error) = self.client.list_page(parent, None, most, true).await
+                && error.code != Code::AccessDenied
+            {
+                return Err(error.into());
+            }
             if let Some(attr) = self.known_attr(parent, name)? {
                 return Ok(attr);
             }
@@ -57,15 +67,15 @@ impl Core {
         Ok(self.client.lookup(parent, name).await?)
     }
 
-    /// What is known of a name, where the kernel has checked who may ask for it.
+    /// What is known of a name, to who may search its directory.
     ///
     /// # Errors
     /// `ENOENT`: it is known that there is nothing.
     fn known_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
-        if !self.keeps_names() {
+        let (known, now) = (self.client.known(), Instant::now());
+        if !self.keeps_names_in(&known, parent) {
             return Ok(None);
         }
-        let (known, now) = (self.client.known(), Instant::now());
         match known.name(parent, name, now) {
             Some(None) => Err(Errno::ENOENT),
             Some(Some(inode)) => Ok(known.attr(inode, now).cloned()),

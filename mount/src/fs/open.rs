@@ -11,15 +11,15 @@ use quarry_common::error::Code;
 use quarry_common::ids::LockOwner;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode};
 use std::collections::BTreeSet;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 /// An open file: what open(2) made, however many descriptors share it.
 pub struct OpenFile {
     /// The file, shared by all who have it open here.
     pub file: Arc<SharedFile>,
-    /// It was opened for writes that go to the end.
-    appends: bool,
+    /// It is read and written past the kernel's pages: it was opened for writes that go to the end, or the mount caches nothing.
+    is_direct: bool,
     /// It was opened to be written to.
     pub is_written: bool,
     /// The kernel's pages of it are good.
@@ -41,7 +41,7 @@ impl OpenFile {
         OpenFile {
             told_losses: AtomicU64::new(file.appended_losses()),
             file,
-            appends: flags & libc::O_APPEND != 0,
+            is_direct: flags & libc::O_APPEND != 0,
             is_written: flags & libc::O_ACCMODE != libc::O_RDONLY,
             keeps_pages,
             is_past: false,
@@ -51,20 +51,15 @@ impl OpenFile {
         }
     }
 
-    /// Whether the kernel reads past its pages through it, with the flags that it has now.
-    pub fn reads_past_pages(&self, flags: i32) -> bool {
-        self.appends || flags & libc::O_DIRECT != 0
-    }
-
-    /// Whether it writes past them.
+    /// Whether the kernel writes past its pages through it, with the flags that it has now.
     pub fn writes_past_pages(&self, flags: i32) -> bool {
-        self.reads_past_pages(flags) || flags & libc::O_APPEND != 0
+        self.is_direct || flags & (libc::O_DIRECT | libc::O_APPEND) != 0
     }
 
     /// How the kernel is to treat it. Appended bytes go past its cache: where they land the cluster decides, and the kernel would
     /// keep them at the place where it takes the end for.
     pub fn flags(&self) -> FopenFlags {
-        match (self.appends, self.keeps_pages) {
+        match (self.is_direct, self.keeps_pages) {
             (true, _) => FopenFlags::FOPEN_DIRECT_IO,
             (false, true) => FopenFlags::FOPEN_KEEP_CACHE,
             (false, false) => FopenFlags::empty(),
@@ -73,10 +68,11 @@ impl OpenFile {
 }
 
 impl Core {
-    /// With its times, unless reading does not change them.
-    fn with_times(&self, open: OpenFile, attr: &Attr, flags: i32) -> OpenFile {
+    /// As the options of the mount want it: with its times, unless reading does not change them.
+    fn with_options(&self, open: OpenFile, attr: &Attr, flags: i32) -> OpenFile {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         OpenFile {
+            is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
             reading: counts.then(|| self.client.reading(attr)),
             ..open
         }
@@ -102,8 +98,8 @@ impl Core {
             });
         }
         let inode = self.inodes.inode(number);
-        let opened = match self.rights.are_the_kernels() {
-            // It has checked the caller, and an admin may go on whatever becomes of the mode.
+        let opened = match self.rights.are_an_admins() {
+            // The kernel has checked other callers, and an admin may go on whatever becomes of the mode.
             true => self.client.open_shared(inode).await,
             false => {
                 let want = Want::of_open(flags).bits();
@@ -116,7 +112,7 @@ impl Core {
         let version = self.contents(&attr);
         let keeps_pages = self.inodes.pages(inode) == Pages::Of(version);
         let open = OpenFile::new(file, flags, version, keeps_pages);
-        let open = self.with_times(open, &attr, flags);
+        let open = self.with_options(open, &attr, flags);
         if keeps_pages && flags & libc::O_ACCMODE != libc::O_WRONLY {
             // The kernel has read it before, and may do so again without a word.
             self.note_read(&open).await;
@@ -164,7 +160,7 @@ impl Core {
         };
         let version = self.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);
-        let open = self.with_times(open, &attr, flags);
+        let open = self.with_options(open, &attr, flags);
         Ok((attr, open))
     }
 
@@ -180,7 +176,7 @@ impl Core {
         let (file, attr) = client.make_shared(parent, None, mode).await?;
         let version = self.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);
-        let open = self.with_times(open, &attr, flags);
+        let open = self.with_options(open, &attr, flags);
         Ok((attr, open))
     }
 

@@ -10,6 +10,7 @@ use super::{
     renamed, under, written, xattr,
 };
 use crate::inodes::Pages;
+use crate::interrupts::has_ended;
 use crate::past;
 use bytes::Bytes;
 use fuser::{
@@ -337,18 +338,27 @@ impl Filesystem for FileSystem {
         handle: FileHandle,
         offset: u64,
         len: u32,
-        flags: OpenFlags,
-        _owner: Option<LockOwner>,
+        _flags: OpenFlags,
+        owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
         let open = match self.core.files.get(handle) {
             Ok(open) => open,
             Err(errno) => return reply.error(errno),
         };
-        let has_pages = !open.is_past && !open.reads_past_pages(flags.0);
+        // Only reads past the pages have an owner. The flags do not tell: any file may be mapped.
+        let has_pages = !open.is_past && owner.is_none();
         let begin = || self.core.dropper.read(open.file.inode(), offset, len);
         let under_way = has_pages.then(begin);
-        let work = move |core: Arc<Core>| async move { core.read(open, offset, len).await };
+        let reader = request.pid();
+        let work = move |core: Arc<Core>| async move {
+            tokio::select! {
+                biased;
+                found = core.read(open, offset, len) => found,
+                // Nobody interrupts what is read ahead, and its pages stay locked. Who else waits for them reads them anew.
+                () = has_ended(reader), if has_pages => Err(Errno::EINTR.into()),
+            }
+        };
         self.answer(request, "read", reply, work, move |core, reply, found| {
             read(core, reply, found);
             drop(under_way);
@@ -499,7 +509,8 @@ impl Filesystem for FileSystem {
         }
         let work = |core: Arc<Core>| async move { core.opendir(number).await };
         self.answer(request, "opendir", reply, work, |core, reply, open| {
-            reply.opened(core.dirs.add(open), FopenFlags::empty())
+            let flags = open.flags;
+            reply.opened(core.dirs.add(open), flags)
         });
     }
 

@@ -147,6 +147,7 @@ impl Core {
         let value = acl.as_deref().unwrap_or(value);
         self.settle(inode).await?;
         client.set_xattr_inode(inode, name, value, mode).await?;
+        self.check_search_right(inode).await;
         self.inodes.forget_noted(inode);
         Ok(())
     }
@@ -157,6 +158,7 @@ impl Core {
         let inode = self.present(number)?;
         self.settle(inode).await?;
         client.remove_xattr_inode(inode, name).await?;
+        self.check_search_right(inode).await;
         self.inodes.forget_noted(inode);
         Ok(())
     }

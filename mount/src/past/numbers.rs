@@ -1,8 +1,8 @@
 //! The numbers by which the kernel knows what is in the past.
 
+use crate::remembered::Remembered;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
-use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -15,13 +15,11 @@ const MARK: u64 = 1 << 47;
 /// What is in the past, by the numbers by which the kernel knows it.
 ///
 /// A number follows from the place: programs tell files apart by it, some for longer than the kernel remembers it.
-pub struct Numbers<T>(Mutex<HashMap<INodeNo, Known<T>>>);
+pub struct Numbers<T>(Mutex<Remembered<INodeNo, Known<T>>>);
 
 struct Known<T> {
     place: Place,
     thing: T,
-    /// How often the kernel was told of it, less what it has forgotten.
-    lookups: u64,
 }
 
 impl<T> Default for Numbers<T> {
@@ -39,7 +37,7 @@ pub fn usual(place: Place) -> INodeNo {
 }
 
 impl<T: Clone> Numbers<T> {
-    fn known(&self) -> MutexGuard<'_, HashMap<INodeNo, Known<T>>> {
+    fn known(&self) -> MutexGuard<'_, Remembered<INodeNo, Known<T>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -50,18 +48,13 @@ impl<T: Clone> Numbers<T> {
         while known.get(&number).is_some_and(|other| other.place != place) {
             number = INodeNo((number.0 + 1) | MARK);
         }
-        let entry = known.entry(number).or_insert(Known {
-            place,
-            thing,
-            lookups: 0,
-        });
-        entry.lookups += 1;
+        known.add_lookup(number, Known { place, thing });
         number
     }
 
     /// Whether a number is one of these.
     pub fn contains(&self, number: INodeNo) -> bool {
-        number.0 & MARK != 0 && self.known().contains_key(&number)
+        number.0 & MARK != 0 && self.known().get(&number).is_some()
     }
 
     /// What has a number; `None` for inodes of the present.
@@ -75,20 +68,14 @@ impl<T: Clone> Numbers<T> {
 
     /// The kernel forgets so many lookups of a number.
     pub fn forget(&self, number: INodeNo, lookups: u64) {
-        if number.0 & MARK == 0 {
-            return;
+        if number.0 & MARK != 0 {
+            self.known().forget(&number, lookups);
         }
-        let mut known = self.known();
-        if let Some(entry) = known.get_mut(&number) {
-            entry.lookups = entry.lookups.saturating_sub(lookups);
-            if entry.lookups == 0 {
-                known.remove(&number);
-            }
-        }
-        // A million files that were seen once do not hold their room for ever.
-        if known.capacity() > 1024 && known.len() < known.capacity() / 4 {
-            known.shrink_to_fit();
-        }
+    }
+
+    /// As [`Remembered::surplus`].
+    pub fn surplus(&self, most: usize) -> Vec<INodeNo> {
+        self.known().surplus(most)
     }
 }
 
@@ -121,9 +108,8 @@ mod tests {
         let other = Known {
             place: (Version(5), InodeId(5)),
             thing: "other",
-            lookups: 1,
         };
-        numbers.known().insert(usual(PLACE), other);
+        numbers.known().add_lookup(usual(PLACE), other);
         let number = numbers.add_lookup(PLACE, "a");
         assert_eq!(numbers.get(number), Some("a"));
         assert_eq!(numbers.get(usual(PLACE)), Some("other"));

@@ -1,8 +1,9 @@
 //! The system calls of a sequence. Names and handles are numbers of few, so that calls meet, and any selection of a sequence
 //! is one as well.
 
-use rand::Rng;
+use proptest::prelude::{Strategy, any};
 use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
 use rustix::fs::{FallocateFlags, OFlags, RenameFlags, XattrFlags};
 
 /// The names that calls use, some more often: some are below others, one has a slash behind.
@@ -103,7 +104,7 @@ pub enum Call {
 /// A call, by whom, and through which mount.
 #[derive(Clone, Debug)]
 pub struct Step {
-    /// What it was in its sequence: its bytes are made of that.
+    /// Its bytes are made of this.
     pub number: u32,
     /// The mount, where there are two.
     pub via: usize,
@@ -132,11 +133,18 @@ fn is_one_in(random: &mut SmallRng, many: u32) -> bool {
     random.random_range(0..many) == 0
 }
 
-/// A sequence from a seed.
-pub fn sequence(random: &mut SmallRng, kind: Kind, len: u32) -> Vec<Step> {
-    let far = is_one_in(random, 6);
+/// Sequences of about `len` calls on average. They shrink by leaving calls out.
+pub fn sequences(kind: Kind, len: usize) -> impl Strategy<Value = Vec<Step>> {
+    let far = proptest::bool::weighted(1.0 / 6.0);
+    let seeds = proptest::collection::vec(any::<u32>().no_shrink(), 0..2 * len);
+    (far.no_shrink(), seeds).prop_map(move |(far, seeds)| sequence(kind, far, seeds))
+}
+
+/// A call of each seed, after those that all begin with; `far`: some are far out in their files.
+fn sequence(kind: Kind, far: bool, seeds: Vec<u32>) -> Vec<Step> {
     let mut via = 0;
-    let step = |number| {
+    let step = |number: u32| {
+        let random = &mut SmallRng::seed_from_u64(number.into());
         if kind == Kind::Two && is_one_in(random, 5) {
             via = 1 - via;
         }
@@ -159,9 +167,7 @@ pub fn sequence(random: &mut SmallRng, kind: Kind, len: u32) -> Vec<Step> {
         who: 0,
         call,
     });
-    let begin: Vec<Step> = begin.collect();
-    let rest = (begin.len() as u32..len).map(step);
-    begin.iter().cloned().chain(rest).collect()
+    begin.chain(seeds.into_iter().map(step)).collect()
 }
 
 /// Some directories and files, so that most calls find something.

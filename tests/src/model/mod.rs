@@ -1,34 +1,32 @@
 //! A local disk as the model of a mount: the same calls are made on both, and everything is compared.
 //!
 //! Sequences come from a seed ([`call`]). What is compared of a call is its [`side::Seen`], and of everything that there is a
-//! [`look::Look`]; what must differ is left out there, with the reason. One that fails is made as short as it gets ([`shrink`]).
+//! [`look::Look`]; what must differ is left out there, with the reason. One that fails proptest makes as short as it gets.
 
 pub mod call;
 pub mod look;
 mod mapping;
-pub mod shrink;
 pub mod side;
 pub mod unsynced;
 
 use crate::mounts::Mount;
 use anyhow::{Context, Result, bail, ensure};
-use call::{Call, Kind, Step, sequence};
+use call::{Call, Kind, Step, sequences};
 use look::{Times, contents, difference, differs, look};
-use rand::SeedableRng;
-use rand::rngs::SmallRng;
+use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
 use side::{Seen, Side, join_group};
+use std::cell::RefCell;
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
 use unsynced::{Unsynced, inode};
 
-/// The length of a sequence.
-const LEN: u32 = 250;
+/// The length of a sequence, on average.
+const LEN: usize = 250;
 
 /// A sequence that fails is made shorter for so long.
-const SHRINKING: Duration = Duration::from_secs(120);
+const SHRINKING_MS: u32 = 240_000;
 
 /// Where sequences run: a local directory, and mounts of one cluster.
 pub struct Arena<'a> {
@@ -73,24 +71,28 @@ impl<'a> Arena<'a> {
     /// # Errors
     /// What differs, the calls that it takes, and how to see it again.
     pub fn check(&mut self, kind: Kind, seeds: impl IntoIterator<Item = u64>) -> Result<()> {
+        let arena = RefCell::new(self);
         for seed in seeds {
-            let steps = sequence(&mut SmallRng::seed_from_u64(seed), kind, LEN);
-            let Some((at, found)) = self.run(&steps)? else {
-                continue;
+            let mut runner = TestRunner::new(Config {
+                cases: 1,
+                rng_seed: RngSeed::Fixed(seed),
+                max_shrink_time: SHRINKING_MS,
+                max_shrink_iters: 4 * LEN as u32,
+                failure_persistence: None,
+                ..Config::default()
+            });
+            let ran = runner.run(&sequences(kind, LEN), |steps| {
+                match arena.borrow_mut().run(&steps) {
+                    Ok(None) => Ok(()),
+                    Ok(Some(found)) => Err(TestCaseError::fail(found)),
+                    Err(error) => Err(TestCaseError::fail(format!("{error:#}"))),
+                }
+            });
+            let (found, few) = match ran {
+                Ok(()) => continue,
+                Err(TestError::Fail(found, few)) => (found, few),
+                Err(TestError::Abort(why)) => bail!("seed {seed}: {why}"),
             };
-            eprintln!("seed {seed}: {found}; looking for the calls that it takes");
-            let mut found = found;
-            let until = Instant::now() + SHRINKING;
-            let few = shrink::smallest(steps[..=at].to_vec(), until, |some| {
-                let other = self.run(some)?;
-                Ok(match other {
-                    Some((_, other)) => {
-                        found = other;
-                        true
-                    }
-                    None => false,
-                })
-            })?;
             let calls: Vec<String> = few.iter().map(|step| format!("  {step:?}")).collect();
             let calls = calls.join("\n");
             let kind = format!("{kind:?}").to_lowercase();
@@ -101,7 +103,7 @@ impl<'a> Arena<'a> {
 
     /// Makes calls on both sides, in new directories; returns the first that made a difference, and which. In the end everything
     /// is compared.
-    fn run(&mut self, steps: &[Step]) -> Result<Option<(usize, String)>> {
+    fn run(&mut self, steps: &[Step]) -> Result<Option<String>> {
         self.cases += 1;
         let name = format!("case {}", self.cases);
         let local = self.local.join(&name);
@@ -123,7 +125,7 @@ impl<'a> Arena<'a> {
             let found = self.step(&mut case, &mut via, step);
             let found = found.with_context(|| format!("call {at} of {}: {step:?}", case.name))?;
             if let Some(found) = found {
-                return Ok(Some((at, format!("{:?}: {found}", step.call))));
+                return Ok(Some(format!("{:?}: {found}", step.call)));
             }
         }
         let found = case.look(via)?;
@@ -131,7 +133,7 @@ impl<'a> Arena<'a> {
         drop(case);
         fs::remove_dir_all(&local)?;
         fs::remove_dir_all(place)?;
-        Ok(found.map(|found| (steps.len().saturating_sub(1), found)))
+        Ok(found)
     }
 
     fn step(&mut self, case: &mut Case, via: &mut usize, step: &Step) -> Result<Option<String>> {

@@ -4,7 +4,8 @@ use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::wire::meta::Op;
 use quarry_tests::cluster::Dev;
-use quarry_tests::mounts::Mount;
+use quarry_tests::mounts::{Mount, is_linux_at_least};
+use quarry_tests::run::wait_until;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::Path;
@@ -69,11 +70,28 @@ fn list_while_it_changes(dir: &Path, count: u64) -> Result<()> {
     Ok(())
 }
 
+/// How many inodes the kernel has in memory, of all file systems.
+fn kernels_inodes() -> Result<u64> {
+    let counts = fs::read_to_string("/proc/sys/fs/inode-nr")?;
+    Ok(counts
+        .split_whitespace()
+        .next()
+        .context("a count")?
+        .parse()?)
+}
+
 pub fn large_directories(dev: &Dev, mount: &Mount) -> Result<()> {
     make(dev, "/some", SOME)?;
     list_while_it_changes(&mount.at("some"), SOME)?;
     fs::remove_dir_all(mount.at("some"))?;
     make(dev, "/many", MANY)?;
+    let before = kernels_inodes()?;
     list_while_it_changes(&mount.at("many"), MANY)?;
+    if is_linux_at_least(6, 18) {
+        // Each takes memory of the mount.
+        wait_until("the kernel forgets most of them", || {
+            Ok(kernels_inodes()? < before + MANY / 2)
+        })?;
+    }
     dev.ok(["rm", "-r", "/many"]).map(drop)
 }

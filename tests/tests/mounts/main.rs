@@ -1,6 +1,7 @@
 //! A mounted cluster is a file system: programs that know nothing of it run on it as on a local disk.
 
 mod large;
+mod listings;
 mod locks;
 mod outages;
 mod pages;
@@ -179,12 +180,12 @@ fn unlinked_but_open(mount: &Mount, other: &Mount) -> Result<()> {
     Ok(())
 }
 
-/// What one has cached and the other changes, on one cluster.
 #[test]
 fn a_mount_is_umounted_whoever_is_away() -> Result<()> {
     a_mount_whose_reads_wait_is_umounted(tempfile::tempdir()?.path())
 }
 
+/// What one has cached and the other changes, on one cluster.
 #[test]
 fn what_others_change_is_told() -> Result<()> {
     let scratch = tempfile::tempdir()?;
@@ -192,9 +193,11 @@ fn what_others_change_is_told() -> Result<()> {
     let mut dev = Dev::start(&at("cluster"), 1)?;
     let one = mounted(&dev, &at("one"), &[])?;
     let other = mounted(&dev, &at("other"), &[])?;
-    told::what_is_cached_is_asked_for_once(&one)?;
-    told::changes_are_seen_at_once(&one, &other)?;
+    told::what_is_cached_is_asked_for_once(one.path())?;
+    told::changes_are_seen_at_once(one.path(), other.path())?;
     told::open_files_see_what_others_write(&one, &other)?;
+    pages::a_log_that_grows_is_read_as_it_was_written(&one, &other)?;
+    listings::kept_listings_are_right(&one, &other)?;
     told::own_changes_look_the_same_everywhere(&one, &other)?;
     told::attributes_go_with_the_bytes(&one, &other)?;
     told::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;
@@ -204,8 +207,9 @@ fn what_others_change_is_told() -> Result<()> {
     untold.end()?;
     // This one believes nothing for any time.
     let strict = mounted(&dev, &at("strict"), &["-o", "strict"])?;
-    told::changes_are_seen_at_once(&one, &strict)?;
+    told::changes_are_seen_at_once(one.path(), strict.path())?;
     told::open_files_see_what_others_write(&one, &strict)?;
+    pages::a_log_that_grows_is_read_as_it_was_written(&one, &strict)?;
     strict.end()?;
     told::two_that_change_one_directory_do_not_stop_each_other(&one, &other)?;
     told::what_is_in_use_stays_while_names_change(&one, &other)?;

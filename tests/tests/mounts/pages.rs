@@ -4,6 +4,7 @@ use anyhow::{Result, ensure};
 use quarry_tests::aio;
 use quarry_tests::mounts::Mount;
 use std::fs::{self, File, OpenOptions};
+use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -124,4 +125,53 @@ pub fn what_was_written_is_read(one: &Mount, other: &Mount) -> Result<()> {
         is_done.store(true, Ordering::Relaxed);
         done
     })
+}
+
+/// Several follow a log that another machine appends to, while it is listed and looked at: each finds all that was synced before, and no zeros.
+pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) -> Result<()> {
+    const LINE: [u8; 37] = [b'x'; 37];
+    fs::create_dir(one.at("followed"))?;
+    let mut log = OpenOptions::new()
+        .append(true)
+        .create_new(true)
+        .open(one.at("followed/log"))?;
+    let (path, synced, begun) = (other.at("followed/log"), AtomicU64::new(0), Instant::now());
+    let follow = |reopens: bool| -> Result<()> {
+        let (mut file, mut bytes) = (File::open(&path)?, [0; 8_192]);
+        let mut was_held_up = false;
+        while begun.elapsed() < A_WHILE {
+            let least = synced.load(Ordering::SeqCst);
+            if reopens {
+                fs::read_dir(other.at("followed"))?
+                    .try_for_each(|entry| entry?.metadata().map(drop))?;
+                file = File::open(&path)?;
+            }
+            let from = least.saturating_sub(200);
+            let mut len = file.read_at(&mut bytes, from)?;
+            if bytes[..len].contains(&0) && !std::mem::replace(&mut was_held_up, true) {
+                // Its processor may have stood still between a page and the length (docs/POSIX.md). That is rare, and does not stay.
+                len = file.read_at(&mut bytes, from)?;
+            }
+            let end = from + len as u64;
+            ensure!(!bytes[..len].contains(&0), "zeros between {from} and {end}");
+            ensure!(
+                end >= least,
+                "it ends at {end} after {least} bytes were synced"
+            );
+        }
+        Ok(())
+    };
+    thread::scope(|scope| {
+        let followers =
+            [false, false, false, true].map(|reopens| scope.spawn(move || follow(reopens)));
+        while begun.elapsed() < A_WHILE {
+            log.write_all(&LINE)?;
+            log.sync_all()?;
+            synced.fetch_add(LINE.len() as u64, Ordering::SeqCst);
+        }
+        followers
+            .into_iter()
+            .try_for_each(|follower| follower.join().expect("it returns errors"))
+    })?;
+    Ok(fs::remove_dir_all(one.at("followed"))?)
 }

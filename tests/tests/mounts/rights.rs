@@ -1,5 +1,6 @@
 //! Rights: what the cluster says of access control lists is what a local disk does; and what is open in a user's mount stays so.
 
+use crate::told;
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};
@@ -243,6 +244,54 @@ fn lists_of_a_users_mount(everybodys: &Mount, users: &Mount) -> Result<()> {
     Ok(())
 }
 
+/// Names that the kernel believes are of no use once the right to search their directory is gone, in whatever way.
+fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -> Result<()> {
+    let (theirs, own) = (
+        everybodys.at("shared/searched"),
+        users.at("shared/searched"),
+    );
+    fs::create_dir_all(theirs.join("below"))?;
+    fs::write(theirs.join("file"), "")?;
+    let list = |args: &[&str]| {
+        let args = args.iter().map(std::ffi::OsStr::new);
+        tool("setfacl", args.chain([theirs.as_os_str()])).map(drop)
+    };
+    let finds = |may: bool, after: &str| {
+        // The second time from the kernel's memory.
+        for _ in 0..2 {
+            let found = ["file", "below", "none"].map(|name| errno(own.join(name).metadata()));
+            let expected = match may {
+                true => [None, None, Some(libc::ENOENT)],
+                false => [Some(libc::EACCES); 3],
+            };
+            ensure!(found == expected, "after {after}: {found:?}");
+        }
+        Ok(())
+    };
+    for _ in 0..10 {
+        set_mode(&theirs, 0o711)?;
+        finds(true, "a mode that lets search and not list")?;
+        set_mode(&theirs, 0o744)?;
+        ensure!(fs::read_dir(&own)?.count() == 2);
+        finds(false, "a mode that lets list and not search")?;
+        for taking in [&["-m", "u:4400:r"][..], &["-b"]] {
+            list(&["-m", "u:4400:rx"])?;
+            finds(true, "a list")?;
+            list(taking)?;
+            finds(false, "another list")?;
+        }
+        chown(&theirs, Some(4400), None)?;
+        finds(true, "it became the user's")?;
+        set_mode(&own, 0o600)?;
+        finds(false, "the user's own chmod")?;
+        set_mode(&own, 0o700)?;
+        finds(true, "the user's next chmod")?;
+        chown(&theirs, Some(0), None)?;
+        finds(false, "it became root's")?;
+    }
+    Ok(())
+}
+
 /// All of it, in a cluster with a mount for everybody.
 pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Result<()> {
     lists_are_understood_as_on_a_local_disk(dev, local)?;
@@ -251,10 +300,18 @@ pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Re
     dev.ok([
         "user", "add", "eve", "--uid", "4400", "--gid", "4400", "--out", shown,
     ])?;
-    let mut command = Command::new(quarry());
-    command.arg("mount").arg("--cluster").arg(&file);
-    let users = Mount::new(command, &scratch.join("eve"))?;
+    let mounted = |place| {
+        let mut command = Command::new(quarry());
+        command.arg("mount").arg("--cluster").arg(&file);
+        Mount::new(command, &scratch.join(place))
+    };
+    let users = mounted("eve")?;
     what_is_open_stays_open(everybodys, &users)?;
     lists_of_a_users_mount(everybodys, &users)?;
+    cached_names_go_with_the_right_to_search(everybodys, &users)?;
+    told::what_is_cached_is_asked_for_once(&users.at("shared"))?;
+    let second = mounted("eve again")?;
+    told::changes_are_seen_at_once(&second.at("shared"), &users.at("shared"))?;
+    second.end()?;
     users.end()
 }

@@ -43,9 +43,9 @@ fn listed(dir: &Path) -> Result<BTreeSet<String>> {
 }
 
 /// One changes names and attributes in each way there is, the other has looked at all of it just before.
-pub fn changes_are_seen_at_once(one: &Mount, other: &Mount) -> Result<()> {
-    fs::create_dir(one.at("told"))?;
-    let (here, there) = (one.at("told"), other.at("told"));
+pub fn changes_are_seen_at_once(one: &Path, other: &Path) -> Result<()> {
+    fs::create_dir(one.join("told"))?;
+    let (here, there) = (one.join("told"), other.join("told"));
     for round in 0..ROUNDS {
         let text = format!("round {round}");
         // A name that was not there, and was looked for.
@@ -220,8 +220,8 @@ pub fn attributes_go_with_the_bytes(one: &Mount, other: &Mount) -> Result<()> {
 }
 
 /// Files that nobody changes cost their users nothing but the kernel's own time.
-pub fn what_is_cached_is_asked_for_once(one: &Mount) -> Result<()> {
-    let dir = one.at("cached");
+pub fn what_is_cached_is_asked_for_once(one: &Path) -> Result<()> {
+    let dir = one.join("cached");
     fs::create_dir(&dir)?;
     let name = |number: u32| dir.join(format!("{number:05}"));
     for number in 0..2_000 {

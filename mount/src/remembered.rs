@@ -1,0 +1,160 @@
+//! What the kernel remembers, in bounded room.
+//!
+//! It keeps every inode that it was told of until the machine is short of memory, and so must we. When there are too many it is
+//! asked to forget some (Linux 6.18), chosen as by the clock algorithm: a hand goes round, and passes over files that were opened.
+
+use crate::core::Core;
+use fuser::Notifier;
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+/// Rounds of the hand that a file outlasts after it was opened: its pages would go with it.
+const ROUNDS_IF_OPENED: u8 = 4;
+
+/// The hand passes so many at a time, while all requests wait.
+const PASSED_MAX: usize = 1 << 16;
+
+/// How often they are counted. A listing brings some tens of thousands meanwhile.
+const COUNT_EVERY: Duration = Duration::from_millis(100);
+
+/// Of snapshots such a part as many are remembered as of the present.
+const PAST_PART: usize = 4;
+
+/// Something for each inode that the kernel remembers.
+#[derive(Debug)]
+pub struct Remembered<K, T> {
+    /// Boxed: inodes come in ascending order, which leaves the nodes of the tree half empty.
+    entries: BTreeMap<K, Box<Entry<T>>>,
+    /// Where the hand goes on.
+    hand: Bound<K>,
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    thing: T,
+    /// How often the kernel was told of it, less what it has forgotten.
+    lookups: u64,
+    /// How often the hand passes over it.
+    rounds: u8,
+}
+
+impl<K, T> Default for Remembered<K, T> {
+    fn default() -> Self {
+        Remembered {
+            entries: BTreeMap::new(),
+            hand: Bound::Unbounded,
+        }
+    }
+}
+
+impl<K: Copy + Ord, T> Remembered<K, T> {
+    /// The kernel is told of an inode, and will forget it as often. Returns what is kept for it: `new` the first time.
+    pub fn add_lookup(&mut self, key: K, new: T) -> &mut T {
+        let new = || {
+            Box::new(Entry {
+                thing: new,
+                lookups: 0,
+                rounds: 0,
+            })
+        };
+        let entry = self.entries.entry(key).or_insert_with(new);
+        entry.lookups += 1;
+        &mut entry.thing
+    }
+
+    /// The kernel forgets so many lookups.
+    pub fn forget(&mut self, key: &K, lookups: u64) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.lookups = entry.lookups.saturating_sub(lookups);
+            if entry.lookups == 0 {
+                self.entries.remove(key);
+            }
+        }
+    }
+
+    /// What is kept for an inode.
+    pub fn get(&self, key: &K) -> Option<&T> {
+        self.entries.get(key).map(|entry| &entry.thing)
+    }
+
+    /// The same, to be changed.
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut T> {
+        self.entries.get_mut(key).map(|entry| &mut entry.thing)
+    }
+
+    /// All inodes.
+    pub fn keys(&self) -> impl Iterator<Item = &K> {
+        self.entries.keys()
+    }
+
+    /// A file is opened: others are forgotten before it.
+    pub fn handle_opened(&mut self, key: &K) {
+        if let Some(entry) = self.entries.get_mut(key) {
+            entry.rounds = ROUNDS_IF_OPENED;
+        }
+    }
+
+    /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use.
+    pub fn surplus(&mut self, most: usize) -> Vec<K> {
+        let wanted = self.entries.len().saturating_sub(most);
+        let mut found = Vec::new();
+        let next = self.entries.range_mut((self.hand, Bound::Unbounded));
+        for (passed, (key, entry)) in next.enumerate() {
+            if found.len() == wanted || passed == PASSED_MAX {
+                self.hand = Bound::Included(*key);
+                return found;
+            }
+            match entry.rounds.checked_sub(1) {
+                Some(rounds) => entry.rounds = rounds,
+                None => found.push(*key),
+            }
+        }
+        self.hand = Bound::Unbounded;
+        found
+    }
+}
+
+/// Has the kernel forget inodes whenever it remembers more than `most`; ends if it can not.
+pub async fn keep_few(core: Arc<Core>, notifier: Notifier, most: usize) {
+    loop {
+        sleep(COUNT_EVERY).await;
+        let mut surplus = core.inodes.surplus(most);
+        surplus.extend(core.past.known.surplus(most / PAST_PART));
+        if surplus.is_empty() {
+            continue;
+        }
+        let notifier = notifier.clone();
+        let pruned = spawn_blocking(move || notifier.prune(&surplus)).await;
+        if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
+            return tracing::info!("this kernel forgets files only when memory is short: {error}");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_in_use_keeps_nothing_else_and_what_was_opened_goes_last() {
+        let mut all = Remembered::default();
+        for key in 0..6 {
+            all.add_lookup(key, ());
+        }
+        all.handle_opened(&1);
+        assert!(all.surplus(6).is_empty());
+        assert_eq!(all.surplus(4), [0, 2]);
+        // The kernel keeps 0.
+        all.forget(&2, 1);
+        assert_eq!(all.surplus(4), [3]);
+        assert_eq!(all.surplus(0), [4, 5]);
+        for _ in 1..ROUNDS_IF_OPENED {
+            assert_eq!(all.surplus(0), [0, 3, 4, 5]);
+        }
+        assert_eq!(all.surplus(0), [0, 1, 3, 4, 5]);
+    }
+}

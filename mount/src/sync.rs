@@ -1,0 +1,168 @@
+//! sync(2): all that write(2) has taken on this machine is durable when it returns.
+//!
+//! Linux tells a FUSE server of it only if that has a block device (`fuseblk`, since 6.18), which would have to be the source
+//! of the mount. But sync(2) goes through all file systems. So root's mount has a second one beside it that does nothing
+//! but listen: on a loop device over nothing, and attached to no directory. Both go with the process, however it ends.
+
+use crate::interrupts::Interrupts;
+use fuser::{
+    Config, Errno, Filesystem, KernelConfig, ReplyEmpty, Request, RequestId, Session, SessionACL,
+    Version,
+};
+use linux_raw_sys::loop_device::{
+    LO_FLAGS_AUTOCLEAR, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, loop_config,
+};
+use quarry_client::Client;
+use rustix::fs::{MemfdFlags, memfd_create};
+use rustix::mount::{
+    FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
+    fsconfig_set_string, fsmount, fsopen,
+};
+use std::fs::File;
+use std::io;
+use std::os::fd::{AsRawFd, OwnedFd};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// The protocol of Linux 6.18.
+const TOLD_SINCE: Version = Version(7, 45);
+
+/// Others may take a loop device that was free a moment ago: so many are tried.
+const ATTEMPTS: u32 = 16;
+
+/// sync(2) is heard until this is dropped.
+#[derive(Debug)]
+pub struct Listening {
+    /// Dropped first: the file system does not end while a sync(2) waits in it.
+    _ending: DropGuard,
+    _mount: OwnedFd,
+}
+
+struct Listener {
+    client: Client,
+    patience: Duration,
+    ending: CancellationToken,
+    runtime: Handle,
+    interrupts: Arc<Interrupts>,
+}
+
+impl Filesystem for Listener {
+    fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
+        match config.kernel_abi() >= TOLD_SINCE {
+            true => Ok(()),
+            false => Err(rustix::io::Errno::NOSYS.into()),
+        }
+    }
+
+    fn interrupt(&self, _request: &Request, unique: RequestId) {
+        self.interrupts.signal(unique);
+    }
+
+    fn syncfs(&self, request: &Request, reply: ReplyEmpty) {
+        let mut asked = self.interrupts.begin(request.unique(), request.pid());
+        let (client, patience) = (self.client.clone(), self.patience);
+        let ending = self.ending.clone();
+        self.runtime.spawn(async move {
+            tokio::select! {
+                failed = client.sync_shared(patience) => {
+                    // sync(2) has no errors. Who has the files open is told.
+                    for (inode, error) in failed {
+                        tracing::warn!("sync: inode {inode}: {error}");
+                    }
+                    reply.ok();
+                }
+                () = ending.cancelled() => reply.error(Errno::EIO),
+                () = asked.is_given_up() => reply.error(Errno::EINTR),
+            }
+        });
+    }
+}
+
+/// From now on sync(2) waits for the open files of a client, for `patience` at most. Blocks; to be called within a runtime.
+///
+/// # Errors
+/// This process is not root's or has no loop devices; the kernel is too old.
+pub fn listen(client: Client, patience: Duration) -> io::Result<Listening> {
+    let requests = open("/dev/fuse")?;
+    let mount = mount(&requests)?;
+    let ending = CancellationToken::new();
+    let listener = Listener {
+        ending: ending.clone(),
+        client,
+        patience,
+        runtime: Handle::current(),
+        interrupts: Arc::default(),
+    };
+    let session = Session::from_fd(
+        listener,
+        requests.into(),
+        SessionACL::All,
+        Config::default(),
+    )?;
+    // Its thread ends with the file system.
+    session.spawn()?;
+    Ok(Listening {
+        _ending: ending.drop_guard(),
+        _mount: mount,
+    })
+}
+
+fn open(device: &str) -> io::Result<File> {
+    File::options().read(true).write(true).open(device)
+}
+
+/// The kernel ends such a file system with a request, and nobody answers that in a process that is being killed. What is
+/// held by a mount ends after all files of the process were closed, `requests` among them; what is held by the context
+/// might end before. So the context is gone before the first request is answered, until which the last is not sent.
+fn mount(requests: &File) -> io::Result<OwnedFd> {
+    let context = fsopen("fuseblk", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    let (path, _device) = loop_device()?;
+    for (key, value) in [
+        ("source", path.as_str()),
+        ("fd", &requests.as_raw_fd().to_string()),
+        ("rootmode", "40000"),
+        ("user_id", "0"),
+        ("group_id", "0"),
+    ] {
+        fsconfig_set_string(&context, key, value)?;
+    }
+    fsconfig_set_flag(&context, "allow_other")?;
+    fsconfig_create(&context)?;
+    Ok(fsmount(
+        &context,
+        FsMountFlags::FSMOUNT_CLOEXEC,
+        MountAttrFlags::empty(),
+    )?)
+}
+
+/// An empty loop device, which is free again when nobody has it open, and its path.
+fn loop_device() -> io::Result<(String, File)> {
+    let control = open("/dev/loop-control")?;
+    // losetup(8) shows the name.
+    let nothing = memfd_create("quarry-sync", MemfdFlags::CLOEXEC)?;
+    // SAFETY: it consists of numbers.
+    let mut config: loop_config = unsafe { std::mem::zeroed() };
+    config.fd = nothing.as_raw_fd().cast_unsigned();
+    config.info.lo_flags = LO_FLAGS_AUTOCLEAR as u32;
+    for _ in 0..ATTEMPTS {
+        // SAFETY: this call takes no argument.
+        let number = checked(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE as _) })?;
+        let path = format!("/dev/loop{number}");
+        let device = open(&path)?;
+        // SAFETY: this one reads a `loop_config`.
+        match checked(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as _, &config) }) {
+            Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
+            done => return done.map(|_| (path, device)),
+        }
+    }
+    Err(io::ErrorKind::ResourceBusy.into())
+}
+
+fn checked(returned: i32) -> io::Result<i32> {
+    match returned {
+        -1 => Err(io::Error::last_os_error()),
+        number => Ok(number),
+    }
+}

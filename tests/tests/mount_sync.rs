@@ -1,0 +1,40 @@
+//! sync(2) means durable. It waits for every mount of the machine, so no test that stops one runs beside this.
+
+use anyhow::{Result, ensure};
+use quarry_tests::cluster::Dev;
+use quarry_tests::mounts::{Mount, is_linux_at_least};
+use quarry_tests::run::{tool, wait_until};
+use std::fs::File;
+use std::io::Write;
+
+/// Loop devices by which mounts hear of sync(2).
+fn listeners() -> Result<usize> {
+    Ok(tool("losetup", ["--all"])?.matches("quarry-sync").count())
+}
+
+#[test]
+fn what_was_written_before_sync_survives_a_killed_mount() -> Result<()> {
+    if !is_linux_at_least(6, 18) {
+        println!("skipped: this kernel tells no FUSE server of sync(2)");
+        return Ok(());
+    }
+    let scratch = tempfile::tempdir()?;
+    let mut dev = Dev::start(&scratch.path().join("cluster"), 3)?;
+    let before = listeners()?;
+    for len in [10, 5_000, 3_000_000] {
+        let mount = Mount::new(dev.quarry(["mount"]), &scratch.path().join("mount"))?;
+        // What is left alone for a second is stored anyway: the next sync(2) is to be quicker.
+        rustix::fs::sync();
+        let mut file = File::create(mount.at("open"))?;
+        file.write_all(&vec![7; len])?;
+        rustix::fs::sync();
+        mount.kill()?;
+        drop(file);
+        let found = dev.ok(["cat", "/open"])?.stdout;
+        ensure!(found == vec![7; len], "{} of {len} bytes", found.len());
+    }
+    wait_until("killed mounts leave no loop device", || {
+        Ok(listeners()? <= before)
+    })?;
+    dev.stop()
+}
