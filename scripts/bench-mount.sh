@@ -15,7 +15,7 @@ case ${QUARRY_BENCH:-full} in
 esac
 . scripts/env.sh
 quarry_build_setup
-quarry_install git fuse3
+quarry_install git fuse3 fio bsdextrautils
 cargo build --locked --release --workspace --bins
 cargo build --locked --release --workspace --examples
 quarry=$CARGO_TARGET_DIR/release/quarry
@@ -87,35 +87,43 @@ forget() { dd if="$1" iflag=nocache count=0 status=none; }
 status() { git -C "$1" status --short; }
 build() { CARGO_TARGET_DIR=$1/target cargo build --offline --quiet --manifest-path "$1/Cargo.toml"; }
 
+# Of a run of fio, a field of its terse output: 7 is KiB read a second, 48 the same written.
+by_fio() {
+  local field=$1
+  shift
+  fio --name=bench --minimal --fallocate=none "$@" | cut -d';' -f"$field" || { echo "bench-mount: fio $* failed" >&2; kill $$; }
+}
+streamed() { echo $(($(by_fio "$@" --bs=1M --size="${mib}M" --invalidate=0) / 1024)); }
+# The middle figure of five runs.
+median() { for _ in 1 2 3 4 5; do echo "$("$@")"; done | sort -g | sed -n 3p; }
+read_anew() { forget "$1" && streamed 7 --filename="$1" --rw=read; }
+build_anew() { rm -rf "$1/target" && took build "$1"; }
+
 set_found() { found[$1,$column]=$2; }
 
 for column in mount memory local; do
   echo "measuring: $column" >&2
   dir=$scratch/$column
   file=$dir/stream
-  set_found write "$(per_second "$mib" "$(took dd if="$bytes" of="$file" bs=1M conv=fsync status=none)")"
-  forget "$file"
-  dd if="$file" of=/dev/null bs=1M status=none
-  forget "$file"
-  set_found read "$(per_second "$mib" "$(took dd if="$file" of=/dev/null bs=1M status=none)")"
-  set_found again "$(per_second "$mib" "$(took dd if="$file" of=/dev/null bs=1M status=none)")"
+  set_found write "$(streamed 48 --filename="$file" --rw=write --end_fsync=1)"
+  set_found read "$(median read_anew "$file")"
+  set_found again "$(median streamed 7 --filename="$file" --rw=read)"
   rm "$file"
   set_found make "$("$calls" make "$dir/listed" "$listed")"
   ls -l "$dir/listed" >/dev/null
-  set_found ls "$(took ls -l "$dir/listed")"
+  set_found ls "$(median took ls -l "$dir/listed")"
   set_found stat "$("$calls" stat "$dir/listed" "$seconds")"
   set_found lookup "$("$calls" lookup "$dir/listed" "$seconds")"
   set_found untar "$(took tar -C "$dir" -xf "$scratch/made.tar")"
   status "$dir/repository" # It learns the inodes.
-  set_found git "$(took status "$dir/repository")"
-  set_found find "$(per_second "$tracked" "$(took find "$dir/repository/part")")"
-  set_found cargo "$(took build "$dir/crate")"
+  set_found git "$(median took status "$dir/repository")"
+  set_found find "$(per_second "$tracked" "$(median took find "$dir/repository/part")")"
+  set_found cargo "$(median build_anew "$dir/crate")"
   set_found sync "$("$calls" sync "$dir" "$seconds")"
 done
 echo "measuring: the library" >&2
 found[write,library]=$(per_second "$mib" "$(took "$quarry" put "$bytes" /stream)")
-"$quarry" cat /stream >/dev/null
-found[read,library]=$(per_second "$mib" "$(took "$quarry" cat /stream)")
+found[read,library]=$(per_second "$mib" "$(median took "$quarry" cat /stream)")
 found[sync,library]=$("$calls" sync-library /synced "$seconds")
 small=$scratch/made/small
 mkdir "$small"

@@ -116,13 +116,15 @@ check_git() {
 }
 
 check_cargo() {
-  cp -r third_party/fuser "$1/crate"
-  cd "$1/crate"
-  printf '\n[workspace]\n' >>Cargo.toml
-  export CARGO_TARGET_DIR=$1/target
-  cargo build --offline --quiet
+  git clone -q --depth 1 "file://$PWD" "$1/quarry"
+  cd "$1/quarry"
+  export CARGO_TARGET_DIR=$1/target CARGO_PROFILE_DEV_DEBUG=false
+  local build=(cargo build --offline -p quarry-cli --no-default-features --features client)
+  "${build[@]}" --quiet
+  # It runs from the mount, and reads its own source from the cluster.
+  "$1/target/debug/quarry" cat "${1#"$mount"}/quarry/Cargo.lock" | cmp - Cargo.lock
   # Whatever was built is newer than its source: nothing is built again.
-  [ -z "$(cargo build --offline -v 2>&1 | grep -E 'Compiling|Dirty')" ]
+  [ -z "$("${build[@]}" -v 2>&1 | grep -E 'Compiling|Dirty')" ]
 }
 
 check_sqlite() {

@@ -2,7 +2,7 @@
 # Compiles RocksDB once per machine and user, and prints the folder of the archive.
 #
 # The crate librocksdb-sys would compile it again for every new target folder and for
-# some changes of shared build dependencies: ten to twenty minutes on two cores. So it is compiled
+# some changes of shared build dependencies: twenty minutes and more on two cores. So it is compiled
 # here, from the version in Cargo.lock, into the cache, and every later build links that.
 set -euo pipefail
 cd "$(dirname "$0")/.."
