@@ -47,6 +47,7 @@ mounted='' breaking=''
 mount_it() {
   "$quarry" mount --foreground --allow-other "$mount" >"$scratch/ready" 2>>"$scratch/mount.log" &
   mounted=$!
+  echo "$mounted" >"$scratch/mounted"
   until grep -q ready "$scratch/ready"; do
     kill -0 "$mounted" || { cat "$scratch/mount.log" >&2; return 1; }
     sleep 0.1
@@ -59,6 +60,8 @@ kill_mount() {
 }
 finish() {
   [ -z "$breaking" ] || kill "$breaking" 2>/dev/null || true
+  # After an interruption it may have bytes for a cluster that never comes back, and sync(2) would wait for them.
+  [ -z "$mounted" ] || kill -KILL "$(cat "$scratch/mounted")" 2>/dev/null || true
   umount -l "$mount" 2>/dev/null || true
   "$quarry" dev stop --dir "$cluster" >/dev/null || true
   if [ -n "${failed:-}" ]; then
@@ -278,7 +281,6 @@ for half in "${halves[@]}"; do
     set +e
     (
       set -e
-      trap 'echo "$mounted" >"$scratch/mounted"' EXIT
       "check_$name" "$here" "$there"
     ) >"$there.log" 2>&1
     status=$?
