@@ -3,16 +3,19 @@
 use fuser::Request;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
+use rustix::thread::CapabilitySet;
 
 /// Who makes a system call, as the kernel says it with each request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asker {
-    /// Its user for files.
+    /// Its user for files. In a mount for containers the kernel may tell it only where something is made, else `u32::MAX`.
     pub uid: u32,
-    /// Its group for files.
+    /// Its group for files, in the same way.
     pub gid: u32,
     /// Its thread; 0 if that can not be seen from here.
     pub pid: u32,
+    /// The kernel says that this call takes set-id bits away. It does not say so of all that do.
+    pub loses_set_id: bool,
 }
 
 impl Asker {
@@ -22,6 +25,7 @@ impl Asker {
             uid: request.uid(),
             gid: request.gid(),
             pid: request.pid(),
+            loses_set_id: false,
         }
     }
 
@@ -34,11 +38,8 @@ impl Asker {
     /// only. They are not kept: a thread may change them from one call to the next.
     pub fn caller(&self) -> Caller {
         let mut gids = vec![Gid(self.gid)];
-        if !self.is_root() && self.pid != 0 {
-            let path = format!("/proc/{}/status", self.pid);
-            // Of one that is gone nobody waits for the answer.
-            let status = std::fs::read_to_string(path).unwrap_or_default();
-            gids.extend(groups(&status).filter(|gid| gid.0 != self.gid));
+        if !self.is_root() {
+            gids.extend(groups(&self.status()).filter(|gid| gid.0 != self.gid));
         }
         Caller {
             uid: Uid(self.uid),
@@ -47,13 +48,49 @@ impl Asker {
             opened: Vec::new(),
         }
     }
+
+    /// Whether its thread is in a group.
+    pub fn is_in(&self, gid: Gid) -> bool {
+        let status = self.status();
+        let for_files = field(&status, "Gid:").nth(3);
+        self.gid == gid.0
+            || for_files.is_some_and(|own| own.parse() == Ok(gid.0))
+            || groups(&status).any(|other| other == gid)
+    }
+
+    /// Whether its thread has a capability, and not only in a user namespace of its own. Of those who can not be seen root has all.
+    pub fn has(&self, capability: CapabilitySet) -> bool {
+        let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/user")).ok();
+        let status = self.status();
+        let Some(effective) = field(&status, "CapEff:").next() else {
+            return self.is_root();
+        };
+        u64::from_str_radix(effective, 16).is_ok_and(|bits| bits & capability.bits() != 0)
+            && namespace(&self.pid.to_string()) == namespace("self")
+    }
+
+    /// Whether a file keeps its set-id bits when this one changes its contents.
+    pub fn keeps_set_id(&self) -> bool {
+        !self.loses_set_id && self.has(CapabilitySet::FSETID)
+    }
+
+    /// /proc/PID/status; empty if the thread can not be seen, or is gone.
+    fn status(&self) -> String {
+        // The name of a program is any bytes.
+        let status = std::fs::read(format!("/proc/{}/status", self.pid)).unwrap_or_default();
+        String::from_utf8_lossy(&status).into_owned()
+    }
 }
 
-/// The supplementary groups in /proc/PID/status.
+/// The words of a line of /proc/PID/status.
+fn field<'a>(status: &'a str, name: &str) -> std::str::SplitWhitespace<'a> {
+    let line = status.lines().find_map(|line| line.strip_prefix(name));
+    line.unwrap_or_default().split_whitespace()
+}
+
+/// The supplementary groups there.
 fn groups(status: &str) -> impl Iterator<Item = Gid> {
-    let line = status.lines().find_map(|line| line.strip_prefix("Groups:"));
-    let words = line.unwrap_or_default().split_whitespace();
-    words.filter_map(|word| word.parse().ok())
+    field(status, "Groups:").filter_map(|word| word.parse().ok())
 }
 
 #[cfg(test)]
@@ -72,7 +109,12 @@ mod tests {
     #[test]
     fn a_caller_has_its_own_group_first_and_root_passes() {
         let pid = std::process::id();
-        let asker = |uid, gid| Asker { uid, gid, pid };
+        let asker = |uid, gid| Asker {
+            uid,
+            gid,
+            pid,
+            loses_set_id: false,
+        };
         let caller = asker(12, 34).caller();
         assert_eq!((caller.uid, caller.gids[0]), (Uid(12), Gid(34)));
         assert!(!caller.superuser);

@@ -133,7 +133,7 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
     }
     if options.allow_other && !is_root {
         return Err(unfit(
-            "--allow-other is for mounts by root: others would act as the user of the client file"
+            "--allow-other (and so -o containers) is for mounts by root: others would act as the user of the client file"
                 .to_owned(),
         ));
     }

@@ -16,6 +16,8 @@ pub struct MountOptions {
     pub read_only: Option<bool>,
     /// Not only whoever mounts it may use it.
     pub allow_other: bool,
+    /// With that: the kernel alone checks permissions, so that capabilities, user namespaces and id-mapped mounts count.
+    pub containers: bool,
     /// After so long an operation that waits for the cluster fails; never if left out.
     pub timeout: Option<Duration>,
     /// How long the kernel may believe names and attributes, whatever others change; left out, it is told of that.
@@ -119,7 +121,7 @@ const OF_MOUNT: [&str; 19] = [
 ];
 
 /// What may stand in `-o`, for an error.
-const KNOWN: &str = "ro, allow_other, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, cache=SIZE, \
+const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, suid, nodev, \
      noexec, noatime, nodiratime, sync, and what mount(8) understands itself";
 
@@ -181,6 +183,7 @@ impl MountOptions {
         match (name, value) {
             ("ro", None) => self.read_only = Some(true),
             ("allow_other", None) => self.allow_other = true,
+            ("containers", None) => (self.containers, self.allow_other) = (true, true),
             ("rw", None) => self.read_only = Some(false),
             ("suid", None) => self.no_suid = Some(false),
             ("nosuid", None) => self.no_suid = Some(true),

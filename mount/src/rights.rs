@@ -13,6 +13,9 @@ pub enum Rights {
     /// Each request is its caller's, as root mounts with an admin's client file: uids and gids are the same here as in the
     /// cluster, the kernel checks permissions, and the cluster checks changes once more.
     Callers,
+    /// The same, but the kernel alone checks (`-o containers`). It does not tell why it allows something, and the cluster would
+    /// refuse what rests on capabilities, user namespaces, id-mapped mounts, or on the rights of who mounted an overlay.
+    Containers,
     /// Whoever uses the mount acts as the user of the client file, and the cluster checks its permissions.
     One(One),
 }
@@ -54,13 +57,23 @@ impl Rights {
 
     /// Whether the kernel is to check permissions by the modes and owners that it is told.
     pub fn are_the_kernels(&self) -> bool {
-        matches!(self, Rights::Callers)
+        matches!(self, Rights::Callers | Rights::Containers)
+    }
+
+    /// Whether nobody checks them again.
+    pub fn are_the_kernels_alone(&self) -> bool {
+        matches!(self, Rights::Containers)
+    }
+
+    /// Whether a caller is a superuser to the cluster, once the kernel has let it pass.
+    pub fn is_trusted(&self, asker: Asker) -> bool {
+        self.are_the_kernels_alone() || self.are_the_kernels() && asker.is_root()
     }
 
     /// Whether the cluster lets the mount itself do everything: it need not be asked who may read what.
     pub fn are_an_admins(&self) -> bool {
         match self {
-            Rights::Callers => true,
+            Rights::Callers | Rights::Containers => true,
             Rights::One(one) => one.user.superuser,
         }
     }
@@ -69,6 +82,12 @@ impl Rights {
     pub fn client(&self, client: &Client, asker: Asker) -> Client {
         match self {
             Rights::Callers => client.act_as(asker.caller()),
+            Rights::Containers => client.act_as(Caller {
+                uid: Uid(asker.uid),
+                gids: vec![Gid(asker.gid)],
+                superuser: true,
+                opened: Vec::new(),
+            }),
             Rights::One(_) => client.clone(),
         }
     }
@@ -76,7 +95,7 @@ impl Rights {
     /// The owner and the group as they are shown on this machine.
     pub fn shown(&self, attr: &Attr) -> (u32, u32) {
         match self {
-            Rights::Callers => (attr.uid.0, attr.gid.0),
+            Rights::Callers | Rights::Containers => (attr.uid.0, attr.gid.0),
             Rights::One(one) => (one.uid(attr.uid.0), one.gid(attr.gid.0)),
         }
     }
@@ -84,7 +103,7 @@ impl Rights {
     /// Owners to be set, which were named as they are on this machine.
     pub fn meant(&self, set: SetAttr) -> SetAttr {
         match self {
-            Rights::Callers => set,
+            Rights::Callers | Rights::Containers => set,
             Rights::One(one) => SetAttr {
                 uid: set.uid.map(|uid| Uid(one.uid(uid.0))),
                 gid: set.gid.map(|gid| Gid(one.gid(gid.0))),

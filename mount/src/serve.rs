@@ -90,10 +90,13 @@ pub async fn mount(
         rustix::process::geteuid().as_raw(),
         rustix::process::getegid().as_raw(),
     );
-    let rights = Rights::find(&client, local).await?;
+    let rights = match Rights::find(&client, local).await? {
+        Rights::Callers if options.containers => Rights::Containers,
+        rights => rights,
+    };
     if options.allow_other && !rights.are_the_kernels() {
         let text = format!(
-            "--allow-other takes an admin's client file, since each caller acts as itself; '{}' is no admin: mount it without, \
+            "--allow-other (and so -o containers) takes an admin's client file, since each caller acts as itself; '{}' is no admin: mount it without, \
              or with another client file (--cluster FILE)",
             client.file().user
         );

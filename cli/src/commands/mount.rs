@@ -57,9 +57,9 @@ pub struct Mount {
     foreground: bool,
     /// As mount(8) has them: ro, allow_other, subdir=DIR, cluster=FILE, timeout=SECONDS, strict (believe nothing that was asked
     /// before), ttl=SECONDS (believe names and attributes for so long, whatever others change), cache=SIZE, cache_dir=DIR:SIZE,
-    /// log=FILE (else the system's log), suid (set-user-id programs
-    /// run as such, for root with an admin's client file), nodev,
-    /// noexec, sync, remount
+    /// log=FILE (else the system's log), containers (allow_other, and this machine alone checks permissions: for user namespaces,
+    /// id-mapped mounts, overlays, and capabilities of others than root), suid (set-user-id programs run as such, for root with an
+    /// admin's client file), nodev, noexec, sync, remount
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// What /proc/mounts shows, and what is mounted if nothing else says so

@@ -8,7 +8,7 @@ use crate::errno::Answer;
 use fuser::{FileHandle, INodeNo, TimeOrNow};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::{Attr, SetAttr, SetTime};
+use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime};
 use std::time::Instant;
 
 const SET_UID: u16 = 0o4000;
@@ -90,13 +90,16 @@ impl Core {
                 let client = self.rights.client(&self.client, asker);
                 let file = self.client.shared_if_open(inode);
                 if let Some(file) = &file
-                    && asker.is_root()
-                    && self.rights.are_the_kernels()
+                    && self.rights.is_trusted(asker)
                     && let Some(attr) = file.set_attr_later(&set).await?
                 {
                     return Ok(attr);
                 }
                 self.settle(inode).await?;
+                if self.rights.are_the_kernels_alone() && (set.uid.is_some() || set.gid.is_some()) {
+                    // The cluster would leave as much of the set-id bits as it leaves to root.
+                    self.wrote(asker, inode).await?;
+                }
                 // A time that is set is not to be changed by bytes that were written before.
                 let attr = match (set.mtime, file) {
                     (Some(_), Some(file)) if self.writes_as_itself(asker, inode) => {
@@ -127,7 +130,7 @@ impl Core {
     fn writes_as_itself(&self, asker: Asker, inode: InodeId) -> bool {
         let mode = self.inodes.mode(inode, self.ttl.attributes);
         let has_none = mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0);
-        asker.is_root() || !self.rights.are_the_kernels() || has_none
+        self.rights.is_trusted(asker) || !self.rights.are_the_kernels() || has_none
     }
 
     /// Cuts or extends a file. One that is open to be written to may be, whatever its mode says by now.
@@ -150,17 +153,15 @@ impl Core {
         self.without_privileges(asker, attr).await
     }
 
-    /// A file whose contents were changed by somebody but root runs as another user or group no more. The cluster sees to
+    /// A file whose contents were changed without CAP_FSETID runs as another user or group no more. The cluster sees to
     /// that where it knows who wrote; contents of a mount for everybody are written by the mount.
     pub async fn without_privileges(&self, asker: Asker, attr: Attr) -> Answer<Attr> {
-        if asker.is_root() || attr.mode & (SET_UID | SET_GID) == 0 || !self.rights.are_the_kernels()
-        {
+        let has_some = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
+        if !has_some || !self.rights.are_the_kernels() || asker.keeps_set_id() {
             return Ok(attr);
         }
         let mut mode = attr.mode & !SET_UID;
-        if mode & SET_GID != 0
-            && (mode & GROUP_RUNS != 0 || !asker.caller().gids.contains(&attr.gid))
-        {
+        if mode & SET_GID != 0 && (mode & GROUP_RUNS != 0 || !asker.is_in(attr.gid)) {
             mode &= !SET_GID;
         }
         if mode == attr.mode {
@@ -184,7 +185,7 @@ impl Core {
             .attr(inode, Instant::now())
             .map(|attr| attr.mode);
         let mode = known.or_else(|| self.inodes.mode(inode, self.ttl.attributes));
-        if asker.is_root() || mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) {
+        if mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) || asker.keeps_set_id() {
             return Ok(());
         }
         let attr = self.client.stat_inode(inode).await?;

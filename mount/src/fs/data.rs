@@ -50,7 +50,7 @@ impl Core {
 
     pub async fn write(
         &self,
-        asker: Asker,
+        mut asker: Asker,
         open: Arc<OpenFile>,
         offset: u64,
         bytes: Bytes,
@@ -59,12 +59,13 @@ impl Core {
         let (len, came_at) = (bytes.len() as u32, Instant::now());
         // As it is now: fcntl(2) changes it.
         let appends = open_flags & libc::O_APPEND != 0;
-        // First: whoever is killed in between has changed nothing.
-        if flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID) {
-            self.wrote(asker, open.file.inode()).await?;
-        }
         // Pages of a mapping are where they are, whatever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        // First: whoever is killed in between has changed nothing. Through an overlay the kernel judges by who mounted that.
+        asker.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        if asker.loses_set_id || !is_page && self.rights.are_the_kernels_alone() {
+            self.wrote(asker, open.file.inode()).await?;
+        }
         match appends && !is_page {
             true => {
                 let inode = open.file.inode();

@@ -2,7 +2,7 @@
 
 use crate::core::Core;
 use crate::ttl::Ttl;
-use fuser::{InitFlags, KernelConfig};
+use fuser::{InitFlags, KernelConfig, Version};
 use std::sync::atomic::Ordering;
 
 /// A write of the kernel has at most so many bytes; a longer one of a program is several.
@@ -11,6 +11,9 @@ const WRITE_LEN_MAX: u32 = 1 << 20;
 /// Requests of the kernel itself, read-ahead above all, that may wait at a time. Those for bytes that nobody has now wait for long, and others
 /// are not to wait for them; the client takes care of the room in memory.
 const BACKGROUND_MAX: u16 = 1_024;
+
+/// The protocol of Linux 6.1. Older ones may leave it to the file system who makes set-group-id files.
+const CHECKS_ALL_SINCE: Version = Version(7, 37);
 
 /// What the kernel is asked to do, where it can.
 ///
@@ -37,6 +40,16 @@ pub fn init(core: &Core, config: &mut KernelConfig) -> std::io::Result<()> {
     if core.rights.are_the_kernels() {
         // With it the kernel checks permissions itself.
         wanted.push(InitFlags::FUSE_POSIX_ACL);
+        wanted.push(InitFlags::FUSE_SETXATTR_EXT);
+    }
+    if core.rights.are_the_kernels_alone() {
+        if config.kernel_abi() < CHECKS_ALL_SINCE {
+            return Err(std::io::Error::other(
+                "-o containers takes Linux 6.1 or newer",
+            ));
+        }
+        // With it the kernel tells who calls only where something is made.
+        wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
     }
     // Else what is mounted below a name would be taken away when it is to be looked up again.
     let can_expire = config

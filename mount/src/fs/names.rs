@@ -171,7 +171,7 @@ impl Core {
     async fn settle_named(&self, asker: Asker, parent: InodeId, name: &[u8]) -> Answer<()> {
         let found = self.client.known().name(parent, name, Instant::now());
         match found.flatten() {
-            Some(inode) if !asker.is_root() => self.settle(inode).await,
+            Some(inode) if !self.rights.is_trusted(asker) => self.settle(inode).await,
             _ => Ok(()),
         }
     }

@@ -135,12 +135,14 @@ impl Core {
             Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {
                 // Somebody else made it since the kernel looked.
                 let attr = self.client.lookup(parent, name).await?;
-                if attr.kind != FileKind::File {
-                    // The kernel looks again, and finds what it is.
+                let want = Want::of_open(flags).bits();
+                let is_owners = attr.uid.0 == asker.uid && (attr.mode >> 6) as u8 & want == want;
+                if attr.kind != FileKind::File || self.rights.are_the_kernels_alone() && !is_owners
+                {
+                    // The kernel looks again, and finds what it is and who may open it.
                     return Err(Errno::ESTALE.into());
                 }
                 // As its own mode says, which the kernel has not looked at.
-                let want = Want::of_open(flags).bits();
                 self.settle(attr.inode).await?;
                 client.check_access(attr.inode, want).await?;
                 let number = self.inodes.number(attr.inode);

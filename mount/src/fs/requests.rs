@@ -580,9 +580,11 @@ impl Filesystem for FileSystem {
         value: &[u8],
         flags: i32,
         _position: u32,
+        kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let (asker, name, value) = (Asker::of(request), owned(name), value.to_vec());
+        let (mut asker, name, value) = (Asker::of(request), owned(name), value.to_vec());
+        asker.loses_set_id = kill_sgid;
         let work = move |core: Arc<Core>| async move {
             core.setxattr(asker, number, &name, &value, flags).await
         };

@@ -8,7 +8,8 @@ use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::XattrMode;
+use quarry_common::wire::meta::{Caller, XattrMode};
+use rustix::thread::CapabilitySet;
 use std::time::Instant;
 
 /// The number of the process of a mount, for `quarry umount`. In no list; answered without asking the cluster, so that it is
@@ -117,9 +118,9 @@ impl Core {
         }
         let (client, inode) = self.seen(number);
         let names = client.list_xattr_inode(inode).await?;
-        let seen = names
-            .iter()
-            .filter(|name| asker.is_root() || !name.starts_with(TRUSTED));
+        let seen = names.iter().filter(|name| {
+            !name.starts_with(TRUSTED) || asker.is_root() || asker.has(CapabilitySet::SYS_ADMIN)
+        });
         Ok(seen.flat_map(|name| [name, &b"\0"[..]].concat()).collect())
     }
 
@@ -138,7 +139,6 @@ impl Core {
             0 => XattrMode::Set,
             _ => return Err(Errno::EINVAL.into()),
         };
-        let client = self.rights.client(&self.client, asker);
         let inode = self.present(number)?;
         let acl = match is_acl(name) {
             true => Some(self.rights.acl(value)?),
@@ -146,6 +146,16 @@ impl Core {
         };
         let value = acl.as_deref().unwrap_or(value);
         self.settle(inode).await?;
+        let client = match asker.loses_set_id && self.rights.is_trusted(asker) {
+            // An owner who is in no group sets the list and loses the set-group-id bit, in one step.
+            true => self.client.act_as(Caller {
+                uid: self.client.stat_inode(inode).await?.uid,
+                gids: Vec::new(),
+                superuser: false,
+                opened: Vec::new(),
+            }),
+            false => self.rights.client(&self.client, asker),
+        };
         client.set_xattr_inode(inode, name, value, mode).await?;
         self.check_search_right(inode).await;
         self.inodes.forget_noted(inode);

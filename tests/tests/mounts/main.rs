@@ -28,7 +28,7 @@ use quarry_tests::generator::{Scale, make};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::tool;
-use rules::rules;
+use rules::{rules, rules_of_containers};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
@@ -227,6 +227,26 @@ fn directories_show_their_snapshots() -> Result<()> {
     let mut dev = Dev::start(&at("cluster"), 1)?;
     let mount = mounted(&dev, &at("mount"), &[])?;
     snapshots::snapshots(&dev, scratch.path(), &mount)?;
+    mount.end()?;
+    dev.stop()
+}
+
+#[test]
+fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
+    let mut dev = Dev::start(&disk.path().join("cluster"), 1)?;
+    let mount = mounted(&dev, &scratch.path().join("one"), &["-o", "containers"])?;
+    let local = disk.path().join("local");
+    fs::create_dir(&local)?;
+    rules_of_containers(&local, mount.path())?;
+    let untold = mounted(
+        &dev,
+        &scratch.path().join("untold"),
+        &["-o", "containers,ttl=60"],
+    )?;
+    rights::what_another_has_just_made_is_opened_by_its_mode(&mount, &untold)?;
+    untold.end()?;
     mount.end()?;
     dev.stop()
 }

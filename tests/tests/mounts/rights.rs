@@ -1,5 +1,6 @@
 //! Rights: what the cluster says of access control lists is what a local disk does; and what is open in a user's mount stays so.
 
+use crate::rules::as_user;
 use crate::told;
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
@@ -288,6 +289,34 @@ fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -
         finds(true, "the user's next chmod")?;
         chown(&theirs, Some(0), None)?;
         finds(false, "it became root's")?;
+    }
+    Ok(())
+}
+
+/// A kernel that believes a name to be free asks to make the file, and checks nothing of the one that is there.
+pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, untold: &Mount) -> Result<()> {
+    let dir = untold.at("just made");
+    fs::create_dir(&dir)?;
+    set_mode(&dir, 0o777)?;
+    for (owner, mode, may) in [
+        (0, 0o644, false),
+        (0, 0o666, true),
+        (4321, 0o600, true),
+        (4321, 0o400, false),
+    ] {
+        let name = format!("{owner}-{mode:o}");
+        ensure!(!dir.join(&name).exists());
+        let file = one.at("just made").join(&name);
+        fs::write(&file, "old")?;
+        chown(&file, Some(owner), None)?;
+        set_mode(&file, mode)?;
+        let said = as_user(&dir, "4321", "", &format!("printf new > {name}"))?;
+        let text = fs::read_to_string(&file)?;
+        ensure!(
+            text == if may { "new" } else { "old" },
+            "{name}: {text:?}, {said}"
+        );
+        ensure!(may || said.contains("Permission denied"), "{name}: {said}");
     }
     Ok(())
 }

@@ -2,9 +2,12 @@
 //! outcome, down to the errno.
 
 mod acls;
+mod containers;
 mod contents;
 mod names;
 mod rights;
+
+pub use rights::as_user;
 
 use anyhow::{Result, ensure};
 use std::fmt::{Debug, Write as _};
@@ -37,7 +40,7 @@ type Rule = fn(&Path, &mut Found) -> Result<()>;
 
 /// Runs all rules in both directories, each in one of its own.
 pub fn rules(local: &Path, mount: &Path) -> Result<()> {
-    let all: [(&str, Rule); 17] = [
+    let all: [(&str, Rule); 18] = [
         ("names", names::names),
         ("renames", names::renames),
         ("links", names::links),
@@ -50,12 +53,29 @@ pub fn rules(local: &Path, mount: &Path) -> Result<()> {
         ("programs that run", contents::running),
         ("permissions", rights::permissions),
         ("set-id", rights::set_id),
+        ("unusual callers", rights::unusual_callers),
         ("given away", rights::given_away),
         ("copies", contents::copies),
         ("access times", contents::access_times),
         ("capabilities", rights::capabilities),
         ("access control lists", acls::acls),
     ];
+    compare(local, mount, &all)
+}
+
+/// The same in a mount for containers, and what holds only there.
+pub fn rules_of_containers(local: &Path, mount: &Path) -> Result<()> {
+    rules(local, mount)?;
+    let more: [(&str, Rule); 4] = [
+        ("a user with capabilities", containers::capable_user),
+        ("a user namespace", containers::user_namespace),
+        ("an id-mapped mount", containers::id_mapped),
+        ("overlays", containers::overlay),
+    ];
+    compare(local, mount, &more)
+}
+
+fn compare(local: &Path, mount: &Path, all: &[(&str, Rule)]) -> Result<()> {
     let mut differences = String::new();
     for (name, rule) in all {
         let run = |at: &Path| -> Result<String> {

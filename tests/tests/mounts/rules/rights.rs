@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// What a shell says that runs as another user, in a directory that is everybody's.
-pub(super) fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Result<String> {
+pub fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Result<String> {
     let mut command = Command::new("setpriv");
     command.args(["--reuid", user, "--regid", user]);
     match groups {
@@ -136,6 +136,31 @@ pub fn set_id(dir: &Path, found: &mut Found) -> Result<()> {
                 );
             }
         }
+    }
+    Ok(())
+}
+
+/// A program whose name the kernel cuts within a letter has its groups; root without CAP_FSETID loses set-id bits.
+pub fn unusual_callers(dir: &Path, found: &mut Found) -> Result<()> {
+    as_user(
+        dir,
+        "0",
+        "",
+        "chgrp 77 . && chmod 775 . && cp /bin/sh архиватор",
+    )?;
+    found.is(
+        "groups",
+        as_user(dir, "4321", "77", "./архиватор -c ': > new'")?,
+    );
+    for script in [
+        "echo x >> file",
+        "truncate -s 1 file",
+        "setfacl -m u:1:r file",
+    ] {
+        let all = format!(
+            "touch file; chgrp 5 file; chmod 6755 file; setpriv --bounding-set -fsetid --inh-caps -all sh -c '{script}'; stat -c %a file"
+        );
+        found.is(script, as_user(dir, "0", "", &all)?);
     }
     Ok(())
 }
