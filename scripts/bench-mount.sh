@@ -93,7 +93,8 @@ by_fio() {
   shift
   fio --name=bench --minimal --fallocate=none "$@" | cut -d';' -f"$field" || { echo "bench-mount: fio $* failed" >&2; kill $$; }
 }
-streamed() { echo $(($(by_fio "$@" --bs=1M --size="${mib}M" --invalidate=0) / 1024)); }
+# Into a buffer that does not begin with a page some processors copy at a fifth of their speed.
+streamed() { echo $(($(by_fio "$@" --iomem_align=4096 --bs=1M --size="${mib}M" --invalidate=0) / 1024)); }
 # The middle figure of five runs.
 median() { for _ in 1 2 3 4 5; do echo "$("$@")"; done | sort -g | sed -n 3p; }
 read_anew() { forget "$1" && streamed 7 --filename="$1" --rw=read; }
@@ -108,6 +109,8 @@ for column in mount memory local; do
   set_found write "$(streamed 48 --filename="$file" --rw=write --end_fsync=1)"
   set_found read "$(median read_anew "$file")"
   set_found again "$(median streamed 7 --filename="$file" --rw=read)"
+  # Of the local disk that would be no read from memory.
+  [ $column = local ] || set_found direct "$(median streamed 7 --filename="$file" --rw=read --direct=1)"
   rm "$file"
   set_found make "$("$calls" make "$dir/listed" "$listed")"
   ls -l "$dir/listed" >/dev/null
@@ -124,6 +127,7 @@ done
 echo "measuring: the library" >&2
 found[write,library]=$(per_second "$mib" "$(took "$quarry" put "$bytes" /stream)")
 found[read,library]=$(per_second "$mib" "$(median took "$quarry" cat /stream)")
+found[direct,library]=${found[read,library]}
 found[sync,library]=$("$calls" sync-library /synced "$seconds")
 small=$scratch/made/small
 mkdir "$small"
@@ -144,6 +148,7 @@ found[small,local]=$(per_second $((listed / 20)) "$(took tar -cf "$scratch/small
   done <<'ROWS'
 write|write a file, synced|MiB/s|library|>= 0.85
 read|read it, from the servers' memory|MiB/s|library|>= 0.80
+direct|the same with O_DIRECT|MiB/s|library|>= 0.80
 again|read it again, from this machine's|MiB/s|memory|>= 0.90
 stat|attributes of one file|/s|memory|>= 0.90
 lookup|attributes of all files, in turns|/s|memory|>= 0.90
