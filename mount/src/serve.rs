@@ -113,6 +113,8 @@ pub async fn mount(
     }
     let reads_count = !options.no_atime && options.read_only != Some(true);
     let inodes = Arc::new(Inodes::new(root.inode));
+    // The kernel knows it without asking.
+    inodes.add_lookup(&root);
     let core = Arc::new(Core {
         client,
         rights,

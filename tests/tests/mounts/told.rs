@@ -400,6 +400,10 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
         let leader = leader.and_then(|server| server["server"].as_u64());
         let name = format!("meta-{}", leader.context("one leads")?);
         dev.dev(&["kill", &name])?;
+        // The kernel knows the root without a lookup.
+        fs::set_permissions(one.path(), Permissions::from_mode(0o750 + round))?;
+        let root = mode(other.path())?;
+        ensure!(root == 0o750 + round, "the root has {root:o}");
         fs::set_permissions(one.at("file"), Permissions::from_mode(0o600 + round))?;
         ensure!(mode(&seen)? == 0o600 + round, "{:o}", mode(&seen)?);
         fs::write(one.at(format!("{round}")), "new")?;
