@@ -1,11 +1,17 @@
 //! Who makes a system call.
 
-use fuser::Request;
+use fuser::{Errno, Request};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::Caller;
 use rustix::thread::CapabilitySet;
+use std::ops::Range;
+
+/// In place of a user or group that the kernel does not tell.
+const UNTOLD: u32 = u32::MAX;
 
 /// Who makes a system call, as the kernel says it with each request.
+///
+/// What its thread may do is to be asked before the request waits: once the caller is killed, its number may be a set-user-id program's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asker {
     /// Its user for files. In a mount for containers the kernel may tell it only where something is made, else `u32::MAX`.
@@ -39,7 +45,7 @@ impl Asker {
     pub fn caller(&self) -> Caller {
         let mut gids = vec![Gid(self.gid)];
         if !self.is_root() {
-            gids.extend(groups(&self.status()).filter(|gid| gid.0 != self.gid));
+            gids.extend(groups(&status(self.pid)).filter(|gid| gid.0 != self.gid));
         }
         Caller {
             uid: Uid(self.uid),
@@ -51,22 +57,34 @@ impl Asker {
 
     /// Whether its thread is in a group.
     pub fn is_in(&self, gid: Gid) -> bool {
-        let status = self.status();
+        let status = status(self.pid);
         let for_files = field(&status, "Gid:").nth(3);
         self.gid == gid.0
             || for_files.is_some_and(|own| own.parse() == Ok(gid.0))
             || groups(&status).any(|other| other == gid)
     }
 
-    /// Whether its thread has a capability, and not only in a user namespace of its own. Of those who can not be seen root has all.
+    /// Before something is made for it, where the kernel has not seen to that.
+    ///
+    /// # Errors
+    /// `EOVERFLOW`: it is nobody in an id-mapped mount.
+    pub fn check_mapped(&self) -> Result<(), Errno> {
+        match self.uid == UNTOLD || self.gid == UNTOLD {
+            true => Err(Errno::EOVERFLOW),
+            false => Ok(()),
+        }
+    }
+
+    /// Whether it is root and has a capability, not only in a user namespace of its own. Root that can not be seen has all.
     pub fn has(&self, capability: CapabilitySet) -> bool {
+        if self.uid != UNTOLD && !self.is_root() {
+            return false;
+        }
         let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/user")).ok();
-        let status = self.status();
-        let Some(effective) = field(&status, "CapEff:").next() else {
-            return self.is_root();
-        };
-        u64::from_str_radix(effective, 16).is_ok_and(|bits| bits & capability.bits() != 0)
-            && namespace(&self.pid.to_string()) == namespace("self")
+        match capabilities(&status(self.pid)).zip(namespace(&self.pid.to_string())) {
+            Some((all, its)) => all.contains(capability) && Some(its) == namespace("self"),
+            None => self.is_root(),
+        }
     }
 
     /// Whether a file keeps its set-id bits when this one changes its contents.
@@ -74,12 +92,47 @@ impl Asker {
         !self.loses_set_id && self.has(CapabilitySet::FSETID)
     }
 
-    /// /proc/PID/status; empty if the thread can not be seen, or is gone.
-    fn status(&self) -> String {
-        // The name of a program is any bytes.
-        let status = std::fs::read(format!("/proc/{}/status", self.pid)).unwrap_or_default();
-        String::from_utf8_lossy(&status).into_owned()
+    /// The users whose files its thread may treat as its own: its user, and all of its namespace if it has the capabilities.
+    pub fn owners(&self) -> Vec<Range<u32>> {
+        let range = |first: &str, count: &str| {
+            let first: u32 = first.parse().ok()?;
+            Some(first..first.checked_add(count.parse().ok()?)?)
+        };
+        let status = status(self.pid);
+        let Some(all) = capabilities(&status) else {
+            return Vec::new();
+        };
+        if !all.intersects(CapabilitySet::FOWNER | CapabilitySet::CHOWN) {
+            return Vec::from_iter(
+                field(&status, "Uid:")
+                    .nth(3)
+                    .and_then(|own| range(own, "1")),
+            );
+        }
+        let map = std::fs::read_to_string(format!("/proc/{}/uid_map", self.pid));
+        let outside = |line: &str| {
+            let mut words = line.split_whitespace().skip(1);
+            range(words.next()?, words.next()?)
+        };
+        map.unwrap_or_default()
+            .lines()
+            .filter_map(outside)
+            .collect()
     }
+}
+
+/// /proc/PID/status of a thread; empty if it can not be seen, or is gone.
+pub fn status(thread: u32) -> String {
+    // The name of a program is any bytes.
+    let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
+    String::from_utf8_lossy(&status).into_owned()
+}
+
+/// The effective capabilities there; not those of a thread of the kernel, which has no memory and acts for others.
+fn capabilities(status: &str) -> Option<CapabilitySet> {
+    field(status, "VmSize:").next()?;
+    let bits = u64::from_str_radix(field(status, "CapEff:").next()?, 16);
+    bits.ok().map(CapabilitySet::from_bits_retain)
 }
 
 /// The words of a line of /proc/PID/status.

@@ -2,7 +2,7 @@
 
 use crate::remembered::Remembered;
 use fuser::INodeNo;
-use quarry_common::ids::{InodeId, Version};
+use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::wire::meta::Attr;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -37,6 +37,8 @@ struct Known {
     xattrs: HasXattrs,
     /// The version of the contents that is the oldest of which it was told: it may have ignored all others.
     contents: Version,
+    /// The owner that it was told at a version of the inode, unless it was told another since: it may have ignored that.
+    owner: Option<(Uid, Version)>,
     /// When it was told last, if that is so still.
     noted_at: Option<Instant>,
     /// By which name the kernel was told of it last so that it believes that for long, and its attributes too.
@@ -45,6 +47,15 @@ struct Known {
     pages: Pages,
     /// When they were dropped last.
     dropped_at: Option<Instant>,
+}
+
+impl Known {
+    fn note(&mut self, attr: &Attr) {
+        (self.mode, self.xattrs) = (attr.mode, HasXattrs::of(attr));
+        self.noted_at = Some(Instant::now());
+        self.owner
+            .take_if(|(uid, at)| attr.uid != *uid && attr.modified_at >= *at);
+    }
 }
 
 /// A name in a directory during one watch, as a number. That two share one costs a question.
@@ -137,15 +148,15 @@ impl Inodes {
             mode,
             xattrs,
             contents: attr.data_version,
+            owner: Some((attr.uid, attr.modified_at)),
             noted_at: None,
             believed_by: None,
             pages: Pages::None,
             dropped_at: None,
         };
         let entry = known.add_lookup(attr.inode, new);
-        (entry.mode, entry.xattrs) = (mode, xattrs);
+        entry.note(attr);
         entry.contents = entry.contents.min(attr.data_version);
-        entry.noted_at = Some(Instant::now());
     }
 
     /// A name in a directory during a watch, until names are taken from the kernel for others.
@@ -178,9 +189,20 @@ impl Inodes {
     /// The kernel is told attributes of what it knows.
     pub fn note(&self, attr: &Attr) {
         if let Some(known) = self.known().get_mut(&attr.inode) {
-            (known.mode, known.xattrs) = (attr.mode, HasXattrs::of(attr));
-            known.noted_at = Some(Instant::now());
+            known.note(attr);
         }
+    }
+
+    /// It is told them as the answer to setting some, which it never ignores.
+    pub fn note_owner(&self, attr: &Attr) {
+        if let Some(known) = self.known().get_mut(&attr.inode) {
+            known.owner = Some((attr.uid, attr.modified_at));
+        }
+    }
+
+    /// Whom the kernel takes for the owner, if that is sure.
+    pub fn owner(&self, inode: InodeId) -> Option<Uid> {
+        Some(self.known().get(&inode)?.owner?.0)
     }
 
     /// Whether the kernel was told attributes of no older contents than these.

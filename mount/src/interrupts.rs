@@ -136,10 +136,8 @@ pub async fn has_ended(thread: u32) {
 
 /// Whether a thread is being killed, or is no more.
 fn is_being_killed(thread: u32) -> bool {
-    match std::fs::read_to_string(format!("/proc/{thread}/status")) {
-        Ok(status) => pending_signals(&status) & KILLED != 0,
-        Err(_) => true,
-    }
+    let status = crate::caller::status(thread);
+    status.is_empty() || pending_signals(&status) & KILLED != 0
 }
 
 /// The signals that wait for a thread and its process.

@@ -40,6 +40,17 @@ fn set_time(time: TimeOrNow) -> SetTime {
 }
 
 impl Change {
+    fn is_chown(&self) -> bool {
+        self.uid.is_some() || self.gid.is_some()
+    }
+
+    /// Whether the right to write is not enough for it.
+    fn is_an_owners(&self) -> bool {
+        let is_chosen = |time| matches!(time, Some(TimeOrNow::SpecificTime(_)));
+        let sets_times = self.size.is_none() && (is_chosen(self.atime) || is_chosen(self.mtime));
+        self.is_chown() || self.mode.is_some() || sets_times
+    }
+
     /// All but the length.
     fn attributes(&self) -> SetAttr {
         SetAttr {
@@ -79,6 +90,13 @@ impl Core {
     ) -> Answer<Attr> {
         let _changing = self.changing(number, None);
         let inode = self.present(number)?;
+        let mut client = self.rights.client(&self.client, asker);
+        if self.rights.are_the_kernels_alone() && change.is_an_owners() {
+            let owner = self.as_owner(asker, inode).await?;
+            if !change.is_chown() {
+                client = owner;
+            }
+        }
         let mut attr = None;
         if let Some(size) = change.size {
             attr = Some(self.set_size(asker, inode, handle, size).await?);
@@ -87,7 +105,6 @@ impl Core {
         match attr {
             Some(attr) if set == SetAttr::default() => Ok(attr),
             _ => {
-                let client = self.rights.client(&self.client, asker);
                 let file = self.client.shared_if_open(inode);
                 if let Some(file) = &file
                     && self.rights.is_trusted(asker)
@@ -96,7 +113,7 @@ impl Core {
                     return Ok(attr);
                 }
                 self.settle(inode).await?;
-                if self.rights.are_the_kernels_alone() && (set.uid.is_some() || set.gid.is_some()) {
+                if self.rights.are_the_kernels_alone() && change.is_chown() {
                     // The cluster would leave as much of the set-id bits as it leaves to root.
                     self.wrote(asker, inode).await?;
                 }
@@ -130,7 +147,8 @@ impl Core {
     fn writes_as_itself(&self, asker: Asker, inode: InodeId) -> bool {
         let mode = self.inodes.mode(inode, self.ttl.attributes);
         let has_none = mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0);
-        self.rights.is_trusted(asker) || !self.rights.are_the_kernels() || has_none
+        let is_root = asker.is_root() && !self.rights.are_the_kernels_alone();
+        is_root || !self.rights.are_the_kernels() || has_none
     }
 
     /// Cuts or extends a file. One that is open to be written to may be, whatever its mode says by now.
@@ -141,6 +159,7 @@ impl Core {
         handle: Option<FileHandle>,
         size: u64,
     ) -> Answer<Attr> {
+        let keeps_set_id = asker.keeps_set_id();
         let open = handle.map(|handle| self.files.get(handle)).transpose()?;
         let file = match open.filter(|open| open.is_written) {
             Some(open) => open.file.clone(),
@@ -150,14 +169,17 @@ impl Core {
             }
         };
         let attr = file.set_len(size).await?;
-        self.without_privileges(asker, attr).await
+        match keeps_set_id {
+            true => Ok(attr),
+            false => self.without_privileges(asker, attr).await,
+        }
     }
 
     /// A file whose contents were changed without CAP_FSETID runs as another user or group no more. The cluster sees to
     /// that where it knows who wrote; contents of a mount for everybody are written by the mount.
     pub async fn without_privileges(&self, asker: Asker, attr: Attr) -> Answer<Attr> {
         let has_some = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
-        if !has_some || !self.rights.are_the_kernels() || asker.keeps_set_id() {
+        if !has_some || !self.rights.are_the_kernels() {
             return Ok(attr);
         }
         let mut mode = attr.mode & !SET_UID;

@@ -7,6 +7,7 @@ mod init;
 mod lock;
 mod names;
 pub mod open;
+mod owner;
 mod requests;
 mod xattr;
 

@@ -208,6 +208,7 @@ impl Core {
                 .rename_in((from, from_name), (to, to_name), mode)
                 .await?);
         }
+        asker.check_mapped()?;
         // What overlayfs shows nothing for: a character device 0:0 in the place of what was moved, in the same step.
         let rename = Op::Rename {
             from,

@@ -150,6 +150,9 @@ impl Core {
                 let attr = match flags & libc::O_TRUNC {
                     0 => open.file.attr().await?,
                     // The kernel takes it for new.
+                    _ if asker.is_root() && !self.rights.are_the_kernels_alone() => {
+                        open.file.set_len(0).await?
+                    }
                     _ => {
                         let attr = open.file.set_len(0).await?;
                         self.without_privileges(asker, attr).await?
@@ -175,6 +178,7 @@ impl Core {
     ) -> Answer<(Attr, OpenFile)> {
         let client = self.rights.client(&self.client, asker);
         let parent = self.present(parent)?;
+        asker.check_mapped()?;
         let (file, attr) = client.make_shared(parent, None, mode).await?;
         let version = self.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);

@@ -141,7 +141,10 @@ impl Filesystem for FileSystem {
             Some(_) => Doing::past_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(request, doing, reply, work, attributes);
+        self.answer(request, doing, reply, work, |core, reply, attr| {
+            core.inodes.note_owner(&attr);
+            attributes(core, reply, attr);
+        });
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {

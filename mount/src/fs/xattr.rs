@@ -8,7 +8,7 @@ use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Caller, XattrMode};
+use quarry_common::wire::meta::XattrMode;
 use rustix::thread::CapabilitySet;
 use std::time::Instant;
 
@@ -124,6 +124,18 @@ impl Core {
         Ok(seen.flat_map(|name| [name, &b"\0"[..]].concat()).collect())
     }
 
+    /// The client that sets or removes an attribute for a caller.
+    async fn setting(&self, asker: Asker, inode: InodeId, name: &[u8]) -> Answer<Client> {
+        let is_alone = self.rights.are_the_kernels_alone();
+        if is_acl(name) && (is_alone || asker.is_root() && asker.loses_set_id) {
+            return self.as_owner(asker, inode).await;
+        }
+        if name == CAPABILITIES && is_alone {
+            self.as_owner(asker, inode).await?;
+        }
+        Ok(self.rights.client(&self.client, asker))
+    }
+
     pub async fn setxattr(
         &self,
         asker: Asker,
@@ -140,22 +152,13 @@ impl Core {
             _ => return Err(Errno::EINVAL.into()),
         };
         let inode = self.present(number)?;
+        let client = self.setting(asker, inode, name).await?;
         let acl = match is_acl(name) {
             true => Some(self.rights.acl(value)?),
             false => None,
         };
         let value = acl.as_deref().unwrap_or(value);
         self.settle(inode).await?;
-        let client = match asker.loses_set_id && self.rights.is_trusted(asker) {
-            // An owner who is in no group sets the list and loses the set-group-id bit, in one step.
-            true => self.client.act_as(Caller {
-                uid: self.client.stat_inode(inode).await?.uid,
-                gids: Vec::new(),
-                superuser: false,
-                opened: Vec::new(),
-            }),
-            false => self.rights.client(&self.client, asker),
-        };
         client.set_xattr_inode(inode, name, value, mode).await?;
         self.check_search_right(inode).await;
         self.inodes.forget_noted(inode);
@@ -164,8 +167,8 @@ impl Core {
 
     pub async fn removexattr(&self, asker: Asker, number: INodeNo, name: &[u8]) -> Answer<()> {
         let _changing = self.changing(number, None);
-        let client = self.rights.client(&self.client, asker);
         let inode = self.present(number)?;
+        let client = self.setting(asker, inode, name).await?;
         self.settle(inode).await?;
         client.remove_xattr_inode(inode, name).await?;
         self.check_search_right(inode).await;

@@ -240,13 +240,10 @@ fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
     let local = disk.path().join("local");
     fs::create_dir(&local)?;
     rules_of_containers(&local, mount.path())?;
-    let untold = mounted(
-        &dev,
-        &scratch.path().join("untold"),
-        &["-o", "containers,ttl=60"],
-    )?;
-    rights::what_another_has_just_made_is_opened_by_its_mode(&mount, &untold)?;
-    untold.end()?;
+    let other = mounted(&dev, &scratch.path().join("other"), &[])?;
+    rights::what_another_has_just_made_is_opened_by_its_mode(&mount, &other)?;
+    rights::who_was_the_owner_is_it_no_more(&mount, &other)?;
+    other.end()?;
     mount.end()?;
     dev.stop()
 }

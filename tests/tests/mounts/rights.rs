@@ -1,8 +1,7 @@
 //! Rights: what the cluster says of access control lists is what a local disk does; and what is open in a user's mount stays so.
 
-use crate::rules::as_user;
 use crate::told;
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::{Caller, XattrMode};
@@ -14,9 +13,10 @@ use rand::{Rng, SeedableRng};
 use rustix::fs::XattrFlags;
 use std::fs::{self, File, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, chown};
+use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, chown, fchown};
 use std::path::Path;
 use std::process::Command;
+use std::thread;
 
 const ACCESS: &str = "system.posix_acl_access";
 
@@ -293,32 +293,63 @@ fn cached_names_go_with_the_right_to_search(everybodys: &Mount, users: &Mount) -
     Ok(())
 }
 
-/// A kernel that believes a name to be free asks to make the file, and checks nothing of the one that is there.
-pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, untold: &Mount) -> Result<()> {
-    let dir = untold.at("just made");
-    fs::create_dir(&dir)?;
-    set_mode(&dir, 0o777)?;
-    for (owner, mode, may) in [
-        (0, 0o644, false),
-        (0, 0o666, true),
-        (4321, 0o600, true),
-        (4321, 0o400, false),
-    ] {
-        let name = format!("{owner}-{mode:o}");
-        ensure!(!dir.join(&name).exists());
-        let file = one.at("just made").join(&name);
-        fs::write(&file, "old")?;
-        chown(&file, Some(owner), None)?;
-        set_mode(&file, mode)?;
-        let said = as_user(&dir, "4321", "", &format!("printf new > {name}"))?;
-        let text = fs::read_to_string(&file)?;
-        ensure!(
-            text == if may { "new" } else { "old" },
-            "{name}: {text:?}, {said}"
-        );
-        ensure!(may || said.contains("Permission denied"), "{name}: {said}");
+/// Does something in a thread that is a user's.
+fn as_uid<T: Send>(uid: u32, work: impl FnOnce() -> T + Send) -> Result<T> {
+    let as_user =
+        || rustix::thread::set_thread_uid(rustix::fs::Uid::from_raw(uid)).map(|()| work());
+    Ok(thread::scope(|scope| scope.spawn(as_user).join()).expect("it returns errors")?)
+}
+
+/// A kernel that has found a name free asks to make the file, and checks nothing of one that another machine has made meanwhile.
+pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, other: &Mount) -> Result<()> {
+    fs::create_dir(one.at("raced"))?;
+    set_mode(&one.at("raced"), 0o777)?;
+    let mut roots = OpenOptions::new();
+    roots.write(true).create_new(true).mode(0o600);
+    let mut lost = 0;
+    for round in 0..200 {
+        let name = format!("raced/{round}");
+        let (made, opened) = thread::scope(|scope| {
+            let made = scope.spawn(|| roots.open(other.at(&name)));
+            let opened = as_uid(4321, || File::create(one.at(&name)));
+            (made.join().expect("it returns errors"), opened)
+        });
+        match (errno(made), errno(opened?)) {
+            (None, Some(libc::EACCES)) => lost += 1,
+            (Some(libc::EEXIST), None) => {}
+            both => bail!("{name}: root and the user got {both:?}"),
+        }
     }
+    ensure!(lost > 0, "root was never first");
     Ok(())
+}
+
+/// The kernel goes on taking who has a file open for its owner, when another machine has given it away.
+pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()> {
+    fs::write(other.at("given"), "")?;
+    let list = random_acl(&mut StdRng::seed_from_u64(1));
+    // The second time the owner is the one that the kernel was told first.
+    for _ in 0..2 {
+        chown(other.at("given"), Some(4321), None)?;
+        let file = File::open(one.at("given"))?;
+        chown(other.at("given"), Some(0), None)?;
+        let tried = as_uid(4321, || {
+            [
+                errno(file.set_permissions(fs::Permissions::from_mode(0o4777))),
+                errno(fchown(&file, Some(4321), None)),
+                errno(file.set_modified(std::time::UNIX_EPOCH)),
+                errno(
+                    rustix::fs::fsetxattr(&file, ACCESS, &list, XattrFlags::empty())
+                        .map_err(Into::into),
+                ),
+            ]
+        })?;
+        ensure!(tried.iter().all(Option::is_some), "{tried:?}");
+        set_mode(&one.at("given"), 0o644).context("root may")?;
+    }
+    chown(other.at("given"), Some(4322), None)?;
+    one.at("given").metadata()?;
+    as_uid(4322, || set_mode(&one.at("given"), 0o600))?.context("the new owner may")
 }
 
 /// All of it, in a cluster with a mount for everybody.

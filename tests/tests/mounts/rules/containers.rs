@@ -34,7 +34,8 @@ const SCRIPTS: [&str; 14] = [
 ];
 
 /// Runs a script as a user who is not root.
-const USER: &str = r#"user() { setpriv --reuid 70 --regid 70 --clear-groups sh -c "$1"; }"#;
+const USER: &str =
+    r#"user() { setpriv --reuid 70 --regid 70 --clear-groups --inh-caps -all sh -c "$1"; }"#;
 
 const LIST: &str = "find . -printf '%p %y %m %U:%G\\n' | sort";
 

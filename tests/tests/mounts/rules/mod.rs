@@ -7,8 +7,6 @@ mod contents;
 mod names;
 mod rights;
 
-pub use rights::as_user;
-
 use anyhow::{Result, ensure};
 use std::fmt::{Debug, Write as _};
 use std::fs;

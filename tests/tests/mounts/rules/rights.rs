@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::Command;
 
 /// What a shell says that runs as another user, in a directory that is everybody's.
-pub fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Result<String> {
+pub(super) fn as_user(dir: &Path, user: &str, groups: &str, script: &str) -> Result<String> {
     let mut command = Command::new("setpriv");
     command.args(["--reuid", user, "--regid", user]);
     match groups {

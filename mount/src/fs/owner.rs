@@ -1,0 +1,36 @@
+//! What only an owner may do, where the kernel alone checks permissions.
+//!
+//! Before it judges by a mode the kernel asks for attributes that were taken from it. Before chmod(2), chown(2) and their like it does
+//! not (`setattr_prepare`): who has a file open would stay its owner for good, though another machine has given it to root.
+
+use crate::caller::Asker;
+use crate::core::Core;
+use crate::errno::Answer;
+use fuser::Errno;
+use quarry_client::Client;
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::Caller;
+
+impl Core {
+    /// Makes sure that the kernel has judged a caller by the owner that a file has, or else that the caller's thread may act as that.
+    /// Gives a client that acts as this owner, and so is refused if there is yet another by then. To be called before a request waits.
+    ///
+    /// # Errors
+    /// `ESTALE`, upon which the kernel looks a path up again and judges anew.
+    pub async fn as_owner(&self, asker: Asker, inode: InodeId) -> Answer<Client> {
+        let owners = asker.owners();
+        let attr = self.client.stat_inode(inode).await?;
+        let attr = self.with_written(attr).await?;
+        let is_sure = self.inodes.owner(inode) == Some(attr.uid);
+        if !is_sure && !owners.iter().any(|some| some.contains(&attr.uid.0)) {
+            return Err(Errno::ESTALE.into());
+        }
+        Ok(self.client.act_as(Caller {
+            uid: attr.uid,
+            // Only a member keeps the set-group-id bit.
+            gids: Vec::from_iter((!asker.loses_set_id).then_some(attr.gid)),
+            superuser: false,
+            opened: Vec::new(),
+        }))
+    }
+}
