@@ -388,6 +388,7 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
     let mut dev = Dev::start_with(&at("cluster"), 1, &["--metaservers", "3", "--processes"])?;
     let one = mounted(&dev, &at("one"), &[])?;
     let other = mounted(&dev, &at("other"), &[])?;
+    let idle = mounted(&dev, &at("idle"), &[])?;
     fs::write(one.at("file"), "0")?;
     for round in 1..=4u32 {
         let seen = other.at("file");
@@ -399,10 +400,11 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
         let leader = servers.iter().find(|server| server["leads"] == true);
         let leader = leader.and_then(|server| server["server"].as_u64());
         let name = format!("meta-{}", leader.context("one leads")?);
+        mode(idle.path())?;
         dev.dev(&["kill", &name])?;
-        // The kernel knows the root without a lookup.
+        // The kernel knows the root without a lookup, and this one no name in it.
         fs::set_permissions(one.path(), Permissions::from_mode(0o750 + round))?;
-        let root = mode(other.path())?;
+        let root = mode(idle.path())?;
         ensure!(root == 0o750 + round, "the root has {root:o}");
         fs::set_permissions(one.at("file"), Permissions::from_mode(0o600 + round))?;
         ensure!(mode(&seen)? == 0o600 + round, "{:o}", mode(&seen)?);
@@ -415,6 +417,7 @@ fn a_leader_that_is_killed_leaves_nothing_old() -> Result<()> {
         fs::set_permissions(one.at("file"), Permissions::from_mode(0o700 + round))?;
         ensure!(mode(&seen)? == 0o700 + round);
     }
+    idle.end()?;
     one.end()?;
     other.end()?;
     dev.stop()

@@ -152,9 +152,9 @@ pub fn overlay(dir: &Path, found: &mut Found) -> Result<()> {
     for (name, command, option) in [("root", "", ""), ("rootless", &rootless, "userxattr,")] {
         let script = format!(
             "set -e; mkdir {name}; cd {name}; mkdir -p lower/home/dir upper work all
-             (cd lower/home; seq 3 | tee a b dir/c program; chown -R 70:70 .; chmod 4755 program)
+             (cd lower/home; seq 3 | tee a b dir/c program; chown -R 70:70 .)
              mount -t overlay -o {option}lowerdir=lower,upperdir=upper,workdir=work overlay all; cd all/home
-             user 'rm a && echo new > a && rm -r dir && mkdir dir && mv b dir && echo more >> program'
+             user 'rm a && echo new > a && rm -r dir && mkdir dir && mv b dir && chmod 4755 program && echo more >> program'
              cat a dir/b program; {LIST}"
         );
         let said = under(&format!("{command} unshare --mount"), dir, &script)?;
