@@ -57,11 +57,7 @@ impl Asker {
 
     /// Whether its thread is in a group.
     pub fn is_in(&self, gid: Gid) -> bool {
-        let status = status(self.pid);
-        let for_files = field(&status, "Gid:").nth(3);
-        self.gid == gid.0
-            || for_files.is_some_and(|own| own.parse() == Ok(gid.0))
-            || groups(&status).any(|other| other == gid)
+        self.gid == gid.0 || all_groups(&status(self.pid)).any(|own| own == gid.0)
     }
 
     /// Before something is made for it, where the kernel has not seen to that.
@@ -80,9 +76,8 @@ impl Asker {
         if self.uid != UNTOLD && !self.is_root() {
             return false;
         }
-        let namespace = |of: &str| std::fs::read_link(format!("/proc/{of}/ns/user")).ok();
-        match capabilities(&status(self.pid)).zip(namespace(&self.pid.to_string())) {
-            Some((all, its)) => all.contains(capability) && Some(its) == namespace("self"),
+        match capabilities(&status(self.pid)).zip(self.shares_namespace()) {
+            Some((all, shares)) => all.contains(capability) && shares,
             None => self.is_root(),
         }
     }
@@ -92,32 +87,54 @@ impl Asker {
         !self.loses_set_id && self.has(CapabilitySet::FSETID)
     }
 
-    /// The users whose files its thread may treat as its own: its user, and all of its namespace if it has the capabilities.
-    pub fn owners(&self) -> Vec<Range<u32>> {
-        let range = |first: &str, count: &str| {
-            let first: u32 = first.parse().ok()?;
-            Some(first..first.checked_add(count.parse().ok()?)?)
-        };
+    /// The users and the groups that its thread may act as: its own, or with the capabilities all of its namespace.
+    pub fn acts_as(&self) -> (Ids, Ids) {
         let status = status(self.pid);
         let Some(all) = capabilities(&status) else {
-            return Vec::new();
+            return Default::default();
         };
-        if !all.intersects(CapabilitySet::FOWNER | CapabilitySet::CHOWN) {
-            return Vec::from_iter(
-                field(&status, "Uid:")
-                    .nth(3)
-                    .and_then(|own| range(own, "1")),
-            );
-        }
-        let map = std::fs::read_to_string(format!("/proc/{}/uid_map", self.pid));
-        let outside = |line: &str| {
-            let mut words = line.split_whitespace().skip(1);
-            range(words.next()?, words.next()?)
+        let users = match all.intersects(CapabilitySet::FOWNER | CapabilitySet::CHOWN) {
+            true => self.mapped("uid_map"),
+            false => Ids::of(for_files(&status, "Uid:")),
         };
-        map.unwrap_or_default()
-            .lines()
-            .filter_map(outside)
-            .collect()
+        let groups = match all.contains(CapabilitySet::FSETID) {
+            true => self.mapped("gid_map"),
+            false => Ids::of(all_groups(&status)),
+        };
+        (users, groups)
+    }
+
+    /// What a map of its user namespace has, by the numbers of ours (user_namespaces(7)).
+    fn mapped(&self, map: &str) -> Ids {
+        let column = usize::from(self.shares_namespace() != Some(true));
+        let range = |line: &str| {
+            let number = |at| line.split_whitespace().nth(at)?.parse::<u32>().ok();
+            let first = number(column)?;
+            Some(first..first.checked_add(number(2)?)?)
+        };
+        let map = std::fs::read_to_string(format!("/proc/{}/{map}", self.pid)).unwrap_or_default();
+        Ids(map.lines().filter_map(range).collect())
+    }
+
+    /// Whether its user namespace is ours, if that can be seen.
+    fn shares_namespace(&self) -> Option<bool> {
+        let of = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/user")).ok();
+        Some(of(&self.pid.to_string())? == of("self")?)
+    }
+}
+
+/// Some users, or some groups.
+#[derive(Debug, Default)]
+pub struct Ids(Vec<Range<u32>>);
+
+impl Ids {
+    fn of(ids: impl IntoIterator<Item = u32>) -> Ids {
+        Ids(ids.into_iter().map(|id| id..id.saturating_add(1)).collect())
+    }
+
+    /// Whether one is among them.
+    pub fn contains(&self, id: u32) -> bool {
+        self.0.iter().any(|some| some.contains(&id))
     }
 }
 
@@ -144,6 +161,17 @@ fn field<'a>(status: &'a str, name: &str) -> std::str::SplitWhitespace<'a> {
 /// The supplementary groups there.
 fn groups(status: &str) -> impl Iterator<Item = Gid> {
     field(status, "Groups:").filter_map(|word| word.parse().ok())
+}
+
+/// Of the four users or groups in a line, the one that counts for files.
+fn for_files(status: &str, name: &str) -> Option<u32> {
+    field(status, name).nth(3)?.parse().ok()
+}
+
+fn all_groups(status: &str) -> impl Iterator<Item = u32> {
+    groups(status)
+        .map(|gid| gid.0)
+        .chain(for_files(status, "Gid:"))
 }
 
 #[cfg(test)]

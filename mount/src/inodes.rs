@@ -2,7 +2,7 @@
 
 use crate::remembered::Remembered;
 use fuser::INodeNo;
-use quarry_common::ids::{InodeId, Uid, Version};
+use quarry_common::ids::{Gid, InodeId, Uid, Version};
 use quarry_common::wire::meta::Attr;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -37,8 +37,8 @@ struct Known {
     xattrs: HasXattrs,
     /// The version of the contents that is the oldest of which it was told: it may have ignored all others.
     contents: Version,
-    /// The owner that it was told at a version of the inode, unless it was told another since: it may have ignored that.
-    owner: Option<(Uid, Version)>,
+    /// Owner and group, unless it was told others too and may have ignored either. What is no newer than the version it does ignore.
+    owners: Option<((Uid, Gid), Version)>,
     /// When it was told last, if that is so still.
     noted_at: Option<Instant>,
     /// By which name the kernel was told of it last so that it believes that for long, and its attributes too.
@@ -53,8 +53,8 @@ impl Known {
     fn note(&mut self, attr: &Attr) {
         (self.mode, self.xattrs) = (attr.mode, HasXattrs::of(attr));
         self.noted_at = Some(Instant::now());
-        self.owner
-            .take_if(|(uid, at)| attr.uid != *uid && attr.modified_at >= *at);
+        self.owners
+            .take_if(|(told, at)| (attr.uid, attr.gid) != *told && attr.modified_at > *at);
     }
 }
 
@@ -148,7 +148,7 @@ impl Inodes {
             mode,
             xattrs,
             contents: attr.data_version,
-            owner: Some((attr.uid, attr.modified_at)),
+            owners: Some(((attr.uid, attr.gid), Version(0))),
             noted_at: None,
             believed_by: None,
             pages: Pages::None,
@@ -194,15 +194,15 @@ impl Inodes {
     }
 
     /// It is told them as the answer to setting some, which it never ignores.
-    pub fn note_owner(&self, attr: &Attr) {
+    pub fn note_owners(&self, attr: &Attr) {
         if let Some(known) = self.known().get_mut(&attr.inode) {
-            known.owner = Some((attr.uid, attr.modified_at));
+            known.owners = Some(((attr.uid, attr.gid), attr.modified_at));
         }
     }
 
-    /// Whom the kernel takes for the owner, if that is sure.
-    pub fn owner(&self, inode: InodeId) -> Option<Uid> {
-        Some(self.known().get(&inode)?.owner?.0)
+    /// Whom the kernel takes for owner and group, if that is sure.
+    pub fn owners(&self, inode: InodeId) -> Option<(Uid, Gid)> {
+        Some(self.known().get(&inode)?.owners?.0)
     }
 
     /// Whether the kernel was told attributes of no older contents than these.

@@ -6,9 +6,10 @@ use crate::caller::Asker;
 use crate::core::Core;
 use crate::errno::Answer;
 use fuser::{FileHandle, INodeNo, TimeOrNow};
+use quarry_common::error::Code;
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime};
+use quarry_common::wire::meta::{Attr, Expectation, FileKind, Op, SetAttr, SetTime};
 use std::time::Instant;
 
 const SET_UID: u16 = 0o4000;
@@ -177,24 +178,34 @@ impl Core {
 
     /// A file whose contents were changed without CAP_FSETID runs as another user or group no more. The cluster sees to
     /// that where it knows who wrote; contents of a mount for everybody are written by the mount.
-    pub async fn without_privileges(&self, asker: Asker, attr: Attr) -> Answer<Attr> {
-        let has_some = attr.kind == FileKind::File && attr.mode & (SET_UID | SET_GID) != 0;
-        if !has_some || !self.rights.are_the_kernels() {
-            return Ok(attr);
+    pub async fn without_privileges(&self, asker: Asker, mut attr: Attr) -> Answer<Attr> {
+        let inode = attr.inode;
+        while attr.kind == FileKind::File && self.rights.are_the_kernels() {
+            let mut mode = attr.mode & !SET_UID;
+            if mode & SET_GID != 0 && (mode & GROUP_RUNS != 0 || !asker.is_in(attr.gid)) {
+                mode &= !SET_GID;
+            }
+            if mode == attr.mode {
+                break;
+            }
+            let set = SetAttr {
+                mode: Some(mode),
+                ..SetAttr::default()
+            };
+            // The other bits are not to come back if another machine has just taken them.
+            let modified_at = attr.modified_at;
+            let list = Op::List {
+                expectations: vec![Expectation::Inode { inode, modified_at }],
+                ops: vec![Op::SetAttr { inode, set }],
+            };
+            if let Err(error) = self.client.mutate(list).await
+                && error.code != Code::Changed
+            {
+                return Err(error.into());
+            }
+            attr = self.client.stat_inodes(&[inode]).await?.swap_remove(0)?;
+            self.inodes.note(&attr);
         }
-        let mut mode = attr.mode & !SET_UID;
-        if mode & SET_GID != 0 && (mode & GROUP_RUNS != 0 || !asker.is_in(attr.gid)) {
-            mode &= !SET_GID;
-        }
-        if mode == attr.mode {
-            return Ok(attr);
-        }
-        let set = SetAttr {
-            mode: Some(mode),
-            ..SetAttr::default()
-        };
-        let attr = self.client.set_attr_inode(attr.inode, set).await?;
-        self.inodes.note(&attr);
         Ok(attr)
     }
 

@@ -18,17 +18,19 @@ impl Core {
     /// # Errors
     /// `ESTALE`, upon which the kernel looks a path up again and judges anew.
     pub async fn as_owner(&self, asker: Asker, inode: InodeId) -> Answer<Client> {
-        let owners = asker.owners();
+        let (users, groups) = asker.acts_as();
+        let (told_user, told_group) = self.inodes.owners(inode).unzip();
         let attr = self.client.stat_inode(inode).await?;
         let attr = self.with_written(attr).await?;
-        let is_sure = self.inodes.owner(inode) == Some(attr.uid);
-        if !is_sure && !owners.iter().any(|some| some.contains(&attr.uid.0)) {
+        let is_owner = told_user == Some(attr.uid) || users.contains(attr.uid.0);
+        if !is_owner && self.rights.are_the_kernels_alone() {
             return Err(Errno::ESTALE.into());
         }
+        let is_member = told_group == Some(attr.gid) || groups.contains(attr.gid.0);
         Ok(self.client.act_as(Caller {
             uid: attr.uid,
             // Only a member keeps the set-group-id bit.
-            gids: Vec::from_iter((!asker.loses_set_id).then_some(attr.gid)),
+            gids: Vec::from_iter((is_member && !asker.loses_set_id).then_some(attr.gid)),
             superuser: false,
             opened: Vec::new(),
         }))

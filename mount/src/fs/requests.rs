@@ -142,7 +142,7 @@ impl Filesystem for FileSystem {
             None => "setattr".into(),
         };
         self.answer(request, doing, reply, work, |core, reply, attr| {
-            core.inodes.note_owner(&attr);
+            core.inodes.note_owners(&attr);
             attributes(core, reply, attr);
         });
     }

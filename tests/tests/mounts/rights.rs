@@ -328,7 +328,7 @@ pub fn what_another_has_just_made_is_opened_by_its_mode(one: &Mount, other: &Mou
 pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()> {
     fs::write(other.at("given"), "")?;
     let list = random_acl(&mut StdRng::seed_from_u64(1));
-    // The second time the owner is the one that the kernel was told first.
+    // The second time the kernel was told of several owners.
     for _ in 0..2 {
         chown(other.at("given"), Some(4321), None)?;
         let file = File::open(one.at("given"))?;
@@ -347,6 +347,14 @@ pub fn who_was_the_owner_is_it_no_more(one: &Mount, other: &Mount) -> Result<()>
         ensure!(tried.iter().all(Option::is_some), "{tried:?}");
         set_mode(&one.at("given"), 0o644).context("root may")?;
     }
+    // And it keeps the set-group-id bit for a member of the group that the file had.
+    chown(one.at("given"), Some(4321), Some(0))?;
+    let file = File::open(one.at("given"))?;
+    chown(other.at("given"), None, Some(42))?;
+    as_uid(4321, || {
+        file.set_permissions(fs::Permissions::from_mode(0o2755))
+    })??;
+    ensure!(file.metadata()?.permissions().mode() & 0o7777 == 0o755);
     chown(other.at("given"), Some(4322), None)?;
     one.at("given").metadata()?;
     as_uid(4322, || set_mode(&one.at("given"), 0o600))?.context("the new owner may")
