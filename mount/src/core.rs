@@ -19,7 +19,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Whether reading changes access times.
@@ -90,8 +90,13 @@ impl Core {
         }
         let now = Instant::now();
         let mut ttl = self.ttl;
-        if known.attr(attr.inode, now) == Some(attr) {
-            ttl.attributes = IF_TOLD;
+        match known.attr(attr.inode, now) {
+            Some(known) if known == attr => ttl.attributes = IF_TOLD,
+            // With what was written here and is not committed.
+            Some(known) if known.modified_at == attr.modified_at => {}
+            // A change has overtaken the answer, and whoever made it may have been told that all know.
+            _ if known.watch(now).is_some() => ttl.attributes = Duration::ZERO,
+            _ => {}
         }
         if let Some(Named { parent, name }) = named
             && self.keeps_names_in(known, parent)

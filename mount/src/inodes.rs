@@ -140,8 +140,8 @@ impl Inodes {
         self.root
     }
 
-    /// The kernel is told of an inode by a name, and will forget it as often.
-    pub fn add_lookup(&self, attr: &Attr) {
+    /// The kernel is told of an inode by a name, and will forget it as often. Returns whether the inode is new to it.
+    pub fn add_lookup(&self, attr: &Attr) -> bool {
         let (mode, xattrs) = (attr.mode, HasXattrs::of(attr));
         let mut known = self.known();
         let new = Known {
@@ -154,9 +154,11 @@ impl Inodes {
             pages: Pages::None,
             dropped_at: None,
         };
+        let is_new = known.get(&attr.inode).is_none();
         let entry = known.add_lookup(attr.inode, new);
         entry.note(attr);
         entry.contents = entry.contents.min(attr.data_version);
+        is_new
     }
 
     /// A name in a directory during a watch, until names are taken from the kernel for others.

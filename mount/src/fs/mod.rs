@@ -22,19 +22,20 @@ use crate::core::{Core, Named};
 use crate::errno::Answer;
 use crate::inodes::Pages;
 use crate::interrupts::Interrupts;
-use crate::ttl::IF_TOLD;
+use crate::ttl::{IF_TOLD, Ttl};
 use fuser::{
     Errno, FileHandle, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
     ReplyStatx, ReplyWrite, ReplyXattr, Request,
 };
+use quarry_client::Known;
 use quarry_common::task::poll_once;
 use quarry_common::wire::meta::Attr;
 use std::ffi::OsStr;
 use std::io::IoSlice;
 use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -247,20 +248,32 @@ fn under<T>(
     }
 }
 
-fn entry(core: &Core, reply: ReplyEntry, named: Named<'_>, attr: Attr) {
-    core.inodes.add_lookup(&attr);
+/// How long the kernel may believe the answer to a request that makes a name. Of an inode that it knew before it takes the
+/// attributes also if it was told meanwhile that they are old (fs/fuse/dir.c, `create_new_entry`).
+fn beliefs_of_made(core: &Core, known: &Known, named: Option<Named<'_>>, attr: &Attr) -> Ttl {
+    let mut ttl = core.beliefs(known, named, attr);
+    if !core.inodes.add_lookup(attr) {
+        ttl.attributes = Duration::ZERO;
+    }
+    ttl
+}
+
+fn made(core: &Core, reply: ReplyEntry, named: Named<'_>, attr: Attr) {
     let known = core.client.known();
-    let ttl = core.beliefs(&known, Some(named), &attr);
+    let ttl = beliefs_of_made(core, &known, Some(named), &attr);
     let shown = core.file_attr(&attr);
     reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
 }
 
 /// The answer to a lookup, which may be that there is nothing, and stays so.
 fn found(core: &Core, reply: ReplyEntry, named: Named<'_>, attr: Option<Attr>) {
-    if let Some(attr) = attr {
-        return entry(core, reply, named, attr);
-    }
     let known = core.client.known();
+    if let Some(attr) = attr {
+        core.inodes.add_lookup(&attr);
+        let ttl = core.beliefs(&known, Some(named), &attr);
+        let shown = core.file_attr(&attr);
+        return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
+    }
     match core.is_absent(&known, named) {
         true => reply.entry_with_ttls(&IF_TOLD, &IF_TOLD, &no_attr(), Generation(0)),
         false => reply.error(Errno::ENOENT),
@@ -272,6 +285,13 @@ fn attributes(core: &Core, reply: ReplyAttr, attr: Attr) {
     let known = core.client.known();
     let ttl = core.beliefs(&known, None, &attr);
     reply.attr(&ttl.attributes, &core.file_attr(&attr));
+}
+
+/// Older kernels take attributes that were set also if they were told meanwhile that these are old (`fuse_do_setattr`).
+fn attributes_set(core: &Core, reply: ReplyAttr, attr: Attr) {
+    core.inodes.note_owners(&attr);
+    core.inodes.note(&attr);
+    reply.attr(&Duration::ZERO, &core.file_attr(&attr));
 }
 
 fn nothing(_core: &Core, reply: ReplyEmpty, (): ()) {
@@ -301,12 +321,11 @@ fn created(
     named: Option<Named<'_>>,
     (attr, open): (Attr, OpenFile),
 ) {
-    core.inodes.add_lookup(&attr);
-    core.inodes.note_pages(attr.inode, Pages::Of(open.version));
-    let flags = open.flags();
+    let (version, flags) = (open.version, open.flags());
     let handle = core.files.add(open);
     let known = core.client.known();
-    let ttl = core.beliefs(&known, named, &attr);
+    let ttl = beliefs_of_made(core, &known, named, &attr);
+    core.inodes.note_pages(attr.inode, Pages::Of(version));
     let shown = core.file_attr(&attr);
     reply.created_with_ttls(
         &ttl.attributes,

@@ -6,8 +6,8 @@ use super::init::init;
 use super::lock::Wanted;
 use super::names::new_mode;
 use super::{
-    Asker, Core, Doing, FileSystem, Named, attributes, created, entry, found, nothing, read,
-    renamed, under, written, xattr,
+    Asker, Core, Doing, FileSystem, Named, attributes, attributes_set, created, found, made,
+    nothing, read, renamed, under, written, xattr,
 };
 use crate::inodes::Pages;
 use crate::interrupts::has_ended;
@@ -141,10 +141,7 @@ impl Filesystem for FileSystem {
             Some(_) => Doing::past_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(request, doing, reply, work, |core, reply, attr| {
-            core.inodes.note_owners(&attr);
-            attributes(core, reply, attr);
-        });
+        self.answer(request, doing, reply, work, attributes_set);
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {
@@ -164,7 +161,7 @@ impl Filesystem for FileSystem {
         device: u32,
         reply: ReplyEntry,
     ) {
-        let finish = under(parent, name, entry);
+        let finish = under(parent, name, made);
         let doing = Doing::making("mknod", parent, name);
         let (asker, name) = (Asker::of(request), owned(name));
         let work = move |core: Arc<Core>| async move {
@@ -184,7 +181,7 @@ impl Filesystem for FileSystem {
         umask: u32,
         reply: ReplyEntry,
     ) {
-        let finish = under(parent, name, entry);
+        let finish = under(parent, name, made);
         let doing = Doing::making("mkdir", parent, name);
         let (asker, name) = (Asker::of(request), owned(name));
         let mode = new_mode(mode, umask);
@@ -213,7 +210,7 @@ impl Filesystem for FileSystem {
         target: &Path,
         reply: ReplyEntry,
     ) {
-        let finish = under(parent, name, entry);
+        let finish = under(parent, name, made);
         let doing = Doing::making("symlink", parent, name);
         let (asker, name) = (Asker::of(request), owned(name));
         let target = owned(target.as_os_str());
@@ -259,7 +256,7 @@ impl Filesystem for FileSystem {
         name: &OsStr,
         reply: ReplyEntry,
     ) {
-        let finish = under(parent, name, entry);
+        let finish = under(parent, name, made);
         let doing = Doing::making("link", parent, name);
         let (asker, name) = (Asker::of(request), owned(name));
         let work =
@@ -311,9 +308,9 @@ impl Filesystem for FileSystem {
             let mode = new_mode(mode, umask);
             core.create(asker, (parent, &name), mode, flags).await
         };
-        let finish = move |core: &Core, reply, made| {
+        let finish = move |core: &Core, reply, new| {
             let (parent, name) = (core.inodes.inode(parent), &told[..]);
-            created(core, reply, Some(Named { parent, name }), made);
+            created(core, reply, Some(Named { parent, name }), new);
         };
         self.answer(request, doing, reply, work, finish);
     }
@@ -330,7 +327,7 @@ impl Filesystem for FileSystem {
         let (asker, mode) = (Asker::of(request), new_mode(mode, umask));
         let work =
             move |core: Arc<Core>| async move { core.tmpfile(asker, parent, mode, flags).await };
-        let finish = |core: &Core, reply, made| created(core, reply, None, made);
+        let finish = |core: &Core, reply, new| created(core, reply, None, new);
         self.answer(request, "tmpfile", reply, work, finish);
     }
 

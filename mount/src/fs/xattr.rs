@@ -4,9 +4,11 @@ use crate::SUBTYPE;
 use crate::caller::Asker;
 use crate::core::Core;
 use crate::errno::Answer;
+use crate::inodes::HasXattrs;
 use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
+use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::XattrMode;
 use rustix::thread::CapabilitySet;
@@ -67,11 +69,12 @@ impl Core {
         if !is_asked && !is_acl(name) {
             return false;
         }
-        if let Some(attr) = self.client.known().attr(inode, Instant::now()) {
-            return !attr.has_xattrs || is_acl(name) && !attr.has_acl;
-        }
         let has = match self.past.known.get(number) {
             Some(then) => Some(then.xattrs),
+            None if self.is_told => {
+                let known = self.client.known();
+                known.attr(inode, Instant::now()).map(HasXattrs::of)
+            }
             None => self.inodes.xattrs(inode, self.ttl.attributes),
         };
         has.is_some_and(|has| !has.any || is_acl(name) && !has.lists)
@@ -85,6 +88,17 @@ impl Core {
         }
     }
 
+    /// Whether an inode has an access control list, for the kernel. That keeps a list, or that there is none, until it is told to
+    /// drop the attributes: so it is told now where nobody would do so at the next change.
+    async fn has_acl(&self, inode: InodeId) -> Answer<bool> {
+        let attr = self.client.stat_inode(inode).await?;
+        let ttl = self.beliefs(&self.client.known(), None, &attr);
+        if ttl.attributes.is_zero() {
+            self.forget_attributes(inode);
+        }
+        Ok(attr.has_acl)
+    }
+
     pub async fn getxattr(&self, number: INodeNo, name: &[u8]) -> Answer<Vec<u8>> {
         if name == PROCESS && number == INodeNo::ROOT {
             return Ok(std::process::id().to_string().into_bytes());
@@ -95,6 +109,9 @@ impl Core {
         }
         let (client, inode) = self.seen(number);
         if is_acl(name) {
+            if !self.past.known.contains(number) && !self.has_acl(inode).await? {
+                return Err(Errno::ENODATA.into());
+            }
             let acl = client.get_xattr_inode(inode, name).await?;
             return Ok(self.rights.acl(&acl)?);
         }
@@ -170,7 +187,14 @@ impl Core {
         let inode = self.present(number)?;
         let client = self.setting(asker, inode, name).await?;
         self.settle(inode).await?;
-        client.remove_xattr_inode(inode, name).await?;
+        match client.remove_xattr_inode(inode, name).await {
+            // The kernel removes them as whoever writes, cuts or gives away the file, and goes on only after this answer
+            // (`cap_inode_killpriv`). The cluster takes them away with that change.
+            Err(error) if name == CAPABILITIES && error.code == Code::NotPermitted => {
+                return Err(Errno::EOPNOTSUPP.into());
+            }
+            removed => removed?,
+        }
         self.check_search_right(inode).await;
         self.inodes.forget_noted(inode);
         Ok(())
