@@ -10,6 +10,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{DirEntry, Page};
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
@@ -23,6 +24,20 @@ pub const PAGE_ENTRIES: (u32, u32) = (4_096, 2_048);
 /// Entries of a page whose attributes nobody would say that they changed: what one answer to the kernel has room for, since later they
 /// are not told.
 const UNTOLD_ENTRIES: u32 = 150;
+
+/// Entries of all pages in this process, and how many are enough: 20 MB. No page can be taken from a directory that is open, since its
+/// positions would not stay good. So from then on pages are short.
+static HELD: AtomicUsize = AtomicUsize::new(0);
+const HELD_MAX: usize = 1 << 17;
+const SHORT_ENTRIES: u32 = 32;
+
+/// The entries that a page may have now, if it is to have `wanted`.
+pub fn page_len(wanted: u32) -> u32 {
+    match HELD.load(Ordering::Relaxed) < HELD_MAX {
+        true => wanted,
+        false => SHORT_ENTRIES,
+    }
+}
 
 /// A directory that is being listed.
 #[derive(Debug)]
@@ -56,7 +71,18 @@ pub struct Entries {
     entries: Vec<DirEntry>,
 }
 
+impl Drop for Entries {
+    fn drop(&mut self) {
+        HELD.fetch_sub(self.entries.len(), Ordering::Relaxed);
+    }
+}
+
 impl Entries {
+    fn new(first: u64, entries: Vec<DirEntry>) -> Entries {
+        HELD.fetch_add(entries.len(), Ordering::Relaxed);
+        Entries { first, entries }
+    }
+
     fn end(&self) -> u64 {
         self.first + self.entries.len() as u64
     }
@@ -137,10 +163,7 @@ impl Places {
         let Some(last) = last else {
             return;
         };
-        let entries = Entries {
-            first,
-            entries: page.entries,
-        };
+        let entries = Entries::new(first, page.entries);
         self.pages.push((first, after));
         self.next = (entries.end(), Some(last));
         if self.kept.len() == KEPT_PAGES {
@@ -212,11 +235,11 @@ impl Listing {
     ) -> Result<Option<(Arc<Entries>, bool)>> {
         let mut state = self.state.lock().await;
         let State { places, ahead } = &mut *state;
-        let limit = match self.with_attrs {
+        let limit = page_len(match self.with_attrs {
             true if client.known().watch(Instant::now()).is_none() => UNTOLD_ENTRIES,
             true => PAGE_ENTRIES.1,
             false => PAGE_ENTRIES.0,
-        };
+        });
         let mut is_new = false;
         loop {
             match places.of(number) {
@@ -246,7 +269,7 @@ impl Listing {
                         client.handle_listed(self.dir, &page.entries, is_first);
                     }
                     if page.more
-                        && limit != UNTOLD_ENTRIES
+                        && limit > UNTOLD_ENTRIES
                         && let Some(last) = page.entries.last()
                     {
                         *ahead = Some((last.name.clone(), self.fetch(client, &last.name, limit)));

@@ -29,6 +29,8 @@ const PAST_PART: usize = 4;
 pub struct Remembered<K, T> {
     /// Boxed: inodes come in ascending order, which leaves the nodes of the tree half empty.
     entries: BTreeMap<K, Box<Entry<T>>>,
+    /// How many of them the kernel was asked to forget.
+    asked: usize,
     /// Where the hand goes on.
     hand: Bound<K>,
 }
@@ -40,12 +42,15 @@ struct Entry<T> {
     lookups: u64,
     /// How often the hand passes over it.
     rounds: u8,
+    /// The kernel was asked to forget it, and it was not opened since.
+    is_asked: bool,
 }
 
 impl<K, T> Default for Remembered<K, T> {
     fn default() -> Self {
         Remembered {
             entries: BTreeMap::new(),
+            asked: 0,
             hand: Bound::Unbounded,
         }
     }
@@ -59,6 +64,7 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
                 thing: new,
                 lookups: 0,
                 rounds: 0,
+                is_asked: false,
             })
         };
         let entry = self.entries.entry(key).or_insert_with(new);
@@ -71,6 +77,7 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.lookups = entry.lookups.saturating_sub(lookups);
             if entry.lookups == 0 {
+                self.asked -= usize::from(entry.is_asked);
                 self.entries.remove(key);
             }
         }
@@ -95,22 +102,29 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
     pub fn handle_opened(&mut self, key: &K) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.rounds = ROUNDS_IF_OPENED;
+            self.asked -= usize::from(std::mem::take(&mut entry.is_asked));
         }
     }
 
-    /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use.
+    /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use, and directories in which it
+    /// remembers a name, also one that is not there. These are asked for in each round and do not count: else all others would go for them.
     pub fn surplus(&mut self, most: usize) -> Vec<K> {
-        let wanted = self.entries.len().saturating_sub(most);
+        let mut wanted = (self.entries.len() - self.asked).saturating_sub(most);
         let mut found = Vec::new();
         let next = self.entries.range_mut((self.hand, Bound::Unbounded));
         for (passed, (key, entry)) in next.enumerate() {
-            if found.len() == wanted || passed == PASSED_MAX {
+            if wanted == 0 || passed == PASSED_MAX {
                 self.hand = Bound::Included(*key);
                 return found;
             }
             match entry.rounds.checked_sub(1) {
                 Some(rounds) => entry.rounds = rounds,
-                None => found.push(*key),
+                None => {
+                    found.push(*key);
+                    if !std::mem::replace(&mut entry.is_asked, true) {
+                        (self.asked, wanted) = (self.asked + 1, wanted - 1);
+                    }
+                }
             }
         }
         self.hand = Bound::Unbounded;
@@ -150,11 +164,15 @@ mod tests {
         assert_eq!(all.surplus(4), [0, 2]);
         // The kernel keeps 0.
         all.forget(&2, 1);
-        assert_eq!(all.surplus(4), [3]);
-        assert_eq!(all.surplus(0), [4, 5]);
+        assert!(all.surplus(4).is_empty(), "nothing goes in its place");
+        assert_eq!(all.surplus(0), [3, 4, 5]);
         for _ in 1..ROUNDS_IF_OPENED {
             assert_eq!(all.surplus(0), [0, 3, 4, 5]);
         }
-        assert_eq!(all.surplus(0), [0, 1, 3, 4, 5]);
+        assert_eq!(all.surplus(0), [0, 1]);
+        all.handle_opened(&5);
+        all.add_lookup(6, ());
+        assert!(all.surplus(2).is_empty());
+        assert_eq!(all.surplus(1), [3, 4, 6]);
     }
 }

@@ -7,6 +7,7 @@ use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::tool;
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::thread;
@@ -22,10 +23,11 @@ const MIB: usize = 1 << 20;
 const FILES: usize = 500;
 const OPEN: usize = 160;
 
+/// The most that it has had in memory so far.
 fn resident_mib(mount: &Mount) -> Result<u64> {
     let pid = mount.pid().context("it runs")?;
     let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));
     let number = line.and_then(|line| line.split_whitespace().next());
     Ok(number.context("a number of KiB")?.parse::<u64>()? >> 10)
 }
@@ -111,10 +113,10 @@ const DIR_LEN: u64 = 10_000;
 /// What comes to `--cache` with as many files as the kernel may remember (`quarry mount --help`).
 const BESIDE_WITH_FILES_MIB: u64 = 200;
 
-async fn make_great_tree(file: ClientFile) -> Result<()> {
+async fn make_tree(file: ClientFile, dirs: u64) -> Result<()> {
     let client = Client::connect(file).await?;
     client.mkdir(b"/tree", 0o755).await?;
-    for dir in 0..DIRS {
+    for dir in 0..dirs {
         let parent = client
             .mkdir(format!("/tree/{dir}").as_bytes(), 0o755)
             .await?
@@ -137,6 +139,31 @@ async fn make_great_tree(file: ClientFile) -> Result<()> {
     Ok(client.close().await?)
 }
 
+#[test]
+fn open_directories_take_little_and_are_listed_whole() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let dev = Dev::start(&scratch.path().join("cluster"), 1)?;
+    let file = ClientFile::load(&dev.client_file())?;
+    tokio::runtime::Runtime::new()?.block_on(make_tree(file, 1))?;
+    let mount = Mount::new(dev.quarry(["mount"]), &scratch.path().join("mount"))?;
+    let mut open = Vec::new();
+    for _ in 0..500 {
+        let mut listing = fs::read_dir(mount.at("tree/0"))?;
+        listing.next().context("it has files")??;
+        open.push(listing);
+    }
+    check(&mount, "directories that stay open")?;
+    // The last has short pages from the beginning, the first from now on.
+    for listing in [open.pop(), Some(open.swap_remove(0))] {
+        let names = listing.into_iter().flatten();
+        let names = names.map(|entry| Ok(entry?.file_name()));
+        let names: BTreeSet<_> = names.collect::<Result<_>>()?;
+        ensure!(names.len() as u64 == DIR_LEN - 1, "{} names", names.len());
+    }
+    drop(open);
+    mount.end()
+}
+
 /// `find` reads names, `find -size` asks for all attributes as well.
 #[test]
 #[ignore = "makes a million files, for some minutes"]
@@ -144,7 +171,7 @@ fn a_million_files_are_found_and_take_what_is_documented() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let dev = Dev::start(&scratch.path().join("cluster"), 1)?;
     let file = ClientFile::load(&dev.client_file())?;
-    tokio::runtime::Runtime::new()?.block_on(make_great_tree(file))?;
+    tokio::runtime::Runtime::new()?.block_on(make_tree(file, DIRS))?;
     let memory = format!("{CACHE_MIB}M");
     let command = dev.quarry(["mount", "--cache", &memory]);
     let mount = Mount::new(command, &scratch.path().join("mount"))?;

@@ -6,16 +6,13 @@ use crate::attributes::file_type;
 use crate::core::Core;
 use crate::errno::Answer;
 use crate::fs::dir::{DOTS, Room};
-use crate::listing::{Entries, Place, Places};
+use crate::listing::{Entries, PAGE_ENTRIES, Place, Places, page_len};
 use fuser::{FileHandle, FileType, FopenFlags, INodeNo, ReplyOpen};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{DirEntry, FileKind, Page, View};
 use std::sync::Arc;
 use tokio::sync::Mutex;
-
-/// Entries that are asked for at a time: with attributes about 300 KiB.
-const PAGE_ENTRIES: u32 = 2_048;
 
 /// An open directory.
 pub struct OpenDir {
@@ -49,7 +46,7 @@ impl Then {
                 more: false,
             });
         }
-        let page = client.list_page(dir, after, PAGE_ENTRIES, with_attrs);
+        let page = client.list_page(dir, after, page_len(PAGE_ENTRIES.1), with_attrs);
         let mut page = page.await?;
         let (at, _) = self.place();
         for entry in &mut page.entries {
