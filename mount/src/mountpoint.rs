@@ -23,7 +23,7 @@ pub struct MountEntry {
     pub device: String,
     /// Where.
     pub place: PathBuf,
-    /// Its flags: `rw,nosuid,relatime`.
+    /// Its flags, and those of its file system: `rw,nosuid,relatime,rw,sync`.
     pub flags: String,
     /// The type: `fuse.quarry` of ours.
     pub kind: String,
@@ -54,10 +54,11 @@ pub fn mounted_at(place: &Path) -> std::io::Result<Option<MountEntry>> {
 fn parse_entry(line: &[u8]) -> Option<MountEntry> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = words.iter().position(|word| *word == b"-")?;
+    let flags = [*words.get(5)?, *words.get(dash + 3)?].join(&b',');
     Some(MountEntry {
         device: String::from_utf8_lossy(words.get(2)?).into_owned(),
         place: PathBuf::from(OsString::from_vec(unescaped(words.get(4)?))),
-        flags: String::from_utf8_lossy(words.get(5)?).into_owned(),
+        flags: String::from_utf8_lossy(&flags).into_owned(),
         kind: String::from_utf8_lossy(words.get(dash + 1)?).into_owned(),
         source: String::from_utf8_lossy(&unescaped(words.get(dash + 2)?)).into_owned(),
     })
@@ -184,7 +185,7 @@ mod tests {
         let expected = MountEntry {
             device: "0:98".to_owned(),
             place: PathBuf::from("/mnt/my place"),
-            flags: "rw,nosuid".to_owned(),
+            flags: "rw,nosuid,rw,user_id=0".to_owned(),
             kind: "fuse.quarry".to_owned(),
             source: "/etc/a b:/home".to_owned(),
         };

@@ -36,9 +36,9 @@ pub struct MountOptions {
     pub no_atime: bool,
     /// See there.
     pub no_dir_atime: bool,
-    /// Each write is waited for until it is durable.
-    pub sync: bool,
-    /// What is mounted already becomes read-only, or writable again.
+    /// Each write is waited for until it is durable. Not if left out.
+    pub sync: Option<bool>,
+    /// What is mounted already becomes read-only, or writable again, and the like: [`crate::remount`].
     pub remount: bool,
     /// Memory for bytes that are written and not committed, or being read; see [`MountOptions::memory_max`] if left out.
     pub cache: Option<u64>,
@@ -193,8 +193,8 @@ impl MountOptions {
             ("noexec", None) => self.no_exec = Some(true),
             ("noatime", None) => self.no_atime = true,
             ("nodiratime", None) => self.no_dir_atime = true,
-            ("async", None) => self.sync = false,
-            ("sync", None) => self.sync = true,
+            ("async", None) => self.sync = Some(false),
+            ("sync", None) => self.sync = Some(true),
             ("remount", None) => self.remount = true,
             ("subdir", Some(dir)) => self.set_subdir(dir.as_bytes())?,
             ("cluster", Some(file)) => self.cluster = Some(PathBuf::from(file)),

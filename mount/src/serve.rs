@@ -209,7 +209,7 @@ fn config(core: &Core, source: &str, options: &MountOptions) -> Config {
         (MountOption::Dev, everybodys && options.no_dev != Some(true)),
         (MountOption::NoExec, options.no_exec == Some(true)),
         (MountOption::NoAtime, options.no_atime),
-        (MountOption::Sync, options.sync),
+        (MountOption::Sync, options.sync == Some(true)),
     ] {
         if is_set {
             config.mount_options.push(option);
@@ -277,6 +277,7 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
         (MountFlags::NOSUID, "nosuid", options.no_suid),
         (MountFlags::NODEV, "nodev", options.no_dev),
         (MountFlags::NOEXEC, "noexec", options.no_exec),
+        (MountFlags::SYNCHRONOUS, "sync", options.sync),
     ] {
         flags.set(flag, named.unwrap_or_else(|| there.has_flag(word)));
     }

@@ -1,7 +1,7 @@
 //! Umounting, whether or not the mount or its cluster answer.
 
 use crate::fs::PROCESS;
-use crate::mountpoint::{HELPER, mounted_at, resolved};
+use crate::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
 use quarry_common::error::{Code, Error, Result};
 use rustix::mount::UnmountFlags;
 use std::os::unix::ffi::OsStrExt;
@@ -18,12 +18,15 @@ const END_PATIENCE: Duration = Duration::from_secs(30);
 /// How often it is looked whether it has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
+/// Where the kernel shows each mount of FUSE.
+const CONNECTIONS: &str = "/sys/fs/fuse/connections";
+
 /// How to umount.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unmount {
     /// Out of sight at once; it ends when its last file is closed.
     pub lazy: bool,
-    /// What waits for the cluster fails, and what was not synced is lost.
+    /// The same, and whatever waits in it or has it open fails at once: what was not synced may be lost.
     pub force: bool,
 }
 
@@ -37,8 +40,8 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     let at = resolved(place).map_err(|error| failed(format!("{shown}: {error}")))?;
     let there =
         mounted_at(&at).map_err(|error| failed(format!("/proc/self/mountinfo: {error}")))?;
-    match there {
-        Some(there) if there.is_ours() => {}
+    let there = match there {
+        Some(there) if there.is_ours() => there,
         Some(there) => {
             return Err(failed(format!(
                 "{shown}: what is mounted there is {}, not a cluster: use umount(8)",
@@ -46,12 +49,12 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
             )));
         }
         None => return Err(failed(format!("{shown}: nothing is mounted there"))),
-    }
+    };
     let asked = process_of(&at);
     // Who asked hangs in it, and so does whoever else waits for the cluster: that does not keep it.
     let asked_in_vain = asked.is_err();
     let how = Unmount {
-        lazy: how.lazy || asked_in_vain,
+        lazy: how.lazy || how.force || asked_in_vain,
         ..how
     };
     let process = asked.unwrap_or_default();
@@ -60,7 +63,12 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     flags.set(UnmountFlags::FORCE, how.force);
     match rustix::mount::unmount(&at, flags) {
         Ok(()) => {}
-        Err(rustix::io::Errno::PERM) => unmount_by_helper(&at, how)?,
+        Err(rustix::io::Errno::PERM) => {
+            if how.force {
+                abort(&there)?;
+            }
+            unmount_by_helper(&at, how)?;
+        }
         Err(rustix::io::Errno::BUSY) => {
             return Err(Error::new(
                 Code::Busy,
@@ -122,6 +130,19 @@ fn is_running(process: u32) -> bool {
         after.chars().next()
     });
     state.is_some_and(|state| state != 'Z' && state != 'X')
+}
+
+/// Cuts a mount off from the kernel, as `MNT_FORCE` does for root: who has mounted it may (Linux's filesystems/fuse.rst).
+fn abort(mount: &MountEntry) -> Result<()> {
+    let number = mount.device.trim_start_matches("0:");
+    let switch = format!("{CONNECTIONS}/{number}/abort");
+    std::fs::write(&switch, "1").map_err(|error| {
+        let text = format!(
+            "{}: can not be forced ({switch}: {error}): leave --force out, or run it as root",
+            mount.place.display()
+        );
+        Error::new(Code::NotPermitted, text)
+    })
 }
 
 fn unmount_by_helper(place: &Path, how: Unmount) -> Result<()> {

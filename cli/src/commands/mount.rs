@@ -45,7 +45,8 @@ pub struct Mount {
     allow_other: bool,
     /// Memory for what is written and not yet stored, and for what is being read [default: an eighth of the machine's, at most
     /// 256M]. The mount takes up to 200M beside it, with which the kernel remembers 260,000 files; each further gigabyte lets it
-    /// remember a million more. What was read stays in the page cache of the system, which is not counted
+    /// remember a million more (before Linux 6.18 the kernel remembers all that it has room for, at 200 bytes each).
+    /// What was read stays in the page cache of the system, which is not counted
     #[arg(long, value_name = "SIZE", value_parser = quarry_mount::parse_memory)]
     cache: Option<u64>,
     /// Keep what is read on a disk of this machine too, for clusters that are far away: it is there after a restart, several
@@ -59,7 +60,8 @@ pub struct Mount {
     /// before), ttl=SECONDS (believe names and attributes for so long, whatever others change), cache=SIZE, cache_dir=DIR:SIZE,
     /// log=FILE (else the system's log), containers (allow_other, and this machine alone checks permissions: for user namespaces,
     /// id-mapped mounts, overlays, and capabilities of others than root), suid (set-user-id programs run as such, for root with an
-    /// admin's client file), nodev, noexec, sync, remount
+    /// admin's client file), nodev, noexec, noatime, sync, remount (changes ro, suid, nodev, noexec and sync, or their
+    /// opposites; all else stays until it is mounted anew)
     #[arg(short = 'o', value_name = "OPTIONS")]
     options: Vec<String>,
     /// What /proc/mounts shows, and what is mounted if nothing else says so

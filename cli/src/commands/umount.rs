@@ -13,7 +13,7 @@ pub struct Umount {
     /// Out of sight at once, though something in it is in use: it ends when the last file is closed
     #[arg(short, long)]
     lazy: bool,
-    /// Let fail what waits for the cluster: what was not synced is lost
+    /// As --lazy, and whatever waits in it or has it open fails at once: what was not synced may be lost
     #[arg(short, long)]
     force: bool,
     /// Where it is mounted
