@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 quarry_build_setup
 # Network namespaces, packet filters, loop file systems that lose power, false clocks.
-quarry_install iproute2 nftables xfsprogs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync
+quarry_install iproute2 nftables xfsprogs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3
 # POSIX tests of others, which run on a mount.
 scripts/suites.sh >/dev/null
 # An S3 server, and another program that reads backups.

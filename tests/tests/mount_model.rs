@@ -10,7 +10,10 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-fn check(kind: Kind, mounts: usize, options: &[&str], few: u64) -> Result<()> {
+/// The third mount, which caches nothing.
+const WITNESS: &str = "mount 2";
+
+fn check(kind: Kind, mounts: usize, few: u64) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     // Other users call as well.
     fs::set_permissions(scratch.path(), Permissions::from_mode(0o755))?;
@@ -23,8 +26,11 @@ fn check(kind: Kind, mounts: usize, options: &[&str], few: u64) -> Result<()> {
         .collect();
     {
         let mount = |place: &Path| {
-            let args = [&["mount", "--allow-other"], options].concat();
-            Mount::new(dev.quarry(args), place)
+            let mut command = dev.quarry(["mount", "--allow-other"]);
+            if place.ends_with(WITNESS) {
+                command.args(["-o", "strict"]);
+            }
+            Mount::new(command, place)
         };
         Arena::new(&local, &places, &mount)?.check(kind, seeds(few)?)?;
     }
@@ -33,16 +39,21 @@ fn check(kind: Kind, mounts: usize, options: &[&str], few: u64) -> Result<()> {
 
 #[test]
 fn a_mount_does_what_a_local_disk_does() -> Result<()> {
-    check(Kind::One, 1, &[], 12)
+    check(Kind::One, 1, 12)
 }
 
 /// What one has synced the other sees at once, also in what it has open.
 #[test]
 fn two_mounts_are_one_file_system() -> Result<()> {
-    check(Kind::Two, 2, &[], 8)
+    check(Kind::Two, 2, 8)
+}
+
+#[test]
+fn two_mounts_that_race_keep_nothing_old() -> Result<()> {
+    check(Kind::Racing, 3, 8)
 }
 
 #[test]
 fn a_killed_mount_loses_nothing_that_was_synced() -> Result<()> {
-    check(Kind::Killed, 1, &[], 8)
+    check(Kind::Killed, 1, 8)
 }

@@ -121,6 +121,8 @@ pub enum Kind {
     One,
     /// Two mounts of one directory take turns.
     Two,
+    /// Two mounts of one directory make their calls at the same moment ([`super::race`]).
+    Racing,
     /// The mount is killed now and then.
     Killed,
 }
@@ -145,7 +147,7 @@ fn sequence(kind: Kind, far: bool, seeds: Vec<u32>) -> Vec<Step> {
     let mut via = 0;
     let step = |number: u32| {
         let random = &mut SmallRng::seed_from_u64(number.into());
-        if kind == Kind::Two && is_one_in(random, 5) {
+        if matches!(kind, Kind::Two | Kind::Racing) && is_one_in(random, 5) {
             via = 1 - via;
         }
         let is_killed = kind == Kind::Killed && is_one_in(random, 60);

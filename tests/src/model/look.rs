@@ -19,7 +19,7 @@ type Time = (i64, i64);
 /// The times of inodes when they were looked at last: of those that clocks tell it is compared whether they have changed since.
 ///
 /// Left out are access times: when reading changes them a mount decides otherwise than a local disk (docs/POSIX.md).
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct Times {
     before: HashMap<u64, (Time, Time)>,
     now: HashMap<u64, (Time, Time)>,

@@ -6,6 +6,7 @@
 pub mod call;
 pub mod look;
 mod mapping;
+pub mod race;
 pub mod side;
 pub mod unsynced;
 
@@ -77,12 +78,17 @@ impl<'a> Arena<'a> {
                 cases: 1,
                 rng_seed: RngSeed::Fixed(seed),
                 max_shrink_time: SHRINKING_MS,
-                max_shrink_iters: 4 * LEN as u32,
+                // A race seldom goes the same way twice.
+                max_shrink_iters: if kind == Kind::Racing {
+                    0
+                } else {
+                    4 * LEN as u32
+                },
                 failure_persistence: None,
                 ..Config::default()
             });
             let ran = runner.run(&sequences(kind, LEN), |steps| {
-                match arena.borrow_mut().run(&steps) {
+                match arena.borrow_mut().run(kind, &steps) {
                     Ok(None) => Ok(()),
                     Ok(Some(found)) => Err(TestCaseError::fail(found)),
                     Err(error) => Err(TestCaseError::fail(format!("{error:#}"))),
@@ -103,7 +109,7 @@ impl<'a> Arena<'a> {
 
     /// Makes calls on both sides, in new directories; returns the first that made a difference, and which. In the end everything
     /// is compared.
-    fn run(&mut self, steps: &[Step]) -> Result<Option<String>> {
+    fn run(&mut self, kind: Kind, steps: &[Step]) -> Result<Option<String>> {
         self.cases += 1;
         let name = format!("case {}", self.cases);
         let local = self.local.join(&name);
@@ -113,6 +119,9 @@ impl<'a> Arena<'a> {
             fs::set_permissions(dir, Permissions::from_mode(0o777))?;
         }
         let roots = self.mounts.iter().map(|mount| mount.at(&name));
+        if kind == Kind::Racing {
+            return race::race(roots.collect(), steps);
+        }
         let mut case = Case {
             local: Side::new(vec![local.clone()]),
             mount: Side::new(roots.collect()),

@@ -1,11 +1,13 @@
 //! A mounted cluster is a file system: programs that know nothing of it run on it as on a local disk.
 
+mod full;
 mod large;
 mod listings;
 mod locks;
 mod outages;
 mod pages;
 mod places;
+mod races;
 mod rights;
 mod rules;
 mod snapshots;
@@ -21,7 +23,10 @@ use pages::{
     what_was_written_is_read, who_opens_a_changed_file_reads_what_it_is,
     who_reads_meanwhile_leaves_no_old_pages,
 };
-use places::{mount_and_umount_know_the_type, what_stands_in_the_way_is_told, where_it_goes};
+use places::{
+    a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
+    what_stands_in_the_way_is_told, where_it_goes,
+};
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
@@ -185,6 +190,16 @@ fn a_mount_is_umounted_whoever_is_away() -> Result<()> {
     a_mount_whose_reads_wait_is_umounted(tempfile::tempdir()?.path())
 }
 
+#[test]
+fn a_full_cluster_says_so_and_loses_nothing() -> Result<()> {
+    full::a_full_cluster_says_so(tempfile::tempdir()?.path())
+}
+
+#[test]
+fn nothing_fails_while_servers_die_and_disks_are_rebuilt() -> Result<()> {
+    outages::programs_go_on_while_servers_die(tempfile::tempdir()?.path())
+}
+
 /// What one has cached and the other changes, on one cluster.
 #[test]
 fn what_others_change_is_told() -> Result<()> {
@@ -199,6 +214,7 @@ fn what_others_change_is_told() -> Result<()> {
     pages::a_log_that_grows_is_read_as_it_was_written(&one, &other)?;
     listings::kept_listings_are_right(&one, &other)?;
     told::own_changes_look_the_same_everywhere(&one, &other)?;
+    races::what_was_overtaken_is_not_believed(&one, &other)?;
     told::attributes_go_with_the_bytes(&one, &other)?;
     told::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;
     // Nobody tells this one, so it alone changes what it has listed.
@@ -274,6 +290,8 @@ fn a_mounted_cluster_is_a_file_system() -> Result<()> {
     what_was_synced_survives_a_killed_mount(&dev, &at("other"))?;
     where_it_goes(&dev, scratch.path())?;
     mount_and_umount_know_the_type(&dev, scratch.path())?;
+    a_user_mounts_and_umounts(scratch.path())?;
+    a_mount_in_use_is_umounted(&dev, scratch.path())?;
     what_stands_in_the_way_is_told(&dev, scratch.path())?;
     an_outage_is_waited_for_and_can_be_killed(&mut dev, &one, &at("other"))?;
     one.end()?;

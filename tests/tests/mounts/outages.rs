@@ -6,7 +6,10 @@ use anyhow::{Context, Result, ensure};
 use quarry_tests::aio;
 use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;
+use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
+use quarry_tests::run::wait_until;
+use serde_json::Value;
 use std::fs::{self, OpenOptions, Permissions};
 use std::io::Write;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
@@ -86,6 +89,58 @@ pub fn a_mount_whose_reads_wait_is_umounted(dir: &Path) -> Result<()> {
     ending.join().expect("it returns errors")
 }
 
+/// Files that are written between two faults.
+const FILES: usize = 24;
+
+/// Inline, small, around a block, several frames.
+fn bytes_of(number: usize) -> Vec<u8> {
+    vec![number as u8; [100, 4_096, 65_537, 3 << 20][number % 4]]
+}
+
+/// A dataserver dies for good, then the leader, with files open and unsynced; all that is written and read meanwhile succeeds.
+pub fn programs_go_on_while_servers_die(dir: &Path) -> Result<()> {
+    let disk = LoopDisk::new(dir, "disk", 16 << 30)?;
+    let shape = ["--processes", "--metaservers", "3"];
+    let mut dev = Dev::start_with(&disk.path().join("cluster"), 4, &shape)?;
+    let mount = mounted(&dev, &dir.join("mount"), &[])?;
+    let mut program = Program::start(mount.path())?;
+    program.says("log = opened('log')", "None")?;
+    let mut count = 0;
+    let mut work = || -> Result<()> {
+        for number in count..count + FILES {
+            fs::write(mount.at(number.to_string()), bytes_of(number))?;
+            program.says("os.write(log, b'x' * 100_000)", "100000")?;
+        }
+        count += FILES;
+        Ok(())
+    };
+    work()?;
+    dev.dev(&["kill", "data-2"])?;
+    work()?;
+    let members = dev.ok(["metaserver", "status", "--json"])?.stdout;
+    let members: Vec<Value> = serde_json::from_slice(&members)?;
+    let leader = members.iter().find(|one| one["leads"] == true);
+    let leader = format!("meta-{}", leader.context("one leads")?["server"]);
+    dev.dev(&["kill", &leader])?;
+    work()?;
+    wait_until("the disk is rebuilt", || {
+        fs::write(mount.at("meanwhile"), bytes_of(2))?;
+        let groups = dev.ok(["pg", "list", "--unclean", "--json"])?.stdout;
+        Ok(serde_json::from_slice::<Vec<Value>>(&groups)?.is_empty())
+    })?;
+    program.says("os.close(log)", "None")?;
+    drop(program);
+    mount.end()?;
+    let mount = mounted(&dev, &dir.join("mount"), &[])?;
+    for number in 0..count {
+        let found = fs::read(mount.at(number.to_string()))?;
+        ensure!(found == bytes_of(number), "file {number}");
+    }
+    ensure!(fs::read(mount.at("log"))? == vec![b'x'; count * 100_000]);
+    mount.end()?;
+    dev.stop()
+}
+
 /// While all servers are away programs wait: they can be killed, go on afterwards, and fail only where a timeout was asked for.
 pub fn an_outage_is_waited_for_and_can_be_killed(
     dev: &mut Dev,
@@ -101,7 +156,15 @@ pub fn an_outage_is_waited_for_and_can_be_killed(
     writer.says("lost = opened('lost')", "None")?;
     writer.says("os.write(lost, b'stored')", "6")?;
     writer.says("os.fsync(lost)", "None")?;
+    let strict = place.with_file_name("strict");
+    let strict = mounted(dev, &strict, &["-o", "strict,timeout=1"])?;
+    let mut reader = Program::start(strict.path())?;
+    reader.says("file = opened('file')", "None")?;
+    reader.says("os.pread(file, 9, 0)", "b'before'")?;
     dev.kill()?;
+    // It has kept nothing, not for a moment.
+    reader.says("os.pread(file, 9, 0)", "errno 5")?;
+    drop((reader, strict));
     // What is cached is believed for 0.8 s.
     std::thread::sleep(Duration::from_secs(1));
 

@@ -1,5 +1,6 @@
 //! Where a mount goes, what /proc/mounts shows of it, and what is said when it can not be made.
 
+use crate::locks::program::Program;
 use crate::mounted;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;
@@ -46,7 +47,13 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
     let helper = scratch.join("mount.quarry");
     symlink(quarry(), &helper)?;
     let source = format!("{}:/sub/dir", dev.client_file().display());
-    ok(Command::new(&helper).args([&source, shown, "-n", "-o", "rw,ro,_netdev,log=/dev/null"]))?;
+    ok(Command::new(&helper).args([
+        &source,
+        shown,
+        "-n",
+        "-o",
+        "rw,ro,sync,_netdev,log=/dev/null",
+    ]))?;
     let line = line_of(&place)?.context("it is mounted")?;
     ensure!(
         line.starts_with(&format!("{source} ")) && line.contains(" ro,"),
@@ -61,7 +68,7 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
     dev.ok(["mount", "-o", "remount,noexec", shown])?;
     dev.ok(["mount", "-o", "remount,user_id=0", shown])?;
     let line = line_of(&place)?.context("it is mounted")?;
-    for flag in ["ro,", "nosuid", "noexec"] {
+    for flag in ["ro,", "nosuid", "noexec", ",sync"] {
         ensure!(line.contains(flag), "{flag}: {line}");
     }
     let refused = fs::write(place.join("other"), "");
@@ -69,6 +76,9 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
         refused.is_err_and(|error| error.raw_os_error() == Some(30)),
         "EROFS"
     );
+    dev.ok(["mount", "-o", "remount,async", shown])?;
+    let line = line_of(&place)?.context("it is mounted")?;
+    ensure!(!line.contains(",sync"), "{line}");
     tool("umount", [&place])?;
 
     // A user's: what is its in the cluster is its here, and what is not is not.
@@ -140,6 +150,62 @@ pub fn mount_and_umount_know_the_type(dev: &Dev, scratch: &Path) -> Result<()> {
     let said = ok(command.args([&client, &place, &fstab]))?.stdout;
     let said = String::from_utf8(said)?;
     ensure!(said.matches("text").count() == 3, "{said}");
+    Ok(())
+}
+
+/// A machine on which everybody may use FUSE, as on most, and a user there who has the program and a client file.
+const AS_NOBODY: &str = r#"
+set -eu
+mount -t tmpfs -o dev,mode=755 none /mnt
+mknod -m 666 /mnt/fuse c 10 229
+mount --bind /mnt/fuse /dev/fuse
+mountpoint -q /sys/fs/fuse/connections || mount -t fusectl none /sys/fs/fuse/connections
+touch /mnt/quarry
+mount --bind "$1" /mnt/quarry
+install -o nobody -m 600 "$2" /mnt/client.toml
+install -o nobody -d /mnt/q
+cd /mnt
+exec setpriv --reuid nobody --regid nogroup --clear-groups env QUARRY_CLUSTER=/mnt/client.toml sh -exc "$3"
+"#;
+
+/// What that user does.
+const BY_A_USER: &str = r#"
+trap 'fusermount3 -quz q || true' EXIT
+./quarry mount -o log=/dev/null --subdir /home/ann q
+echo written >q/by-a-user
+test "$(stat -c %U q/by-a-user)" = nobody
+./quarry umount q
+test ! -e q/by-a-user
+./quarry mount -o log=/dev/null --subdir /home/ann --read-only q
+cat q/by-a-user
+touch q/other 2>&1 | grep Read-only
+exec 3<q/by-a-user
+./quarry umount --force q
+test ! -e q/by-a-user
+cat <&3 2>&1 | grep 'not connected'
+"#;
+
+/// Who is not root mounts and umounts through fusermount3, after [`where_it_goes`].
+pub fn a_user_mounts_and_umounts(scratch: &Path) -> Result<()> {
+    let mut command = Command::new("unshare");
+    command.args(["--mount", "sh", "-c", AS_NOBODY, "sh"]);
+    command.args([quarry(), scratch.join("ann.toml")]);
+    let said = ok(command.arg(BY_A_USER).env("LC_ALL", "C"))?.stdout;
+    ensure!(said.starts_with(b"written\n"), "{said:?}");
+    Ok(())
+}
+
+/// What is open goes on in a mount that is out of sight, and fails in one that was forced.
+pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
+    for (flag, answer) in [("--lazy", "4"), ("--force", "errno 107")] {
+        let mount = mounted(dev, &scratch.join("in-use"), &[])?;
+        let mut program = Program::start(mount.path())?;
+        program.says("file = opened('in use')", "None")?;
+        dev.ok(["umount", flag, mount.path().to_str().context("utf-8")?])?;
+        ensure!(line_of(mount.path())?.is_none(), "{flag}");
+        program.says("os.write(file, b'text')", answer)?;
+    }
+    ensure!(dev.ok(["cat", "/in use"])?.stdout == b"text");
     Ok(())
 }
 

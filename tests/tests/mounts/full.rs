@@ -1,0 +1,55 @@
+//! A cluster that is filled through a mount.
+
+use crate::locks::program::Program;
+use crate::mounted;
+use anyhow::{Result, ensure};
+use quarry_tests::cluster::Dev;
+use quarry_tests::power::LoopDisk;
+use quarry_tests::run::wait_until;
+use std::fs;
+use std::path::Path;
+
+const DISK_LEN: u64 = 512 << 20;
+const FILE_LEN: u64 = 16 << 20;
+
+/// What statfs(2) may be off by: a chunk is refused unless there is room for the longest.
+const SLACK: u64 = (64 << 20) + 2 * FILE_LEN;
+
+fn free(path: &Path) -> Result<u64> {
+    let space = rustix::fs::statvfs(path)?;
+    Ok(space.f_bavail * space.f_frsize)
+}
+
+/// As much goes in as statfs(2) has promised; then close(2) says ENOSPC, and all that it had accepted is there.
+pub fn a_full_cluster_says_so(dir: &Path) -> Result<()> {
+    let disk = LoopDisk::new(dir, "disk", DISK_LEN)?;
+    let mut dev = Dev::start(&disk.path().join("cluster"), 1)?;
+    let mount = mounted(&dev, &dir.join("mount"), &[])?;
+    let promised = free(mount.path())?;
+    ensure!(promised > 2 * SLACK && promised < DISK_LEN, "{promised}");
+    let mut program = Program::start(mount.path())?;
+    let mut count = 0;
+    let refusal = loop {
+        ensure!(count * FILE_LEN < DISK_LEN, "more than there is room for");
+        program.says(&format!("file = opened('{count}')"), "None")?;
+        // Either may tell of a failure, and close(2) must.
+        program.does(&format!("os.write(file, bytes([{count}]) * {FILE_LEN})"))?;
+        match program.does("os.close(file)")?.as_str() {
+            "None" => count += 1,
+            other => break other.to_owned(),
+        }
+    };
+    ensure!(refusal == format!("errno {}", libc::ENOSPC), "{refusal}");
+    let stored = count * FILE_LEN;
+    ensure!(stored.abs_diff(promised) <= SLACK, "{stored} of {promised}");
+    wait_until("statfs says so", || Ok(free(mount.path())? <= SLACK))?;
+    // Who has no room can still make some.
+    fs::remove_file(mount.at(count.to_string()))?;
+    drop(program);
+    mount.end()?;
+    for number in 0..count {
+        let found = dev.ok(["cat", &format!("/{number}")])?.stdout;
+        ensure!(found == vec![number as u8; FILE_LEN as usize], "{number}");
+    }
+    dev.stop()
+}

@@ -1,0 +1,116 @@
+//! Answers of the cluster that changes of another mount overtake.
+
+use anyhow::{Result, ensure};
+use quarry_tests::mounts::Mount;
+use rustix::fs::XattrFlags;
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::path::Path;
+use std::thread;
+use std::time::Duration;
+
+/// One in fifty has the two meet.
+const ROUNDS: u64 = 400;
+
+const ACL: &str = "system.posix_acl_access";
+
+/// What a mount does in a directory, in a round.
+type Move = fn(&Path, u64) -> io::Result<()>;
+
+/// Changes the directory twice.
+fn make_and_remove(dir: &Path, _round: u64) -> io::Result<()> {
+    fs::create_dir(dir.join("brief"))?;
+    fs::remove_dir(dir.join("brief"))
+}
+
+/// Makes the kernel ask for the attributes of the directory.
+fn walk_through(dir: &Path, _round: u64) -> io::Result<()> {
+    (0..4).try_for_each(|_| fs::exists(dir.join("file")).map(drop))
+}
+
+fn lengthen(dir: &Path, round: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(dir.join("file"))?;
+    file.write_all_at(b"x", round)
+}
+
+fn link(dir: &Path, round: u64) -> io::Result<()> {
+    fs::hard_link(dir.join("file"), dir.join(round.to_string()))
+}
+
+fn set_mode(dir: &Path, round: u64) -> io::Result<()> {
+    let mode = Permissions::from_mode(0o600 + round as u32 % 0o100);
+    fs::set_permissions(dir.join("file"), mode)
+}
+
+/// Lets a user read whose number is that of the round.
+fn set_acl(dir: &Path, round: u64) -> io::Result<()> {
+    // Tag, permissions and id of the owner, that user, the group, the mask and others, after the version.
+    let entries = [(1u16, 0), (2, round as u32), (4, 0), (16, 0), (32, 0)];
+    let mut acl = 2u32.to_le_bytes().to_vec();
+    for (tag, id) in entries {
+        acl.extend([&tag.to_le_bytes()[..], &[4, 0], &id.to_le_bytes()].concat());
+    }
+    let flags = XattrFlags::empty();
+    Ok(rustix::fs::setxattr(dir.join("file"), ACL, &acl, flags)?)
+}
+
+/// Twice, so that the first has the other mount ask.
+fn set_acls(dir: &Path, round: u64) -> io::Result<()> {
+    set_acl(dir, round + ROUNDS)?;
+    set_acl(dir, round)
+}
+
+fn acl(path: &Path) -> io::Result<Option<Vec<u8>>> {
+    let mut value = [0; 64];
+    match rustix::fs::getxattr(path, ACL, &mut value) {
+        Err(rustix::io::Errno::NODATA) => Ok(None),
+        len => Ok(Some(value[..len?].to_vec())),
+    }
+}
+
+fn read_acl(dir: &Path, _round: u64) -> io::Result<()> {
+    for _ in 0..10 {
+        acl(&dir.join("file"))?;
+        thread::sleep(Duration::from_micros(50));
+    }
+    Ok(())
+}
+
+/// When both calls have returned, both mounts show the same.
+pub fn what_was_overtaken_is_not_believed(one: &Mount, other: &Mount) -> Result<()> {
+    let races: [(&str, Move, Move); 4] = [
+        ("walk", make_and_remove, walk_through),
+        ("link", lengthen, link),
+        ("chmod", lengthen, set_mode),
+        ("list", set_acls, read_acl),
+    ];
+    for (name, first, second) in races {
+        let dirs = [one.at(name), other.at(name)];
+        fs::create_dir(&dirs[0])?;
+        File::create(dirs[0].join("file"))?;
+        for round in 0..ROUNDS {
+            thread::scope(|threads| {
+                let first = threads.spawn(|| first(&dirs[0], round));
+                thread::sleep(Duration::from_micros(round % 40 * 50));
+                second(&dirs[1], round)?;
+                first.join().expect("it returns errors")
+            })?;
+            for path in ["", "file"] {
+                let shown = |dir: &Path| {
+                    // First: a look at the attributes may renew it.
+                    let acl = acl(&dir.join(path))?;
+                    let meta = fs::metadata(dir.join(path))?;
+                    let changed = (meta.ctime(), meta.ctime_nsec());
+                    io::Result::Ok((acl, meta.len(), meta.nlink(), changed))
+                };
+                let (here, there) = (shown(&dirs[0])?, shown(&dirs[1])?);
+                ensure!(
+                    here == there,
+                    "{name} {round}, '{path}': {here:?}, {there:?}"
+                );
+            }
+        }
+    }
+    Ok(())
+}
