@@ -26,7 +26,7 @@ for name in "$@"; do
   case $name in
     sqlite) quarry_install python3 ;;
     postgres) quarry_install postgresql ;;
-    rsync) quarry_install rsync attr ;;
+    rsync) quarry_install rsync attr acl ;;
     fio) quarry_install fio ;;
     editors) quarry_install vim ;;
     python) quarry_install python3-venv ;;
@@ -81,9 +81,9 @@ break_servers() {
     number=$((number % 4 + 1))
     for name in "data-$number" "meta-$(leader)"; do
       "$quarry" dev kill "$name" --dir "$cluster"
+      echo "$name" >>"$scratch/killed"
       sleep 3
       "$quarry" dev start "$name" --dir "$cluster"
-      echo "$name" >>"$scratch/killed"
     done
   done >>"$scratch/breaking.log" 2>&1
 }
@@ -196,6 +196,8 @@ check_rsync() {
   truncate -s 100M "$2/from/hole"
   echo end >>"$2/from/hole"
   setfattr -n user.note -v value "$2/from/hole"
+  setfacl -m u:4321:rw "$2/from/hole"
+  setfacl -m d:g:77:rx "$2/from/tree"
   rsync -aHAXS "$2/from/" "$1/to"
   rsync -aHAXS "$1/to/" "$2/back"
   local different
@@ -229,14 +231,15 @@ check_editors() {
     seq 1000 >"$1/text"
     chmod 640 "$1/text"
     vim -es -u NONE -c "set backup writebackup fsync backupcopy=$way" -c '%s/^1000$/last/' -c wq "$1/text"
-    [ "$(tail -1 "$1/text")" = last ] && [ "$(tail -1 "$1/text~")" = 1000 ] && [ "$(stat -c %a "$1/text")" = 640 ]
+    [ "$(tail -qn1 "$1/text" "$1/text~" | xargs)" = "last 1000" ]
+    [ "$(stat -c %a "$1/text")" = 640 ]
     rm "$1/text~"
   done
   sed -i.old s/last/end/ "$1/text"
-  [ "$(tail -1 "$1/text")" = end ] && [ "$(tail -1 "$1/text.old")" = last ]
+  [ "$(tail -qn1 "$1/text" "$1/text.old" | xargs)" = "end last" ]
   if command -v emacs >/dev/null; then
     emacs -Q --batch "$1/text" --eval '(progn (goto-char (point-max)) (insert "more\n") (save-buffer))'
-    [ "$(tail -1 "$1/text")" = more ] && [ "$(tail -1 "$1/text~")" = end ]
+    [ "$(tail -qn1 "$1/text" "$1/text~" | xargs)" = "more end" ]
   fi
 }
 
@@ -256,7 +259,9 @@ check_overlay() {
   echo more >>"$2/merged/dir/file"
   diff -r "$part" "$2/merged/tree"
   rm -r "$2/merged/tree"
-  [ ! -e "$2/merged/tree" ] && [ -d "$1/lower/tree" ] && [ "$(tail -1 "$1/lower/dir/file")" = 100 ]
+  [ ! -e "$2/merged/tree" ]
+  [ -d "$1/lower/tree" ]
+  [ "$(tail -1 "$1/lower/dir/file")" = 100 ]
   umount "$2/merged"
   mount --bind "$1/lower/dir" "$2/bound"
   echo bound >"$2/bound/new"
@@ -275,21 +280,26 @@ for half in "${halves[@]}"; do
     breaking=$!
   fi
   for name in "$@"; do
-    here=$mount/$half-$name there=$scratch/$half-$name begun=$SECONDS
-    mkdir "$here" "$there"
-    # Not in a condition: the shell would go on after an error. What it changes of the shell ends with it, but the mount's number.
-    set +e
-    (
+    here=$mount/$half-$name there=$scratch/$half-$name begun=$SECONDS before=$(wc -l <"$scratch/killed")
+    # A short one runs again until a dataserver and a leader were killed under it.
+    while :; do
+      mkdir "$here" "$there"
+      # Not in a condition: the shell would go on after an error. What it changes of the shell ends with it, but the mount's number.
+      set +e
+      (
+        set -e
+        "check_$name" "$here" "$there"
+      ) >"$there.log" 2>&1
+      status=$?
       set -e
-      "check_$name" "$here" "$there"
-    ) >"$there.log" 2>&1
-    status=$?
-    set -e
-    mounted=$(cat "$scratch/mounted")
-    killed=$(wc -l <"$scratch/killed")
-    if [ $status = 0 ]; then
-      printf '%-9s %-7s ok      %4d s, %d servers killed so far\n' "$name" "$half" $((SECONDS - begun)) "$killed"
+      mounted=$(cat "$scratch/mounted")
+      killed=$(($(wc -l <"$scratch/killed") - before))
+      [ $status = 0 ] || break
       rm -rf "$here" "$there"
+      [ "$half" = faults ] && [ $killed -lt 2 ] && kill -0 "$breaking" || break
+    done
+    if [ $status = 0 ]; then
+      printf '%-9s %-7s ok      %4d s, %d servers killed meanwhile\n' "$name" "$half" $((SECONDS - begun)) "$killed"
     else
       printf '%-9s %-7s FAILED  %4d s\n' "$name" "$half" $((SECONDS - begun))
       tail -20 "$there.log"
@@ -297,7 +307,7 @@ for half in "${halves[@]}"; do
     fi
   done
   if [ "$half" = faults ] && ! kill -0 "$breaking"; then
-    echo "no servers were killed any more after $killed:"
+    echo "no servers were killed any more:"
     tail -5 "$scratch/breaking.log"
     failed=yes
   fi
