@@ -163,3 +163,7 @@ sync|4 KiB at random, each synced|/s|library|>= 0.90
 ROWS
 } | column -t -s '|'
 echo "$listed files in one directory, $tracked in the repository, $mib MiB; memory: a file system in memory behind the same FUSE library"
+if [ "${QUARRY_BENCH:-full}" = full ]; then
+  echo "find over a million files, and the most memory that the mount has taken:"
+  cargo test --locked --release --workspace --quiet --test mount_memory -- --ignored --nocapture | sed -n 's/^figure | //p' | column -t -s '|'
+fi

@@ -7,8 +7,9 @@ use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
-use crate::kernel::{Busy, Changing, Kernel, PATIENCE};
+use crate::kernel::{Kernel, PATIENCE};
 use crate::looks::Looks;
+use crate::marks::{Marked, Marks};
 use crate::past::Past;
 use crate::rights::Rights;
 use crate::space::Room;
@@ -59,8 +60,10 @@ pub struct Core {
     pub is_direct: AtomicBool,
     /// What the kernel has looked for lately.
     pub looks: Looks,
-    /// What this mount is changing.
-    pub busy: Busy,
+    /// Directories that this mount is changing, and which the kernel has locked therefore.
+    pub busy: Arc<Marks>,
+    /// Directories in which the kernel still has names that others have changed, and were told that all know.
+    pub outdated: Arc<Marks>,
     /// The kernel, once it is told of changes.
     pub kernel: OnceLock<Kernel>,
     /// How much room there is.
@@ -91,6 +94,10 @@ impl Core {
         let now = Instant::now();
         let mut ttl = self.ttl;
         match known.attr(attr.inode, now) {
+            // It is to ask again, and wait for the names.
+            _ if attr.kind == FileKind::Directory && self.outdated.contains(attr.inode) => {
+                ttl.attributes = Duration::ZERO;
+            }
             Some(known) if known == attr => ttl.attributes = IF_TOLD,
             // With what was written here and is not committed.
             Some(known) if known.modified_at == attr.modified_at => {}
@@ -129,9 +136,9 @@ impl Core {
     }
 
     /// A request of the kernel changes a directory, or two, which it has locked until the answer comes.
-    pub fn changing(&self, one: INodeNo, other: Option<INodeNo>) -> Changing<'_> {
+    pub fn changing(&self, one: INodeNo, other: Option<INodeNo>) -> Marked {
         let inode = |number| self.inodes.inode(number);
-        self.busy.begin(inode(one), other.map(inode))
+        self.busy.mark(inode(one), other.map(inode))
     }
 
     /// The kernel asks for the attributes of an inode when somebody wants to see them next.

@@ -13,6 +13,7 @@
 
 use crate::core::Core;
 use crate::inodes::{Pages, WAKES_WITHIN};
+use crate::marks::Marked;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{Doing, Names as KnownNames, OwnChange, Watcher};
 use quarry_common::ids::InodeId;
@@ -20,10 +21,9 @@ use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
 use std::collections::HashMap;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
-use std::sync::{Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
-use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
@@ -37,69 +37,35 @@ pub const PATIENCE: Duration = Duration::from_millis(300);
 /// wait for us.
 pub const PAGES_PATIENCE: Duration = Duration::from_millis(300);
 
-/// Directories that this mount is changing, and which the kernel has locked therefore.
-#[derive(Debug, Default)]
-pub struct Busy {
-    dirs: Mutex<HashMap<InodeId, u32>>,
-    freed: Notify,
-}
-
-/// Directories are being changed until this is dropped.
-#[derive(Debug)]
-pub struct Changing<'a> {
-    busy: &'a Busy,
-    dirs: [Option<InodeId>; 2],
-}
-
-impl Busy {
-    fn dirs(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
-        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// One directory, or two, are being changed by a request of the kernel.
-    pub fn begin(&self, one: InodeId, other: Option<InodeId>) -> Changing<'_> {
-        let dirs = [Some(one), other];
-        for dir in dirs.iter().flatten() {
-            *self.dirs().entry(*dir).or_default() += 1;
-        }
-        Changing { busy: self, dirs }
-    }
-
-    fn contains(&self, dir: InodeId) -> bool {
-        self.dirs().contains_key(&dir)
-    }
-
-    /// Waits until a directory is changed by no request any more.
-    async fn free(&self, dir: InodeId) {
-        loop {
-            let freed = self.freed.notified();
-            tokio::pin!(freed);
-            freed.as_mut().enable();
-            if !self.contains(dir) {
-                return;
-            }
-            freed.await;
-        }
-    }
-}
-
-impl Drop for Changing<'_> {
-    fn drop(&mut self) {
-        let mut dirs = self.busy.dirs();
-        for dir in self.dirs.iter().flatten() {
-            if let Some(count) = dirs.get_mut(dir) {
-                *count -= 1;
-                if *count == 0 {
-                    dirs.remove(dir);
-                    self.busy.freed.notify_waiters();
-                }
-            }
-        }
-    }
-}
+/// Who may have a directory locked itself waits no longer for names in it to be dropped, which takes that lock.
+const LOCKED_PATIENCE: Duration = Duration::from_millis(5);
 
 /// Names in directories as the kernel numbers them.
 type Names = Vec<(INodeNo, Vec<u8>)>;
+
+/// Why names are taken from the kernel.
+#[derive(Clone)]
+pub enum Why {
+    /// They may still be right.
+    Doubted,
+    /// They lead elsewhere by now. Held until they are dropped, with the mark of their directory if nobody waited for that.
+    Wrong { _mark: Arc<OnceLock<Marked>> },
+}
+
+impl Core {
+    /// Waits until the kernel has no wrong names in a directory, before it is told its attributes. Where it checks permissions it
+    /// asks for those at each step of a path, and so no path leads through such a name.
+    pub async fn wait_for_names(&self, dir: InodeId) {
+        let (begun, mut patience) = (Instant::now(), LOCKED_PATIENCE);
+        while self.outdated.contains(dir) && begun.elapsed() < patience {
+            if self.busy.contains(dir) {
+                // Another has it locked.
+                patience = PATIENCE;
+            }
+            let _elapsed = timeout(LOOK_AGAIN, self.outdated.cleared(dir)).await;
+        }
+    }
+}
 
 /// The kernel, as one who is told of changes.
 #[derive(Clone)]
@@ -122,7 +88,7 @@ impl Kernel {
     /// Has names looked up again when they are used next, as soon as their directories are free.
     pub fn look_up_again(&self, names: Names) {
         if !names.is_empty() {
-            self.drop_names(names, false);
+            self.drop_names(names, Why::Doubted);
         }
     }
 
@@ -158,9 +124,9 @@ impl Kernel {
         }
     }
 
-    /// Has names looked up again, one directory after the other; `are_wrong` if they lead elsewhere by now. Those in directories that this
+    /// Has names looked up again, one directory after the other. Those in directories that this
     /// mount is changing come later: a thread that waits for the lock of one can not be killed, and nobody unmounts meanwhile.
-    fn drop_names(&self, mut names: Names, are_wrong: bool) -> JoinHandle<()> {
+    fn drop_names(&self, mut names: Names, why: Why) -> JoinHandle<()> {
         if let Some(core) = self.core.upgrade() {
             let is_busy = |(parent, _): &(INodeNo, _)| {
                 let dir = core.inodes.inode(*parent);
@@ -168,15 +134,15 @@ impl Kernel {
             };
             let (busy, free) = names.into_iter().partition(is_busy);
             names = free;
-            self.drop_names_later(busy, are_wrong);
+            self.drop_names_later(busy, why.clone());
         }
         let notifier = self.notifier.clone();
         self.runtime.spawn_blocking(move || {
             for (parent, name) in names {
                 let name = OsStr::from_bytes(&name);
-                let dropped = match are_wrong {
-                    true => notifier.inval_entry(parent, name),
-                    false => notifier.expire_entry(parent, name),
+                let dropped = match &why {
+                    Why::Wrong { .. } => notifier.inval_entry(parent, name),
+                    Why::Doubted => notifier.expire_entry(parent, name),
                 };
                 if let Err(error) = dropped {
                     // Above all that it is no directory any more, or that the mount has ended.
@@ -186,17 +152,17 @@ impl Kernel {
         })
     }
 
-    fn drop_names_later(&self, names: Names, are_wrong: bool) {
+    fn drop_names_later(&self, names: Names, why: Why) {
         let mut dirs: HashMap<INodeNo, Names> = HashMap::new();
         for (parent, name) in names {
             dirs.entry(parent).or_default().push((parent, name));
         }
         for (parent, names) in dirs {
-            let kernel = self.clone();
+            let (kernel, why) = (self.clone(), why.clone());
             self.runtime.spawn(async move {
                 if let Some(core) = kernel.core.upgrade() {
-                    core.busy.free(core.inodes.inode(parent)).await;
-                    kernel.drop_names(names, are_wrong);
+                    core.busy.cleared(core.inodes.inode(parent)).await;
+                    kernel.drop_names(names, why);
                 }
             });
         }
@@ -204,13 +170,25 @@ impl Kernel {
 
     /// The same of one directory, until it is done or the directory is locked by a request that may wait for others to be told,
     /// who may wait for us: then it is done when that has ended.
-    pub async fn drop_names_in(&self, core: &Core, dir: InodeId, names: Names, are_wrong: bool) {
-        let mut dropping = self.drop_names(names, are_wrong);
+    pub async fn drop_names_in(&self, core: &Core, dir: InodeId, names: Names, why: Why) {
+        let mut dropping = self.drop_names(names, why);
         let begun = Instant::now();
         while timeout(LOOK_AGAIN, &mut dropping).await.is_err() {
             if core.busy.contains(dir) || begun.elapsed() > PATIENCE {
                 return;
             }
+        }
+    }
+
+    /// The same of names that others have changed. If that has to wait, so do paths through the directory ([`Core::wait_for_names`]).
+    async fn drop_wrong_names(&self, core: &Core, dir: InodeId, names: Names) {
+        let mark = Arc::new(OnceLock::new());
+        let _mark = mark.clone();
+        self.drop_names_in(core, dir, names, Why::Wrong { _mark })
+            .await;
+        if Arc::strong_count(&mark) > 1 {
+            mark.get_or_init(|| core.outdated.mark(dir, None));
+            self.drop_attributes(core, dir).await;
         }
     }
 
@@ -232,7 +210,7 @@ impl Kernel {
         for (dir, names) in known {
             let parent = core.inodes.number(*dir);
             let names = names.iter().map(|name| (parent, name.to_vec())).collect();
-            self.drop_names_in(core, *dir, names, false).await;
+            self.drop_names_in(core, *dir, names, Why::Doubted).await;
         }
         if let Err(error) = attributes.await {
             tracing::warn!("what the kernel believes was not dropped: {error}");
@@ -268,7 +246,7 @@ impl Watcher for Kernel {
             }
             for (dir, names) in dirs {
                 self.drop_old_pages(&core, dir).await;
-                self.drop_names_in(&core, dir, names, true).await;
+                self.drop_wrong_names(&core, dir, names).await;
             }
         })
     }
@@ -300,7 +278,7 @@ impl Watcher for Kernel {
             let parent = core.inodes.number(dir);
             names.into_iter().map(move |name| (parent, name.into()))
         };
-        self.drop_names(names.into_iter().flat_map(of_dir).collect(), false);
+        self.drop_names(names.into_iter().flat_map(of_dir).collect(), Why::Doubted);
     }
 
     fn all_changed(&self, names: KnownNames) -> Doing<'_> {
@@ -316,22 +294,5 @@ impl Watcher for Kernel {
                 again.drop_all(&core, &names).await;
             });
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_directory_is_busy_while_any_request_changes_it() {
-        let busy = Busy::default();
-        let (one, other) = (InodeId(1), InodeId(2));
-        let first = busy.begin(one, Some(other));
-        let second = busy.begin(one, Some(one));
-        drop(first);
-        assert!(busy.contains(one) && !busy.contains(other));
-        drop(second);
-        assert!(!busy.contains(one));
     }
 }

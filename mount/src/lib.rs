@@ -18,6 +18,7 @@ mod interrupts;
 mod kernel;
 mod listing;
 mod looks;
+mod marks;
 mod mountpoint;
 mod options;
 mod origin;

@@ -6,6 +6,7 @@
 
 use crate::access::Want;
 use crate::core::Core;
+use crate::kernel::Why;
 use quarry_client::Known;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
@@ -57,7 +58,7 @@ impl Core {
                 .collect()
         };
         if !names.is_empty() {
-            kernel.drop_names_in(self, dir, names, false).await;
+            kernel.drop_names_in(self, dir, names, Why::Doubted).await;
         }
     }
 }

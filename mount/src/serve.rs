@@ -5,7 +5,7 @@ use crate::dropping::Dropper;
 use crate::fs::FileSystem;
 use crate::handles::Handles;
 use crate::inodes::Inodes;
-use crate::kernel::{Busy, Kernel};
+use crate::kernel::Kernel;
 use crate::looks::Looks;
 use crate::mountpoint::{mounted_at, resolved};
 use crate::options::MountOptions;
@@ -129,7 +129,8 @@ pub async fn mount(
         keeps_names: AtomicBool::default(),
         is_direct: AtomicBool::default(),
         looks: Looks::default(),
-        busy: Busy::default(),
+        busy: Arc::default(),
+        outdated: Arc::default(),
         kernel: OnceLock::new(),
         room: Room::default(),
         atimes: Atimes {

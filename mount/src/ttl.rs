@@ -9,7 +9,7 @@ pub const IF_TOLD: Duration = Duration::from_secs(3_600);
 pub const IN_SNAPSHOT: Duration = Duration::from_secs(5);
 
 /// How long names and attributes are believed by the clock alone, where nobody tells what others change: while there is no
-/// watch, and of a file with bytes that are not committed.
+/// watch, and of a file with bytes that are not committed. What a change has overtaken is not believed at all.
 ///
 /// A name is asked for each time it is used then, and the answer has the attributes: whoever opens a file by its name sees it as
 /// it is. Only what stays open is believed for a while.

@@ -72,6 +72,7 @@ impl Core {
             let attr = then.check(0).await?;
             return Ok(Attr { inode, ..attr });
         }
+        self.wait_for_names(inode).await;
         Ok(match self.client.shared_if_open(inode) {
             Some(file) => {
                 let attr = file.attr().await?;

@@ -214,6 +214,7 @@ fn what_others_change_is_told() -> Result<()> {
     pages::a_log_that_grows_is_read_as_it_was_written(&one, &other)?;
     listings::kept_listings_are_right(&one, &other)?;
     told::own_changes_look_the_same_everywhere(&one, &other)?;
+    races::names_are_seen_in_a_directory_that_is_busy(&one, &other)?;
     races::what_was_overtaken_is_not_believed(&one, &other)?;
     told::attributes_go_with_the_bytes(&one, &other)?;
     told::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;

@@ -7,6 +7,7 @@ use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::Duration;
 
@@ -112,5 +113,39 @@ pub fn what_was_overtaken_is_not_believed(one: &Mount, other: &Mount) -> Result<
             }
         }
     }
+    Ok(())
+}
+
+/// What one has made or replaced the other opens at once, though a program there has the directory locked nearly all the time.
+pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) -> Result<()> {
+    let (here, there) = (one.at("busy"), other.at("busy"));
+    fs::create_dir(&here)?;
+    let is_over = AtomicBool::new(false);
+    let misses = || -> Result<u64> {
+        let mut missed = 0;
+        for round in 0..ROUNDS {
+            // Every other one is new, and the other mount knows that it is not there.
+            let (name, text) = ((round / 2).to_string(), round.to_string());
+            let is_seen = || fs::read_to_string(there.join(&name)).is_ok_and(|seen| seen == text);
+            ensure!(!is_seen() && !is_seen());
+            fs::write(here.join("new"), &text)?;
+            fs::rename(here.join("new"), here.join(&name))?;
+            missed += u64::from(!is_seen());
+        }
+        Ok(missed)
+    };
+    let missed = thread::scope(|threads| {
+        let busy = threads.spawn(|| {
+            let mut rounds = (0..).take_while(|_| !is_over.load(Ordering::Relaxed));
+            rounds.try_for_each(|round| make_and_remove(&there, round))
+        });
+        let missed = misses();
+        is_over.store(true, Ordering::Relaxed);
+        busy.join().expect("it returns errors")?;
+        missed
+    })?;
+    println!("{missed} of {ROUNDS} names were seen late");
+    // On a machine that is too busy a mount does not wait long enough (docs/POSIX.md).
+    ensure!(missed <= ROUNDS / 50, "{missed} of {ROUNDS}");
     Ok(())
 }

@@ -1,0 +1,85 @@
+//! Directories of which something is so for a while, for one reason or several.
+
+use quarry_common::ids::InodeId;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// How many marks each directory has.
+#[derive(Debug, Default)]
+pub struct Marks {
+    dirs: Mutex<HashMap<InodeId, u32>>,
+    cleared: Notify,
+}
+
+/// Directories have a mark until this is dropped.
+#[derive(Debug)]
+pub struct Marked {
+    marks: Arc<Marks>,
+    dirs: [Option<InodeId>; 2],
+}
+
+impl Marks {
+    fn dirs(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
+        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Marks one directory, or two.
+    pub fn mark(self: &Arc<Self>, one: InodeId, other: Option<InodeId>) -> Marked {
+        let (marks, dirs) = (self.clone(), [Some(one), other]);
+        for dir in dirs.iter().flatten() {
+            *self.dirs().entry(*dir).or_default() += 1;
+        }
+        Marked { marks, dirs }
+    }
+
+    /// Whether a directory has any.
+    pub fn contains(&self, dir: InodeId) -> bool {
+        self.dirs().contains_key(&dir)
+    }
+
+    /// Waits until it has none. Cancel-safe.
+    pub async fn cleared(&self, dir: InodeId) {
+        loop {
+            let cleared = self.cleared.notified();
+            tokio::pin!(cleared);
+            cleared.as_mut().enable();
+            if !self.contains(dir) {
+                return;
+            }
+            cleared.await;
+        }
+    }
+}
+
+impl Drop for Marked {
+    fn drop(&mut self) {
+        let mut dirs = self.marks.dirs();
+        for dir in self.dirs.iter().flatten() {
+            if let Some(count) = dirs.get_mut(dir) {
+                *count -= 1;
+                if *count == 0 {
+                    dirs.remove(dir);
+                    self.marks.cleared.notify_waiters();
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_directory_is_marked_until_its_last_mark_goes() {
+        let marks = Arc::<Marks>::default();
+        let (one, other) = (InodeId(1), InodeId(2));
+        let first = marks.mark(one, Some(other));
+        let second = marks.mark(one, Some(one));
+        drop(first);
+        assert!(marks.contains(one) && !marks.contains(other));
+        drop(second);
+        assert!(!marks.contains(one));
+    }
+}
