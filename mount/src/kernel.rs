@@ -186,7 +186,7 @@ impl Kernel {
         let _mark = mark.clone();
         self.drop_names_in(core, dir, names, Why::Wrong { _mark })
             .await;
-        if Arc::strong_count(&mark) > 1 {
+        if Arc::strong_count(&mark) > 1 && core.rights.are_the_kernels() {
             mark.get_or_init(|| core.outdated.mark(dir, None));
             self.drop_attributes(core, dir).await;
         }

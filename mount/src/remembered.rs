@@ -5,7 +5,7 @@
 
 use crate::core::Core;
 use fuser::Notifier;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,10 +29,12 @@ const PAST_PART: usize = 4;
 pub struct Remembered<K, T> {
     /// Boxed: inodes come in ascending order, which leaves the nodes of the tree half empty.
     entries: BTreeMap<K, Box<Entry<T>>>,
-    /// How many of them the kernel was asked to forget.
-    asked: usize,
+    /// Those that the kernel was asked to forget, and that were not opened since.
+    asked: BTreeSet<K>,
     /// Where the hand goes on.
     hand: Bound<K>,
+    /// Where it goes on among those that were asked for.
+    second_hand: Bound<K>,
 }
 
 #[derive(Debug)]
@@ -42,16 +44,15 @@ struct Entry<T> {
     lookups: u64,
     /// How often the hand passes over it.
     rounds: u8,
-    /// The kernel was asked to forget it, and it was not opened since.
-    is_asked: bool,
 }
 
 impl<K, T> Default for Remembered<K, T> {
     fn default() -> Self {
         Remembered {
             entries: BTreeMap::new(),
-            asked: 0,
+            asked: BTreeSet::new(),
             hand: Bound::Unbounded,
+            second_hand: Bound::Unbounded,
         }
     }
 }
@@ -64,7 +65,6 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
                 thing: new,
                 lookups: 0,
                 rounds: 0,
-                is_asked: false,
             })
         };
         let entry = self.entries.entry(key).or_insert_with(new);
@@ -77,7 +77,7 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.lookups = entry.lookups.saturating_sub(lookups);
             if entry.lookups == 0 {
-                self.asked -= usize::from(entry.is_asked);
+                self.asked.remove(key);
                 self.entries.remove(key);
             }
         }
@@ -102,29 +102,40 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
     pub fn handle_opened(&mut self, key: &K) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.rounds = ROUNDS_IF_OPENED;
-            self.asked -= usize::from(std::mem::take(&mut entry.is_asked));
+            self.asked.remove(key);
         }
     }
 
     /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use, and directories in which it
-    /// remembers a name, also one that is not there. These are asked for in each round and do not count: else all others would go for them.
+    /// remembers a name, also one that is not there. These do not count, or all others would go for them: it is asked again, for as many
+    /// as there are new ones.
     pub fn surplus(&mut self, most: usize) -> Vec<K> {
-        let mut wanted = (self.entries.len() - self.asked).saturating_sub(most);
+        let new = self.go_round((self.entries.len() - self.asked.len()).saturating_sub(most));
+        let again = self.asked.range((self.second_hand, Bound::Unbounded));
+        let mut found: Vec<K> = again.take(new.len()).copied().collect();
+        if found.len() < new.len() {
+            self.second_hand = Bound::Unbounded;
+        } else if let Some(last) = found.last() {
+            self.second_hand = Bound::Excluded(*last);
+        }
+        self.asked.extend(&new);
+        found.extend(new);
+        found
+    }
+
+    /// Moves the hand until it has found so many that the kernel was not asked for.
+    fn go_round(&mut self, wanted: usize) -> Vec<K> {
         let mut found = Vec::new();
         let next = self.entries.range_mut((self.hand, Bound::Unbounded));
         for (passed, (key, entry)) in next.enumerate() {
-            if wanted == 0 || passed == PASSED_MAX {
+            if found.len() == wanted || passed == PASSED_MAX {
                 self.hand = Bound::Included(*key);
                 return found;
             }
             match entry.rounds.checked_sub(1) {
                 Some(rounds) => entry.rounds = rounds,
-                None => {
-                    found.push(*key);
-                    if !std::mem::replace(&mut entry.is_asked, true) {
-                        (self.asked, wanted) = (self.asked + 1, wanted - 1);
-                    }
-                }
+                None if self.asked.contains(key) => {}
+                None => found.push(*key),
             }
         }
         self.hand = Bound::Unbounded;
@@ -165,14 +176,25 @@ mod tests {
         // The kernel keeps 0.
         all.forget(&2, 1);
         assert!(all.surplus(4).is_empty(), "nothing goes in its place");
-        assert_eq!(all.surplus(0), [3, 4, 5]);
+        assert_eq!(all.surplus(0), [0, 3, 4, 5]);
         for _ in 1..ROUNDS_IF_OPENED {
-            assert_eq!(all.surplus(0), [0, 3, 4, 5]);
+            assert!(all.surplus(0).is_empty());
         }
         assert_eq!(all.surplus(0), [0, 1]);
-        all.handle_opened(&5);
-        all.add_lookup(6, ());
-        assert!(all.surplus(2).is_empty());
-        assert_eq!(all.surplus(1), [3, 4, 6]);
+    }
+
+    #[test]
+    fn directories_go_after_their_files_however_long_a_listing_is() {
+        let (mut all, most) = (Remembered::default(), 100);
+        // Each tenth is a directory, of the nine that follow.
+        for key in 0..100_000 {
+            all.add_lookup(key, ());
+            for asked in all.surplus(most) {
+                if asked % 10 != 0 || all.get(&(asked + 9)).is_none() {
+                    all.forget(&asked, 1);
+                }
+            }
+        }
+        assert!(all.keys().count() < 2 * most);
     }
 }

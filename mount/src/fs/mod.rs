@@ -252,7 +252,7 @@ fn under<T>(
 /// attributes also if it was told meanwhile that they are old (fs/fuse/dir.c, `create_new_entry`).
 fn beliefs_of_made(core: &Core, known: &Known, named: Option<Named<'_>>, attr: &Attr) -> Ttl {
     let mut ttl = core.beliefs(known, named, attr);
-    if !core.inodes.add_lookup(attr) {
+    if !core.inodes.add_lookup(attr) && core.is_told {
         ttl.attributes = Duration::ZERO;
     }
     ttl
@@ -291,7 +291,11 @@ fn attributes(core: &Core, reply: ReplyAttr, attr: Attr) {
 fn attributes_set(core: &Core, reply: ReplyAttr, attr: Attr) {
     core.inodes.note_owners(&attr);
     core.inodes.note(&attr);
-    reply.attr(&Duration::ZERO, &core.file_attr(&attr));
+    let ttl = match core.is_told {
+        true => Duration::ZERO,
+        false => core.ttl.attributes,
+    };
+    reply.attr(&ttl, &core.file_attr(&attr));
 }
 
 fn nothing(_core: &Core, reply: ReplyEmpty, (): ()) {

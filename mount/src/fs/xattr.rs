@@ -69,12 +69,11 @@ impl Core {
         if !is_asked && !is_acl(name) {
             return false;
         }
-        let has = match self.past.known.get(number) {
+        let (then, now) = (self.past.known.get(number), Instant::now());
+        let known = self.client.known();
+        let has = match then {
             Some(then) => Some(then.xattrs),
-            None if self.is_told => {
-                let known = self.client.known();
-                known.attr(inode, Instant::now()).map(HasXattrs::of)
-            }
+            None if known.watch(now).is_some() => known.attr(inode, now).map(HasXattrs::of),
             None => self.inodes.xattrs(inode, self.ttl.attributes),
         };
         has.is_some_and(|has| !has.any || is_acl(name) && !has.lists)

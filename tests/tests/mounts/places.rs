@@ -197,13 +197,13 @@ pub fn a_user_mounts_and_umounts(scratch: &Path) -> Result<()> {
 
 /// What is open goes on in a mount that is out of sight, and fails in one that was forced.
 pub fn a_mount_in_use_is_umounted(dev: &Dev, scratch: &Path) -> Result<()> {
-    for (flag, answer) in [("--lazy", "4"), ("--force", "errno 107")] {
+    for (flag, answer) in [("--lazy", "(4, None)"), ("--force", "errno 107")] {
         let mount = mounted(dev, &scratch.join("in-use"), &[])?;
         let mut program = Program::start(mount.path())?;
         program.says("file = opened('in use')", "None")?;
         dev.ok(["umount", flag, mount.path().to_str().context("utf-8")?])?;
         ensure!(line_of(mount.path())?.is_none(), "{flag}");
-        program.says("os.write(file, b'text')", answer)?;
+        program.says("os.write(file, b'text'), os.close(file)", answer)?;
     }
     ensure!(dev.ok(["cat", "/in use"])?.stdout == b"text");
     Ok(())
