@@ -1,0 +1,5 @@
+//! An empty crate that depends on everything.
+//!
+//! Cargo chooses the features of dependencies from the packages it is asked to build, so `cargo test -p quarry-common`
+//! alone would compile a second copy of most of them. `scripts/test.sh` adds `-p quarry-features`, which has no tests
+//! and builds nothing, but makes Cargo choose the features of the whole workspace.
