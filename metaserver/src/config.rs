@@ -2,7 +2,9 @@
 
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
-use quarry_common::limits::{CHUNK_LEN_MAX, DOOM_GRACE, PG_COUNT_MAX, REPLICAS_MAX};
+use quarry_common::limits::{
+    CHUNK_LEN_MAX, DOOM_GRACE, DOWN_AFTER, PG_COUNT_MAX, REPLICAS_MAX, SESSION_LEASE,
+};
 use quarry_common::map::{FailureDomain, Pool, Redundancy};
 use quarry_common::wire::meta::User;
 use quarry_common::{Code, Error, Result};
@@ -10,6 +12,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+
+/// The shortest session lease. Clients renew six times per lease, and the leader checks leases once a second.
+const SESSION_LEASE_SECONDS_MIN: u64 = 3;
+
+/// The upper bound of the session lease and the failure detection timeouts.
+const TIMEOUT_SECONDS_MAX: u64 = 3_600;
 
 /// The settings of a metaserver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -37,12 +45,42 @@ pub struct MetaserverConfig {
     /// A disk that was down for so many seconds is out: its data is rebuilt on others (DESIGN §4.1).
     #[serde(default = "default_out_after_seconds")]
     pub out_after_seconds: u64,
+    /// A session that is not renewed for this many seconds ends, and its locks are released. A deleted file is also kept
+    /// this long for clients that have not yet reported it as open. Clients report an open file within 20 s, and those
+    /// of the first release renew every 10 s whatever the lease is, so values below the default are meant for tests.
+    #[serde(default = "default_session_lease_seconds")]
+    pub session_lease_seconds: u64,
+    /// A dataserver is down after this many seconds without a heartbeat. The default is also the minimum: the
+    /// dataserver's write lease must expire before its disks are replaced.
+    #[serde(default = "default_down_after_seconds")]
+    pub down_after_seconds: u64,
+    /// A disk that went down twice within an hour must stay healthy for this many seconds before it counts as up. The
+    /// wait doubles with each further failure, up to 30 times this value. 0 turns the wait off.
+    #[serde(default = "default_flap_wait_seconds")]
+    pub flap_wait_seconds: u64,
     /// The program `quarry`, which makes the backups of schedules; without, there are none.
     #[serde(skip)]
     pub program: Option<PathBuf>,
 }
 
 impl MetaserverConfig {
+    /// The default settings for a metaserver that listens on `listen` and keeps its state in `dir`.
+    pub fn new(listen: SocketAddr, dir: PathBuf) -> MetaserverConfig {
+        MetaserverConfig {
+            listen,
+            advertise: None,
+            dir,
+            metaservers: Vec::new(),
+            cache_mib: default_cache_mib(),
+            doom_grace_seconds: default_doom_grace_seconds(),
+            out_after_seconds: default_out_after_seconds(),
+            session_lease_seconds: default_session_lease_seconds(),
+            down_after_seconds: default_down_after_seconds(),
+            flap_wait_seconds: default_flap_wait_seconds(),
+            program: None,
+        }
+    }
+
     /// Finds what can not work before anything is touched.
     ///
     /// # Errors
@@ -80,6 +118,25 @@ impl MetaserverConfig {
                 return refuse(format!("{key} = 0 {why}"));
             }
         }
+        for (key, value, min) in [
+            (
+                "session_lease_seconds",
+                self.session_lease_seconds,
+                SESSION_LEASE_SECONDS_MIN,
+            ),
+            (
+                "down_after_seconds",
+                self.down_after_seconds,
+                DOWN_AFTER.as_secs(),
+            ),
+            ("flap_wait_seconds", self.flap_wait_seconds, 0),
+        ] {
+            if !(min..=TIMEOUT_SECONDS_MAX).contains(&value) {
+                return refuse(format!(
+                    "{key} = {value} is out of range: expected {min} to {TIMEOUT_SECONDS_MAX}"
+                ));
+            }
+        }
         Ok(())
     }
 }
@@ -90,6 +147,18 @@ fn refuse(text: String) -> Result<()> {
 
 fn default_doom_grace_seconds() -> u64 {
     DOOM_GRACE.as_secs()
+}
+
+fn default_session_lease_seconds() -> u64 {
+    SESSION_LEASE.as_secs()
+}
+
+fn default_down_after_seconds() -> u64 {
+    DOWN_AFTER.as_secs()
+}
+
+fn default_flap_wait_seconds() -> u64 {
+    10
 }
 
 fn default_cache_mib() -> u64 {
@@ -185,22 +254,13 @@ mod tests {
     use super::*;
 
     fn config() -> MetaserverConfig {
-        MetaserverConfig {
-            listen: "127.0.0.1:7410".parse().unwrap(),
-            advertise: None,
-            dir: "state".into(),
-            metaservers: vec![],
-            cache_mib: default_cache_mib(),
-            doom_grace_seconds: default_doom_grace_seconds(),
-            out_after_seconds: default_out_after_seconds(),
-            program: None,
-        }
+        MetaserverConfig::new("127.0.0.1:7410".parse().unwrap(), "state".into())
     }
 
     #[test]
     fn what_can_not_work_is_refused_with_the_remedy() {
         assert_eq!(config().check(), Ok(()));
-        let mut bad = [(); 7].map(|()| config());
+        let mut bad = [(); 10].map(|()| config());
         bad[0].listen = "[::]:7410".parse().unwrap();
         bad[1].advertise = Some("junk".into());
         bad[2].metaservers.push((ServerId(1), "junk".into()));
@@ -208,6 +268,9 @@ mod tests {
         bad[4].out_after_seconds = 0;
         bad[5].doom_grace_seconds = 0;
         bad[6].cache_mib = 0;
+        bad[7].session_lease_seconds = 2;
+        bad[8].down_after_seconds = 4;
+        bad[9].flap_wait_seconds = u64::MAX;
         let said = [
             "set 'advertise'",
             "advertise 'junk'",
@@ -216,6 +279,9 @@ mod tests {
             "out_after_seconds = 0",
             "doom_grace_seconds = 0",
             "cache_mib = 0",
+            "session_lease_seconds = 2 is out of range: expected 3 to 3600",
+            "down_after_seconds = 4 is out of range: expected 5 to 3600",
+            "flap_wait_seconds = 18446744073709551615 is out of range",
         ];
         for (config, said) in bad.iter().zip(said) {
             let text = config.check().unwrap_err().text;

@@ -1,6 +1,7 @@
 //! The life of a metaserver on one screen.
 
 use crate::config::{ClusterSeed, MetaserverConfig};
+use crate::controller::DiskTimeouts;
 use crate::kv::{Kv, Rocks, RocksOptions, warning};
 use crate::raft::{Consensus, Network, Raft, RaftOptions};
 use crate::serve::{Founding, Lead, Serving, Settings, Watching, accept_loop, lead};
@@ -90,7 +91,12 @@ impl Metaserver {
         let settings = Settings {
             dataservers_wanted: seed.as_ref().map_or(0, |seed| seed.dataservers as usize),
             doom_grace: Duration::from_secs(config.doom_grace_seconds),
-            out_after: Duration::from_secs(config.out_after_seconds),
+            session_lease: Duration::from_secs(config.session_lease_seconds),
+            disks: DiskTimeouts {
+                down_after: Duration::from_secs(config.down_after_seconds),
+                out_after: Duration::from_secs(config.out_after_seconds),
+                flap_wait: Duration::from_secs(config.flap_wait_seconds),
+            },
             dir: config.dir.clone(),
             program: config.program.clone(),
         };
@@ -356,14 +362,8 @@ mod tests {
             users: Vec::new(),
         };
         let config = MetaserverConfig {
-            listen: ([127, 0, 0, 1], 0).into(),
-            advertise: None,
-            dir: dir.to_owned(),
-            metaservers: Vec::new(),
             cache_mib: 16,
-            doom_grace_seconds: 300,
-            out_after_seconds: 600,
-            program: None,
+            ..MetaserverConfig::new(([127, 0, 0, 1], 0).into(), dir.to_owned())
         };
         let started = Metaserver::start(config, Arc::new(identity), authority, Some(seed));
         started.await?.stop().await

@@ -51,6 +51,8 @@ struct State {
     open_inodes: Mutex<BTreeMap<InodeId, u32>>,
     /// How many sessions were lost.
     lost: watch::Sender<u64>,
+    /// The interval between renewals, which follows from the lease that the metaserver granted.
+    renew_every: Mutex<Duration>,
 }
 
 /// The task that renews; it closes the session when `stop` is dropped.
@@ -92,6 +94,12 @@ impl Drop for OpenInode {
 }
 
 impl State {
+    fn renew_every(&self) -> MutexGuard<'_, Duration> {
+        self.renew_every
+            .lock()
+            .expect("no holder of this lock panics")
+    }
+
     fn core(&self) -> MutexGuard<'_, Core> {
         self.core.lock().expect("nobody panics with this lock")
     }
@@ -162,6 +170,7 @@ impl Sessions {
             granted: Notify::new(),
             open_inodes: Mutex::default(),
             lost: watch::Sender::new(0),
+            renew_every: Mutex::new(SESSION_RENEW_EVERY),
         };
         Sessions {
             state: Arc::new(state),
@@ -231,9 +240,11 @@ impl Sessions {
             return Ok(session);
         }
         let reply = self.state.meta.call(None, MetaBody::OpenSession, deadline);
-        let MetaReply::Session { session, .. } = reply.await? else {
+        let MetaReply::Session { session, lease_ms } = reply.await? else {
             return Err(unexpected("a session"));
         };
+        let lease = Duration::from_millis(lease_ms.into());
+        *self.state.renew_every() = (lease / 6).min(SESSION_RENEW_EVERY);
         self.state.core().handle_opened(session);
         let mut keeper = self.keeper.lock().expect("nobody panics with this lock");
         if keeper.is_none() {
@@ -436,7 +447,8 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
     let task = tokio::spawn(async move {
         let renewing = async {
             loop {
-                tokio::time::sleep(SESSION_RENEW_EVERY).await;
+                let interval = *state.renew_every();
+                tokio::time::sleep(interval).await;
                 let session = state.core().session();
                 if let Some(session) = session {
                     state.renew(session).await;

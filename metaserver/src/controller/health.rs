@@ -2,7 +2,7 @@
 
 use super::life::{Event, Life};
 use quarry_common::ids::{DiskId, ServerId};
-use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
+use quarry_common::limits::kept_from_clients;
 use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
 use quarry_common::wire::meta::{DiskReport, DiskStatus, ServerStatus, Serves};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -11,9 +11,8 @@ use std::time::{Duration, Instant};
 /// Who was reported is asked by the leader itself once it has been silent for this long: about one heartbeat is missing.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
-/// A disk that came back waits so long the second time, and twice as long each time more, up to the most.
-const FLAP_WAIT: Duration = Duration::from_secs(10);
-const FLAP_WAIT_MAX: Duration = Duration::from_secs(300);
+/// The wait of a flapping disk grows to at most this many times [`DiskTimeouts::flap_wait`].
+const FLAP_FACTOR_MAX: u32 = 30;
 
 /// After so long without going down it is forgotten that a disk did.
 const FLAPS_FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
@@ -27,13 +26,23 @@ const SHORTAGE_MAX: u64 = 100;
 /// A dataserver that was not let in, and does not ask again, is shown for this long.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
+/// The timeouts of failure detection.
+#[derive(Clone, Copy, Debug)]
+pub struct DiskTimeouts {
+    /// A disk is down after this long without a heartbeat.
+    pub down_after: Duration,
+    /// A disk that was down for this long is out.
+    pub out_after: Duration,
+    /// A disk that returns for the second time waits this long before it is up, and twice as long each further time.
+    pub flap_wait: Duration,
+}
+
 /// What each dataserver last said, and how its disks are.
 #[derive(Debug)]
 pub struct Health {
     /// When this leader began: silence counts from here at the earliest.
     began_at: Instant,
-    /// A disk that was down for this long is out.
-    out_after: Duration,
+    timeouts: DiskTimeouts,
     heard: HashMap<ServerId, Heard>,
     lives: HashMap<DiskId, Lived>,
     /// How long disks were down under earlier leaders, until they are heard.
@@ -102,12 +111,10 @@ impl Lived {
     }
 
     /// How long it must be well before it counts as up.
-    fn wait(&self) -> Duration {
+    fn wait(&self, flap_wait: Duration) -> Duration {
         match self.downs.checked_sub(2) {
             None => Duration::ZERO,
-            Some(more) => FLAP_WAIT
-                .saturating_mul(1 << more.min(16))
-                .min(FLAP_WAIT_MAX),
+            Some(more) => flap_wait.saturating_mul(FLAP_FACTOR_MAX.min(1 << more.min(16))),
         }
     }
 
@@ -129,7 +136,7 @@ impl Lived {
             self.down_at = Some(now);
         }
         (self.life, self.since) = (after, now);
-        if after == Life::Returning && self.wait().is_zero() {
+        if after == Life::Returning && self.wait(self.timeouts.flap_wait).is_zero() {
             self.handle(Event::Steady, now);
         }
         true
@@ -138,10 +145,10 @@ impl Lived {
 
 impl Health {
     /// That of a leader that begins now.
-    pub fn new(out_after: Duration, now: Instant) -> Health {
+    pub fn new(timeouts: DiskTimeouts, now: Instant) -> Health {
         Health {
             began_at: now,
-            out_after,
+            timeouts,
             heard: HashMap::new(),
             lives: HashMap::new(),
             down_before: HashMap::new(),
@@ -156,7 +163,7 @@ impl Health {
     /// This metaserver begins to lead: nothing that was heard before counts but what was noted of the time for which
     /// disks were down.
     pub fn reset(&mut self, noted: impl IntoIterator<Item = (DiskId, Duration)>, now: Instant) {
-        *self = Health::new(self.out_after, now);
+        *self = Health::new(self.timeouts, now);
         self.noted = noted.into_iter().collect();
         self.down_before.clone_from(&self.noted);
     }
@@ -275,9 +282,10 @@ impl Health {
             let lived = self.lives.get(disk);
             let waited = lived.is_some_and(|lived| {
                 lived.life == Life::Returning
-                    && now.saturating_duration_since(lived.since) >= lived.wait()
+                    && now.saturating_duration_since(lived.since)
+                        >= lived.wait(self.timeouts.flap_wait)
             });
-            if self.silence(in_map.server, now) >= DOWN_AFTER {
+            if self.silence(in_map.server, now) >= self.timeouts.down_after {
                 self.handle(*disk, Event::Silent, now);
             } else if named == Some(false) {
                 self.handle(*disk, Event::Failed, now);
@@ -315,7 +323,7 @@ impl Health {
         let state = |(id, disk): (&DiskId, &Disk)| {
             let lived = self.lives.get(id)?;
             let down_for = self.down_for(*id, now);
-            let long = down_for.is_some_and(|down_for| down_for >= self.out_after);
+            let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
             Some((*id, lived.life.state(disk.state, long && !many)?))
         };
         map.topology.disks.iter().filter_map(state).collect()
@@ -342,7 +350,8 @@ impl Health {
     /// Whether a server answers.
     fn answers(&self, map: &ClusterMap, server: ServerId, now: Instant) -> Serves {
         let mut disks = map.disks_of(server).peekable();
-        let is_gone = self.gone.contains(&server) || self.silence(server, now) >= DOWN_AFTER;
+        let is_gone =
+            self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
         let was_down = |(id, disk): (DiskId, &Disk)| self.serves(id, disk) == Serves::Down;
         match (is_gone, self.heard.contains_key(&server)) {
             (true, _) => Serves::Down,
@@ -373,7 +382,8 @@ impl Health {
             let is_heard = matches!(self.life(*id), Life::Up | Life::Returning);
             match (self.down_for(*id, now), noted) {
                 (Some(down_for), noted) if disk.state == DiskState::In => {
-                    let next = noted.map(|noted| noted.saturating_add(self.out_after / NOTES));
+                    let next =
+                        noted.map(|noted| noted.saturating_add(self.timeouts.out_after / NOTES));
                     next.is_none_or(|next| down_for >= next)
                         .then_some((*id, Some(down_for)))
                 }
@@ -517,15 +527,19 @@ impl Health {
             Life::Unheard => *self.down_before.get(&id)?,
             Life::Up | Life::Returning => return None,
         };
-        let left = self.out_after.saturating_sub(down_for).as_millis() as u64;
+        let left = self.timeouts.out_after.saturating_sub(down_for).as_millis() as u64;
         (disk.state == DiskState::In).then_some(left)
     }
 
     fn returns_in(&self, disk: DiskId, now: Instant) -> Option<u64> {
         let lived = self.lives.get(&disk)?;
         let waited = now.saturating_duration_since(lived.since);
-        (lived.life == Life::Returning)
-            .then(|| lived.wait().saturating_sub(waited).as_millis() as u64)
+        (lived.life == Life::Returning).then(|| {
+            lived
+                .wait(self.timeouts.flap_wait)
+                .saturating_sub(waited)
+                .as_millis() as u64
+        })
     }
 }
 

@@ -9,7 +9,7 @@ mod room;
 mod simulation;
 
 pub use counts::count;
-pub use health::Health;
+pub use health::{DiskTimeouts, Health};
 pub use life::Life;
 pub use plan::{Placement, Planner};
 pub use room::Leaving;

@@ -7,7 +7,6 @@ use crate::state::command::{Action, Reply};
 use crate::state::{keys, undelete};
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, InodeId, ServerId, Version};
-use quarry_common::limits::SESSION_LEASE;
 use quarry_common::map::DiskState;
 use quarry_common::time::Nanos;
 use quarry_common::wire::data::DataRequest;
@@ -36,8 +35,8 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 const ORPHANS_PER_COMMAND: usize = 256;
 const RECORDS_PER_COMMAND: u32 = 1_000;
 
-/// What was let go has left the disks so long after it was due there (`doom_grace`): a lease, and some passes.
-const GONE_WITHIN: Duration = Duration::from_secs(120);
+/// Time for the passes of garbage collection. Released data leaves the disks within a lease, the grace period and this.
+const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Leases are looked at again after this long, however much there is to purge.
 const PURGE_WITHIN: Duration = Duration::from_secs(5);
@@ -71,7 +70,8 @@ async fn pass(
     while begun.elapsed() < END_WITHIN && end_expired(serving).await? {}
     let mut room = match undelete::first(&*serving.kv)? {
         Some(_) => {
-            let within = GONE_WITHIN + serving.settings.doom_grace;
+            let within =
+                serving.settings.session_lease + GC_PASSES_WITHIN + serving.settings.doom_grace;
             leaving.missing(shortage(serving), within, Instant::now())
         }
         None => 0,
@@ -169,7 +169,7 @@ fn purgeable(serving: &Serving, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
     };
     let until = Nanos::now()
         .micros()
-        .saturating_sub(SESSION_LEASE.as_micros() as u64);
+        .saturating_sub(serving.settings.session_lease.as_micros() as u64);
     let until = Version(until);
     lookup::orphans(&*serving.kv, first, until, &held, ORPHANS_PER_COMMAND)
 }

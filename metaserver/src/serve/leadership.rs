@@ -124,7 +124,7 @@ impl Serving {
         // A full lease for everybody; and the silence of dataservers counts from now, beside what was noted of it.
         let sessions = blocking(|| session::all(&*self.kv))?.into_iter();
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
-        *self.leases() = Leases::new(sessions, now);
+        *self.leases() = Leases::new(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
         self.serves(true);
         Ok(())
@@ -134,7 +134,7 @@ impl Serving {
         self.serves(false);
         self.watching.table().end_all();
         let now = Instant::now();
-        *self.leases() = Leases::new([], now);
+        *self.leases() = Leases::new(self.settings.session_lease, [], now);
         self.forget_locks();
         self.health().reset([], now);
     }

@@ -15,7 +15,6 @@ use crate::state::txn::load;
 use quarry_common::ids::{
     ChunkId, DiskId, FileOffset, InodeId, PoolId, RequestNumber, SessionId, Version,
 };
-use quarry_common::limits::SESSION_RENEW_EVERY;
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
 use quarry_common::time::Nanos;
@@ -189,8 +188,8 @@ async fn grant(
 }
 
 /// Pauses after something that was begun then, but not for longer than the session lives without a word.
-async fn pause_after(begun: Instant) {
-    let pause = (begun.elapsed() * PAUSE).min(SESSION_RENEW_EVERY);
+async fn pause_after(begun: Instant, renew_every: Duration) {
+    let pause = (begun.elapsed() * PAUSE).min(renew_every);
     tokio::time::sleep(pause).await;
 }
 
@@ -215,7 +214,7 @@ impl Serving {
             let version = *first.get_or_insert(found.data_version);
             let Some(job) = found.job else {
                 // To look through a long file takes long, and it is listed for as long as somebody writes to it.
-                pause_after(begun).await;
+                pause_after(begun, self.settings.renew_every()).await;
                 return Ok(is_whole.then_some((inode, version)));
             };
             from = job.runs.first().map_or(0, |run| run.start);
@@ -226,7 +225,7 @@ impl Serving {
                 Err(error) if matches!(error.code, Code::Changed | Code::Stale) => return Ok(None),
                 Err(error) => return Err(error.context(format!("inode {inode}"))),
             }
-            pause_after(begun).await;
+            pause_after(begun, self.settings.renew_every()).await;
         }
         Ok(None)
     }
@@ -261,7 +260,7 @@ impl Serving {
         let receipt = loop {
             tokio::select! {
                 made = &mut making => break made?,
-                () = tokio::time::sleep(SESSION_RENEW_EVERY) => self.renew_own(session)?,
+                () = tokio::time::sleep(self.settings.renew_every()) => self.renew_own(session)?,
             }
         };
         let merged = Merged {

@@ -31,7 +31,7 @@ pub use merging::merge;
 pub use push::Watching;
 pub use schedules::keep_schedules;
 
-use crate::controller::Health;
+use crate::controller::{DiskTimeouts, Health};
 use crate::kv::Kv;
 use crate::raft::Consensus;
 use crate::session::{Leases, Presence, Waiting};
@@ -49,6 +49,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
+impl Settings {
+    /// The interval at which the leader renews the sessions that it opens for itself.
+    fn renew_every(&self) -> Duration {
+        self.session_lease / 6
+    }
+}
+
 /// What the admin decides about a leader.
 #[derive(Clone, Debug)]
 pub struct Settings {
@@ -56,8 +63,10 @@ pub struct Settings {
     pub dataservers_wanted: usize,
     /// Disks delete a doomed chunk after this long.
     pub doom_grace: Duration,
-    /// A disk that was down for this long is out.
-    pub out_after: Duration,
+    /// A session that is not renewed for this long ends.
+    pub session_lease: Duration,
+    /// When disks are down, out and up again.
+    pub disks: DiskTimeouts,
     /// The directory of the state.
     pub dir: PathBuf,
     /// The program that makes backups.
@@ -114,13 +123,13 @@ impl Serving {
                 secret: authority.secret("quarry openings of files 1"),
             },
             authority,
-            health: Mutex::new(Health::new(settings.out_after, now)),
+            health: Mutex::new(Health::new(settings.disks, now)),
+            leases: Mutex::new(Leases::new(settings.session_lease, [], now)),
             settings,
             began_at: now,
             serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),
-            leases: Mutex::new(Leases::new([], now)),
             waiting: Mutex::default(),
             presence: Mutex::default(),
             watching,

@@ -6,7 +6,7 @@ use crate::raft::not_leader;
 use crate::state::command::{Action, Reply};
 use crate::state::session;
 use quarry_common::ids::{SessionId, Version};
-use quarry_common::limits::{OPEN_INODES_MAX, SESSION_LEASE};
+use quarry_common::limits::OPEN_INODES_MAX;
 use quarry_common::wire::meta::{MetaReply, Renewal};
 use quarry_common::{Code, Error, Result};
 use std::time::Instant;
@@ -49,7 +49,7 @@ impl Serving {
                 leases.handle_opened(session, peer.certificate, Instant::now());
                 Ok(MetaReply::Session {
                     session,
-                    lease_ms: SESSION_LEASE.as_millis() as u32,
+                    lease_ms: self.settings.session_lease.as_millis() as u32,
                 })
             }
             other => Err(Error::bug(format!(

@@ -1,7 +1,7 @@
 //! Who renewed when, and what they have open: soft state of the leader (DESIGN §5.2).
 
 use quarry_common::ids::{InodeId, SessionId};
-use quarry_common::limits::{SESSION_LEASE, SESSIONS_PER_CERTIFICATE_MAX};
+use quarry_common::limits::SESSIONS_PER_CERTIFICATE_MAX;
 use quarry_common::{Code, Error, Result};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -16,6 +16,8 @@ type Certificate = [u8; 32];
 /// The leases of all sessions. A new leader gives each a full one.
 #[derive(Debug)]
 pub struct Leases {
+    /// How long a renewal lasts.
+    length: Duration,
     /// When this metaserver began to lead: nothing that was held before is known.
     since: Instant,
     sessions: HashMap<SessionId, Lease>,
@@ -33,12 +35,14 @@ struct Lease {
 }
 
 impl Leases {
-    /// Gives each of `sessions` a full lease from `now` on.
+    /// Gives each of `sessions` a lease of `length` from `now` on.
     pub fn new(
+        length: Duration,
         sessions: impl IntoIterator<Item = (SessionId, Certificate)>,
         now: Instant,
     ) -> Leases {
         let mut leases = Leases {
+            length,
             since: now,
             sessions: HashMap::new(),
             counts: HashMap::new(),
@@ -61,7 +65,7 @@ impl Leases {
             let text = format!(
                 "{SESSIONS_PER_CERTIFICATE_MAX} sessions of this certificate are open: end some clients, or wait until those that \
                  were killed have lost theirs, after {} s; let others use certificates of their own",
-                SESSION_LEASE.as_secs()
+                self.length.as_secs()
             );
             return Err(Error::new(Code::Overloaded, text));
         }
@@ -142,7 +146,7 @@ impl Leases {
 
     /// At most so many sessions whose leases are over. They stay until their end was applied.
     pub fn expired(&self, now: Instant, limit: usize) -> Vec<SessionId> {
-        let over = |lease: &Lease| now.saturating_duration_since(lease.renewed_at) > SESSION_LEASE;
+        let over = |lease: &Lease| now.saturating_duration_since(lease.renewed_at) > self.length;
         let sessions = self.sessions.iter().filter(|(_, lease)| over(lease));
         sessions.take(limit).map(|(session, _)| *session).collect()
     }
@@ -150,7 +154,7 @@ impl Leases {
     /// What may not be purged since somebody has it open; `None` until this metaserver has led for a lease, so that
     /// everybody who has something open has said so.
     pub fn held(&self, now: Instant) -> Option<HashSet<InodeId>> {
-        if now.saturating_duration_since(self.since) <= SESSION_LEASE {
+        if now.saturating_duration_since(self.since) <= self.length {
             return None;
         }
         let open = self.sessions.values().flat_map(|lease| &lease.open);
@@ -161,6 +165,7 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::limits::SESSION_LEASE;
 
     const ONE: Certificate = [1; 32];
 
@@ -168,7 +173,7 @@ mod tests {
     fn a_session_expires_one_lease_after_its_last_renewal() {
         let start = Instant::now();
         let sessions = [1, 2, 3].map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(sessions, start);
+        let mut leases = Leases::new(SESSION_LEASE, sessions, start);
         let later = start + SESSION_LEASE;
         assert_eq!(leases.expired(later, 9), []);
         assert_eq!(leases.handle_renewal(SessionId(1), vec![], later), Ok(true));
@@ -188,7 +193,7 @@ mod tests {
     #[test]
     fn an_open_orphan_and_a_new_leader_hold_purging_back() {
         let start = Instant::now();
-        let mut leases = Leases::new([(SessionId(1), ONE)], start);
+        let mut leases = Leases::new(SESSION_LEASE, [(SessionId(1), ONE)], start);
         let (soon, later) = (
             start + Duration::from_secs(1),
             start + SESSION_LEASE + Duration::from_secs(1),
@@ -204,7 +209,7 @@ mod tests {
     fn a_certificate_has_so_many_sessions_and_no_more() {
         let now = Instant::now();
         let before = (1..=10).map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(before, now);
+        let mut leases = Leases::new(SESSION_LEASE, before, now);
         for session in 11..=SESSIONS_PER_CERTIFICATE_MAX as u64 {
             leases.begin_opening(ONE).unwrap();
             leases.handle_opened(SessionId(session), ONE, now);
@@ -227,7 +232,7 @@ mod tests {
     fn all_sessions_together_hold_so_many_inodes() {
         let now = Instant::now();
         let sessions = [1, 2].map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(sessions, now);
+        let mut leases = Leases::new(SESSION_LEASE, sessions, now);
         let inodes = |count: usize| (0..count as u64).map(InodeId).collect::<Vec<_>>();
         let (some, rest) = (1_000, OPEN_INODES_IN_ALL_MAX - 1_000);
         let renew = |leases: &mut Leases, session, count| {

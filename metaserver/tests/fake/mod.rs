@@ -95,14 +95,10 @@ impl Cluster {
         let authority = Authority::create(CLUSTER, SystemTime::now()).unwrap();
         let dir = tempfile::tempdir().unwrap();
         let config = MetaserverConfig {
-            listen: "127.0.0.1:0".parse().unwrap(),
-            advertise: None,
-            dir: dir.path().to_path_buf(),
-            metaservers: Vec::new(),
             cache_mib: 16,
-            doom_grace_seconds: 300,
             out_after_seconds,
             program,
+            ..MetaserverConfig::new("127.0.0.1:0".parse().unwrap(), dir.path().to_path_buf())
         };
         let seed = ClusterSeed {
             cluster: CLUSTER,

@@ -12,7 +12,6 @@ use quarry_common::durable;
 use quarry_common::given_file;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ClusterId, ServerId};
-use quarry_common::limits::DOOM_GRACE;
 use quarry_common::wire::meta::User;
 use quarry_dataserver::{DataserverConfig, DiskConfig};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
@@ -383,15 +382,12 @@ impl Home {
         let dir = self.metaserver_dir(server);
         let name = PeerName::metaserver(authority.cluster(), server);
         let identity = renewed(authority, &name, &dir.join("identity.pem"))?;
+        let listen = local(plan.metaserver_ports[server.0 as usize - 1]);
         let config = MetaserverConfig {
-            listen: local(plan.metaserver_ports[server.0 as usize - 1]),
-            advertise: None,
-            dir,
-            metaservers: Vec::new(),
             cache_mib: CACHE_MIB,
-            doom_grace_seconds: DOOM_GRACE.as_secs(),
             out_after_seconds: OUT_AFTER_SECONDS,
             program: std::env::current_exe().ok(),
+            ..MetaserverConfig::new(listen, dir)
         };
         Ok((config, identity))
     }

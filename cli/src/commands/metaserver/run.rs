@@ -22,6 +22,9 @@ pub const KEYS: &[&str] = &[
     "cache_mib",
     "doom_grace_seconds",
     "out_after_seconds",
+    "session_lease_seconds",
+    "down_after_seconds",
+    "flap_wait_seconds",
 ];
 
 /// A flag wins over its environment variable, and that over the file. Relative paths in the file
@@ -61,6 +64,15 @@ pub struct Run {
     /// A disk that was down for so many seconds is out: its data is rebuilt on others
     #[arg(long, value_name = "SECONDS", env = "QUARRY_OUT_AFTER_SECONDS")]
     out_after_seconds: Option<i64>,
+    /// End a client's session, and release its locks, after this many seconds without a renewal [default: 60]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_SESSION_LEASE_SECONDS")]
+    session_lease_seconds: Option<i64>,
+    /// Mark a dataserver as down after this many seconds without a heartbeat [default: 5]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_DOWN_AFTER_SECONDS")]
+    down_after_seconds: Option<i64>,
+    /// How long a disk that failed repeatedly must stay healthy to count as up; doubles with each failure [default: 10]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_FLAP_WAIT_SECONDS")]
+    flap_wait_seconds: Option<i64>,
 }
 
 /// Everything that a metaserver is started with.
@@ -146,6 +158,9 @@ impl Run {
         server::set_metaservers(&mut file, &self.metaservers);
         file.set("doom_grace_seconds", self.doom_grace_seconds);
         file.set("out_after_seconds", self.out_after_seconds);
+        file.set("session_lease_seconds", self.session_lease_seconds);
+        file.set("down_after_seconds", self.down_after_seconds);
+        file.set("flap_wait_seconds", self.flap_wait_seconds);
         let identity = server::path(&mut file, "identity", &self.identity)?;
         let authority = server::path(&mut file, "authority", &self.authority)?;
         let seed = server::path(&mut file, "seed", &self.seed)?;

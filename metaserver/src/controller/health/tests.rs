@@ -4,6 +4,11 @@ use super::*;
 use crate::controller::counts::tests::cluster;
 use quarry_common::ids::OpenNumber;
 
+const TIMEOUTS: DiskTimeouts = DiskTimeouts {
+    down_after: quarry_common::limits::DOWN_AFTER,
+    out_after: OUT_AFTER,
+    flap_wait: Duration::from_secs(10),
+};
 const OUT_AFTER: Duration = Duration::from_secs(600);
 
 fn secs(seconds: u64) -> Duration {
@@ -39,7 +44,7 @@ impl Leader {
         let now = Instant::now();
         Leader {
             map: cluster(servers),
-            health: Health::new(OUT_AFTER, now),
+            health: Health::new(TIMEOUTS, now),
             now,
         }
     }
