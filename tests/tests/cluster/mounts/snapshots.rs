@@ -1,6 +1,6 @@
 //! Every directory has its snapshots in `.snapshot`: as it was, for ever, until they are deleted.
 
-use crate::mounted;
+use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Place};
 use quarry_common::wire::meta::{Snapshot, SnapshotChange};

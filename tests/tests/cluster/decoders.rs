@@ -215,7 +215,7 @@ fn every_format_of_a_disk_is_pinned_beside_it() -> Result<()> {
 }
 
 /// What programs that are in use store and send.
-const PINNED: &str = include_str!("formats.golden");
+const PINNED: &str = include_str!("../formats.golden");
 
 #[test]
 fn what_is_stored_and_sent_has_the_bytes_that_it_always_had() -> Result<()> {

@@ -1,7 +1,7 @@
 //! Where a mount goes, what /proc/mounts shows of it, and what is said when it can not be made.
 
-use crate::locks::program::Program;
-use crate::mounted;
+use crate::mounts::locks::program::Program;
+use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::with_helpers;

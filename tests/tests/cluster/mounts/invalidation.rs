@@ -1,6 +1,6 @@
 //! What one mount has cached and another changes: the first sees it at once, and asks nobody while nothing changes.
 
-use crate::mounted;
+use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;

@@ -1,7 +1,7 @@
 //! A mount that is killed, and one whose cluster is away.
 
-use crate::locks::program::Program;
-use crate::mounted;
+use crate::mounts::locks::program::Program;
+use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::aio;
 use quarry_tests::cluster::Dev;

@@ -1,20 +1,28 @@
 //! A mounted cluster is a file system: programs that know nothing of it run on it as on a local disk.
 
 mod full;
+mod invalidation;
 mod large;
 mod listings;
 mod locks;
+mod memory;
+mod model;
+mod mountpoints;
 mod outages;
 mod pages;
-mod places;
+mod permissions;
 mod races;
-mod rights;
 mod rules;
 mod snapshots;
-mod told;
+mod suites;
+mod sync;
 
 use anyhow::{Context, Result, ensure};
 use large::large_directories;
+use mountpoints::{
+    a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
+    what_stands_in_the_way_is_told, where_it_goes,
+};
 use outages::{
     a_mount_whose_reads_wait_is_umounted, an_outage_is_waited_for_and_can_be_killed,
     what_was_synced_survives_a_killed_mount,
@@ -22,10 +30,6 @@ use outages::{
 use pages::{
     what_was_written_is_read, who_opens_a_changed_file_reads_what_it_is,
     who_reads_meanwhile_leaves_no_old_pages,
-};
-use places::{
-    a_mount_in_use_is_umounted, a_user_mounts_and_umounts, mount_and_umount_know_the_type,
-    what_stands_in_the_way_is_told, where_it_goes,
 };
 use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
@@ -208,29 +212,29 @@ fn what_others_change_is_told() -> Result<()> {
     let mut dev = Dev::start(&at("cluster"), 1)?;
     let one = mounted(&dev, &at("one"), &[])?;
     let other = mounted(&dev, &at("other"), &[])?;
-    told::what_is_cached_is_asked_for_once(one.path())?;
-    told::changes_are_seen_at_once(one.path(), other.path())?;
-    told::open_files_see_what_others_write(&one, &other)?;
+    invalidation::what_is_cached_is_asked_for_once(one.path())?;
+    invalidation::changes_are_seen_at_once(one.path(), other.path())?;
+    invalidation::open_files_see_what_others_write(&one, &other)?;
     pages::a_log_that_grows_is_read_as_it_was_written(&one, &other)?;
     listings::kept_listings_are_right(&one, &other)?;
-    told::own_changes_look_the_same_everywhere(&one, &other)?;
+    invalidation::own_changes_look_the_same_everywhere(&one, &other)?;
     races::names_are_seen_in_a_directory_that_is_busy(&one, &other)?;
     races::what_was_overtaken_is_not_believed(&one, &other)?;
-    told::attributes_go_with_the_bytes(&one, &other)?;
-    told::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;
+    invalidation::attributes_go_with_the_bytes(&one, &other)?;
+    invalidation::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;
     // Nobody tells this one, so it alone changes what it has listed.
     let untold = mounted(&dev, &at("untold"), &["-o", "ttl=60"])?;
-    told::a_listing_that_goes_on_brings_nothing_old_back(&untold, &untold)?;
+    invalidation::a_listing_that_goes_on_brings_nothing_old_back(&untold, &untold)?;
     untold.end()?;
     // This one believes nothing for any time.
     let strict = mounted(&dev, &at("strict"), &["-o", "strict"])?;
-    told::changes_are_seen_at_once(one.path(), strict.path())?;
-    told::open_files_see_what_others_write(&one, &strict)?;
+    invalidation::changes_are_seen_at_once(one.path(), strict.path())?;
+    invalidation::open_files_see_what_others_write(&one, &strict)?;
     pages::a_log_that_grows_is_read_as_it_was_written(&one, &strict)?;
     strict.end()?;
-    told::two_that_change_one_directory_do_not_stop_each_other(&one, &other)?;
-    told::what_is_in_use_stays_while_names_change(&one, &other)?;
-    told::a_stopped_mount_costs_a_second_once(&one, &other)?;
+    invalidation::two_that_change_one_directory_do_not_stop_each_other(&one, &other)?;
+    invalidation::what_is_in_use_stays_while_names_change(&one, &other)?;
+    invalidation::a_stopped_mount_costs_a_second_once(&one, &other)?;
     one.end()?;
     other.end()?;
     dev.stop()
@@ -258,8 +262,8 @@ fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
     fs::create_dir(&local)?;
     rules_of_containers(&local, mount.path())?;
     let other = mounted(&dev, &scratch.path().join("other"), &[])?;
-    rights::what_another_has_just_made_is_opened_by_its_mode(&mount, &other)?;
-    rights::who_was_the_owner_is_it_no_more(&mount, &other)?;
+    permissions::what_another_has_just_made_is_opened_by_its_mode(&mount, &other)?;
+    permissions::who_was_the_owner_is_it_no_more(&mount, &other)?;
     other.end()?;
     mount.end()?;
     dev.stop()
@@ -279,7 +283,7 @@ fn a_mounted_cluster_is_a_file_system() -> Result<()> {
     let local = disk.path().join("local");
     fs::create_dir(&local)?;
     rules(&local, one.path())?;
-    rights::rights(&dev, scratch.path(), &local, &one)?;
+    permissions::rights(&dev, scratch.path(), &local, &one)?;
     large_directories(&dev, &one)?;
     two_mounts(&one, &other)?;
     append_that_comes_and_goes(&one, &other)?;

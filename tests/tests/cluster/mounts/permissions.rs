@@ -1,6 +1,6 @@
 //! Rights: what the cluster says of access control lists is what a local disk does; and what is open in a user's mount stays so.
 
-use crate::told;
+use crate::mounts::invalidation;
 use anyhow::{Context, Result, bail, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::ids::{Gid, Uid};
@@ -377,9 +377,9 @@ pub fn rights(dev: &Dev, scratch: &Path, local: &Path, everybodys: &Mount) -> Re
     what_is_open_stays_open(everybodys, &users)?;
     lists_of_a_users_mount(everybodys, &users)?;
     cached_names_go_with_the_right_to_search(everybodys, &users)?;
-    told::what_is_cached_is_asked_for_once(&users.at("shared"))?;
+    invalidation::what_is_cached_is_asked_for_once(&users.at("shared"))?;
     let second = mounted("eve again")?;
-    told::changes_are_seen_at_once(&second.at("shared"), &users.at("shared"))?;
+    invalidation::changes_are_seen_at_once(&second.at("shared"), &users.at("shared"))?;
     second.end()?;
     users.end()
 }

@@ -2,7 +2,7 @@
 
 mod copies;
 mod paths;
-mod standing;
+mod status;
 mod users;
 
 use anyhow::{Context, Result, ensure};
@@ -13,7 +13,7 @@ use quarry_tests::cluster::Dev;
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
 use quarry_tests::power::LoopDisk;
-use standing::standing;
+use status::standing;
 use std::ffi::OsStr;
 use std::fs;
 use std::io::{Read, Write};

@@ -1,7 +1,7 @@
 //! A cluster that is filled through a mount.
 
-use crate::locks::program::Program;
-use crate::mounted;
+use crate::mounts::locks::program::Program;
+use crate::mounts::mounted;
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::Dev;
 use quarry_tests::power::LoopDisk;

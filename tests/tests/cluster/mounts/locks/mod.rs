@@ -2,7 +2,7 @@
 
 pub mod program;
 
-use crate::mounted;
+use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};
 use program::Program;
 use quarry_tests::cluster::Dev;

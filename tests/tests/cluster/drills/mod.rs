@@ -1,0 +1,9 @@
+//! Fault drills: a cluster under load is killed, paused, partitioned and cut off from power, and must lose nothing.
+
+mod appends;
+mod backups;
+mod dataservers;
+mod disks;
+mod figures;
+mod metaservers;
+mod power;
