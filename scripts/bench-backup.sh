@@ -12,7 +12,7 @@ cd "$(dirname "$0")/.."
 . scripts/env.sh
 quarry_build_setup
 quarry_install restic
-cargo build --locked --release --workspace --bins
+quarry_build_release
 quarry=$CARGO_TARGET_DIR/release/quarry
 
 scratch=$(mktemp -d "${QUARRY_BENCH_DIR:-/var/tmp}/quarry-backup.XXXXXX")

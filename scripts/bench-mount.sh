@@ -16,8 +16,8 @@ esac
 . scripts/env.sh
 quarry_build_setup
 quarry_install git fuse3 fio bsdextrautils
-cargo build --locked --release --workspace --bins
-cargo build --locked --release --workspace --examples
+quarry_build_release
+scripts/at-fixed-path.sh cargo build --locked --release -p quarry-cli -p quarry-mount --examples
 quarry=$CARGO_TARGET_DIR/release/quarry
 calls=$CARGO_TARGET_DIR/release/examples/calls
 
@@ -165,5 +165,5 @@ ROWS
 echo "$listed files in one directory, $tracked in the repository, $mib MiB; memory: a file system in memory behind the same FUSE library"
 if [ "${QUARRY_BENCH:-full}" = full ]; then
   echo "find over a million files, and the most memory that the mount has taken:"
-  cargo test --locked --release --workspace --quiet --test mount_memory -- --ignored --nocapture | sed -n 's/^figure | //p' | column -t -s '|'
+  scripts/at-fixed-path.sh cargo test --locked --release --workspace --quiet --test cluster -- mounts::memory:: --ignored --nocapture | sed -n 's/^figure | //p' | column -t -s '|'
 fi

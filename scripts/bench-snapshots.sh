@@ -9,6 +9,6 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 quarry_build_setup
-cargo build --locked --release --workspace --bins
+quarry_build_release
 export QUARRY_FILES=${1:-1000000}
-cargo test --locked --release --workspace --test snapshot_figures -- --ignored --nocapture | sed -n 's/^figure | //p'
+scripts/at-fixed-path.sh cargo test --locked --release --workspace --test cluster -- snapshot_figures:: --ignored --nocapture | sed -n 's/^figure | //p'

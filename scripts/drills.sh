@@ -5,7 +5,7 @@
 #   scripts/drills.sh figures        how long reads, writes and metadata stand still when a server dies
 #
 # QUARRY_DRILL_SEEDS="1 2 3" runs each drill once a seed (default: 1), QUARRY_DRILL_SEED=7 only that one. QUARRY_DRILLS=short
-# takes what scripts/test.sh takes: a few minutes for all. What was injected, what shows that it took effect, and the
+# takes what scripts/test.sh --full takes: a few minutes for all. What was injected, what shows that it took effect, and the
 # ends of the servers' logs when a drill fails are in the folder that is named at the end, beside the table of results.
 set -uo pipefail
 cd "$(dirname "$0")/.."
@@ -16,25 +16,19 @@ seeds=${QUARRY_DRILL_SEED:-${QUARRY_DRILL_SEEDS:-1}}
 export QUARRY_DRILLS=${QUARRY_DRILLS:-long}
 out=$(mktemp -d "${TMPDIR:-/tmp}/quarry-drills.XXXXXX")
 
-cargo build --locked --release --workspace --bins || exit 1
-cargo test --locked --release --workspace --no-run 2>/dev/null || exit 1
-targets=()
-for file in tests/tests/drills_*.rs; do
-  name=$(basename "$file" .rs)
-  [ "$name" = drills_figures ] || targets+=(--test "$name")
-done
-which=()
+# Drills are tested with debug assertions; figures are measured with the binary that users run.
 if [ "${1:-}" = figures ]; then
-  targets=(--test drills_figures)
-  which=(--ignored)
+  quarry_build_release || exit 1
+  profile=release which=(--ignored drills::figures::)
 else
-  for name in "$@"; do which+=("$name"); done
+  scripts/at-fixed-path.sh cargo build --locked --workspace --bins || exit 1
+  profile=dev which=("${@:-drills::}")
 fi
 
 failed=0
 for seed in $seeds; do
   # One after the other: each takes the whole machine and measures time.
-  QUARRY_DRILL_SEED=$seed cargo test --locked --release --workspace --no-fail-fast "${targets[@]}" -- \
+  QUARRY_DRILL_SEED=$seed scripts/at-fixed-path.sh cargo test --locked --profile $profile --workspace --test cluster -- \
     --nocapture --test-threads=1 "${which[@]}" >"$out/seed-$seed.log" 2>&1 || failed=1
   grep -E '^test .* (ok|FAILED)$|(ok|FAILED)$' "$out/seed-$seed.log" | sort | uniq -c | sed "s/^/seed $seed: /"
 done

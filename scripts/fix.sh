@@ -4,5 +4,5 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/env.sh
 quarry_build_setup
-cargo clippy --release --workspace --all-targets --fix --allow-dirty --allow-staged
+CARGO_TARGET_DIR=$quarry_cache/fix cargo clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 cargo fmt --all

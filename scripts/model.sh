@@ -19,6 +19,5 @@ fi
 . scripts/env.sh
 quarry_build_setup
 quarry_install e2fsprogs util-linux
-cargo build --locked --release --workspace --bins
 export QUARRY_MODEL_SEEDS=${2:-1-200}
-cargo test --locked --release --workspace --test mount_model -- --nocapture ${kind:+"${tests[$kind]}"}
+scripts/test.sh --no-capture "mounts::model::${kind:+${tests[$kind]}}"

@@ -4,7 +4,8 @@
 #   scripts/programs.sh [NAME...]     these programs (all if left out), first in peace, then while servers are killed and
 #                                     come back: dataservers in turns, and whichever metaserver leads
 #
-# QUARRY_PROGRAMS=short takes less of everything, and no faults: what scripts/test.sh does with some of them.
+# QUARRY_PROGRAMS=short takes less of everything, and no faults: what scripts/test.sh --full does with some of them.
+# QUARRY_BINARY: the quarry to use instead of a release build.
 # QUARRY_PROGRAMS=peace and =faults take one half. QUARRY_PROGRAMS_DIR: where everything goes (default: /var/tmp).
 set -euo pipefail
 cd "$(dirname "$0")/.."
@@ -32,8 +33,8 @@ for name in "$@"; do
     python) quarry_install python3-venv ;;
   esac
 done
-cargo build --locked --release --workspace --bins
-quarry=$CARGO_TARGET_DIR/release/quarry
+[ -n "${QUARRY_BINARY:-}" ] || quarry_build_release
+quarry=${QUARRY_BINARY:-$CARGO_TARGET_DIR/release/quarry}
 
 scratch=$(mktemp -d "${QUARRY_PROGRAMS_DIR:-/var/tmp}/quarry-programs.XXXXXX")
 chmod 755 "$scratch"
@@ -121,7 +122,7 @@ check_git() {
 check_cargo() {
   git clone -q --depth 1 "file://$PWD" "$1/quarry"
   cd "$1/quarry"
-  export CARGO_TARGET_DIR=$1/target CARGO_PROFILE_DEV_DEBUG=false
+  export CARGO_TARGET_DIR=$1/target CARGO_PROFILE_DEV_OPT_LEVEL=0
   local build=(cargo build --offline -p quarry-cli --no-default-features --features client)
   "${build[@]}" --quiet
   # It runs from the mount, and reads its own source from the cluster.

@@ -7,12 +7,11 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 tree=$(realpath "${1:-/usr/share}")
-[ -d "$tree" ] || { echo "quickstart: '$tree' is no directory: name a tree of files to store" >&2; exit 2; }
+[ -d "$tree" ] || { echo "quickstart: '$tree' is not a directory: name a tree of files to store" >&2; exit 2; }
 . scripts/env.sh
 quarry_build_setup
-quarry_install rsync
 echo "building quarry" >&2
-cargo build --locked --release -p quarry-cli
+quarry_build_release
 quarry=$CARGO_TARGET_DIR/release/quarry
 
 "$quarry" dev --detach
@@ -35,7 +34,7 @@ echo "reading it back" >&2
 echo "comparing names, contents, modes, times and links" >&2
 differences=$(rsync -rlptgoDHcni --no-owner --no-group --no-devices --no-specials --delete "$tree/" "$scratch/tree/" | head -20)
 if [ -n "$differences" ]; then
-  echo "quickstart: what came back differs:" >&2
+  echo "quickstart: the tree that was read back differs:" >&2
   echo "$differences" >&2
   exit 1
 fi

@@ -1,20 +1,49 @@
 #!/usr/bin/env bash
-# Installs what is missing and runs all tests: units, then whole clusters with real faults.
-# Arguments go to `cargo test`, for example: scripts/test.sh -p quarry-common placement
+# Installs what is missing and runs the tests. Those of whole clusters need root.
+#
+#   scripts/test.sh                     unit tests, cluster tests and a short drill of each kind of fault
+#   scripts/test.sh --full              also the remaining drills, pjdfstest, fsx, and git, SQLite and tar on a mount
+#   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
+#   scripts/test.sh FILTER              the tests whose names contain FILTER
+#
+# Arguments other than --full go to `cargo nextest run`. With a filter or a crate, tests of --full are selected too.
+# .config/nextest.toml says which tests belong to --full and which run at the same time.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+# shellcheck source=scripts/env.sh
 . scripts/env.sh
-quarry_build_setup
-# Network namespaces, packet filters, loop file systems that lose power, false clocks.
+[ "$PWD" -ef "$quarry_cache/source" ] || exec scripts/at-fixed-path.sh scripts/test.sh "$@"
+
+full=false one_crate=false needs_binary=false arguments=()
+for argument in "$@"; do
+  case $argument in
+    --full) full=true; continue ;;
+    -p | --package | --package=*) one_crate=true ;;
+  esac
+  [[ $argument != *quarry-tests ]] || needs_binary=true
+  arguments+=("$argument")
+done
+profile=default
+if $full || [ ${#arguments[@]} -gt 0 ]; then profile=full; fi
+# quarry-features makes one crate's tests use the dependencies that were built for the workspace.
+if $one_crate; then packages=(-p quarry-features); else packages=(--workspace) needs_binary=true; fi
+
+# Network namespaces, packet filters, loop file systems that lose power, skewed clocks, and tools that run on a mount.
 quarry_install iproute2 nftables xfsprogs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3
-# POSIX tests of others, which run on a mount.
-scripts/suites.sh >/dev/null
-# An S3 server, and another program that reads backups.
-scripts/backup-tools.sh >/dev/null
-# The cluster tests start this binary.
-cargo build --locked --release --workspace --bins
-if [ $# -gt 0 ]; then
-  exec cargo test --locked --release "$@"
+quarry_tool cargo-nextest 0.9.132
+if $needs_binary; then
+  # An S3 server, and a second implementation of restore.
+  scripts/backup-tools.sh >/dev/null
+  # pjdfstest and fsx, if their tests may be selected.
+  if [ $profile = full ]; then scripts/suites.sh >/dev/null; fi
+  cargo build --locked --workspace --bins
 fi
-cargo test --locked --release --workspace --no-fail-fast
-QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
+
+export NEXTEST_PROFILE=$profile
+runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/isolate.sh'"
+cargo nextest run --locked --config "$runner" "${packages[@]}" "${arguments[@]}"
+[ ${#arguments[@]} = 0 ] || exit 0
+cargo test --locked --workspace --doc
+if $full; then
+  QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
+fi

@@ -12,7 +12,7 @@ place=$(realpath "${2:-/var/tmp}")
 . scripts/env.sh
 quarry_build_setup
 quarry_install rsync
-cargo build --locked --release --workspace --bins
+quarry_build_release
 quarry=$CARGO_TARGET_DIR/release/quarry
 
 scratch=$(mktemp -d "$place/quarry-usr.XXXXXX")

@@ -1,0 +1,7 @@
+#!/bin/sh
+# Runs one test in mount and network namespaces of its own; scripts/test.sh makes this Cargo's test runner.
+#
+# Tests that run at the same time then cannot take each other's ports or keep each other's mounts busy, the mounts of a
+# killed test disappear with it, and no test can reach anything but its own loopback interface.
+if [ "$(id -u)" != 0 ]; then exec "$@"; fi
+exec unshare --mount --net sh -c 'ip link set lo up && exec "$@"' sh "$@"
