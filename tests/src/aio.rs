@@ -1,4 +1,4 @@
-//! Writes that the kernel does by itself while the program goes on, as databases do theirs (libaio).
+//! Asynchronous writes through the kernel's AIO interface (libaio), as databases issue them.
 
 use anyhow::{Result, ensure};
 use std::fs::File;

@@ -1,7 +1,7 @@
-//! Encoded bytes with the names of what they are.
+//! Annotates encoded bytes with the names of their fields and variants.
 //!
-//! A struct is `{field=bytes …}`, a variant `number:Name` and what is in it, a list `count[…]`, a
-//! present option `01` and the value. What is left without names and brackets is the encoding.
+//! A struct is `{field=bytes …}`, a variant `number:Name` followed by its contents, a list `count[…]`, and a present
+//! option `01` followed by the value. Removing the names and brackets leaves the encoding.
 
 use quarry_common::codec;
 use serde::Serialize;

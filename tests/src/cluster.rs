@@ -1,5 +1,6 @@
-//! A cluster of one process, or of several under one, `quarry dev`, to be killed and started again.
+//! A `quarry dev` cluster, in one process or several, that a test can kill and restart.
 
+use crate::power::LoopDisk;
 use crate::run::quarry;
 use anyhow::{Context, Result, bail, ensure};
 use std::io::{BufRead, BufReader};
@@ -152,6 +153,34 @@ impl Drop for Dev {
             process.kill().ok();
             process.wait().ok();
         }
+    }
+}
+
+/// A [`Dev`] cluster on a file system of its own, and a local directory for the test.
+#[derive(Debug)]
+pub struct Sandbox {
+    /// The cluster.
+    pub dev: Dev,
+    _disk: LoopDisk,
+    /// The local directory. It holds the disk's image, so it is dropped last.
+    pub scratch: tempfile::TempDir,
+}
+
+impl Sandbox {
+    /// Starts a cluster with this many dataservers.
+    pub fn start(dataservers: u32) -> Result<Sandbox> {
+        let scratch = tempfile::tempdir()?;
+        let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
+        Ok(Sandbox {
+            dev: Dev::start(&disk.path().join("cluster"), dataservers)?,
+            _disk: disk,
+            scratch,
+        })
+    }
+
+    /// Stops the cluster, which must exit cleanly.
+    pub fn end(mut self) -> Result<()> {
+        self.dev.stop()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Compares two trees: names, kinds, modes, times, extended attributes of users, link targets, which names are one
-//! file, and every byte.
+//! Compares two trees: names, file types, modes, times, user extended attributes, link targets, hard links and
+//! contents.
 
 use anyhow::{Context, Result};
 use std::collections::{BTreeMap, BTreeSet};

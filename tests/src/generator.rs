@@ -1,4 +1,4 @@
-//! A tree of odd files, the same for the same seed.
+//! Generates a tree of unusual files, deterministically from a seed.
 
 use anyhow::{Context, Result};
 use rand::rngs::SmallRng;

@@ -1,4 +1,4 @@
-//! The hosts of a cluster: network namespaces, joined by a switch that drops what it is told to drop.
+//! Simulated hosts: network namespaces joined by a switch that can drop packets.
 
 use crate::run::{feed, tool};
 use anyhow::{Context, Result, ensure};

@@ -1,8 +1,7 @@
-//! What the tests of whole clusters are made of: clusters of real processes, real faults, a
-//! generator of odd trees and a comparison that finds every difference.
+//! The harness for cluster tests: clusters of real processes, fault injection, a tree generator and a tree comparison.
 //!
-//! The promises to users stand in `tests/`, one file each. They run the `quarry` binary that
-//! `scripts/test.sh` has built, as root (namespaces, loop file systems).
+//! The tests are in `tests/cluster`. They run the `quarry` binary that `scripts/test.sh` builds, and need root for
+//! namespaces and loop devices.
 
 pub mod aio;
 pub mod annotate;
@@ -20,3 +19,18 @@ pub mod power;
 pub mod processes;
 pub mod run;
 pub mod sampler;
+
+/// Defines one test for each scenario. Every test gets a fixture of its own from `$start`, and ends it with its `end`
+/// method.
+#[macro_export]
+macro_rules! scenarios {
+    ($fixture:ident = $start:expr; $($name:ident: $body:expr;)*) => {$(
+        #[test]
+        fn $name() -> anyhow::Result<()> {
+            #[allow(unused_mut)]
+            let mut $fixture = $start?;
+            $body?;
+            $fixture.end()
+        }
+    )*};
+}

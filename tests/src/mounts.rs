@@ -1,4 +1,4 @@
-//! Mounts of a cluster in processes of their own, to be killed and made again.
+//! Mounts that run in their own processes, so that a test can kill them.
 
 use crate::cluster::start_and_wait;
 use crate::run::{quarry, tool};

@@ -1,4 +1,4 @@
-//! Two hosts in network namespaces of their own, joined by a cable that can lose packets or be cut.
+//! Two network namespaces joined by a link that can lose packets or be cut.
 
 use crate::run::tool;
 use anyhow::{Context, Result};

@@ -1,7 +1,7 @@
-//! A power cut: a file system of its own on a loop device that forgets what was not synced.
+//! Simulates a power cut with a file system on a loop device that loses unsynced writes.
 //!
-//! SIGKILL proves nothing about syncs, since the page cache survives it. `shutdown` of the
-//! file system drops everything that did not reach the device, names included.
+//! SIGKILL proves nothing about syncs, because the page cache survives it. Shutting the file system down drops
+//! everything that has not reached the device, including names.
 
 use crate::run::tool;
 use anyhow::{Context, Result, ensure};

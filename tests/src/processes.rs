@@ -1,5 +1,4 @@
-//! A cluster of several processes, as `quarry cluster init` makes it: one metaserver or several and some
-//! dataservers, each with its folder and its configuration file.
+//! A cluster as `quarry cluster init` creates it: one process, directory and configuration file for each server.
 
 use crate::cluster::start_and_wait;
 use crate::hosts::Hosts;

@@ -1,4 +1,4 @@
-//! Running commands and saying what they said when they fail.
+//! Runs commands, and reports their output when they fail.
 
 use anyhow::{Context, Result, bail, ensure};
 use std::ffi::OsStr;
@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 /// The `quarry` binary beside this test.
 pub fn quarry() -> PathBuf {
     let here = std::env::current_exe().expect("a process knows its executable");
-    // target/release/deps/TEST -> target/release/quarry
+    // target/PROFILE/deps/TEST -> target/PROFILE/quarry
     let folder = here
         .parent()
         .and_then(|deps| deps.parent())

@@ -1,4 +1,4 @@
-//! What is done to a cluster, and the proof that it was done.
+//! The faults that a drill injects, each with evidence that it took effect.
 
 use crate::hosts::{Dropping, Hosts};
 use crate::processes::Processes;

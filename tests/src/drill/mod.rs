@@ -1,7 +1,8 @@
-//! A drill: a cluster of real processes on hosts of their own, a load, faults while it runs, and in the end a comparison
-//! of everything that was acknowledged.
+//! Runs a drill: a cluster of processes in separate network namespaces, a load, faults during the load, and a final
+//! check of everything that was acknowledged.
 //!
-//! `QUARRY_DRILL_SEED` chooses the seed, `QUARRY_DRILLS=long` all durations and shapes; `scripts/drills.sh` does both.
+//! `QUARRY_DRILL_SEED` chooses the seed, and `QUARRY_DRILLS=long` enables all fault shapes and durations.
+//! `scripts/drills.sh` sets both.
 
 mod fault;
 
@@ -27,7 +28,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Nothing may stand still for longer than this while the cluster is to serve, nor after it can again. A failover takes
-/// less than 3 s (DESIGN §8) and a lost write finds other members in seconds; the rest is for a machine that
+/// less than 3 s and a lost write finds other members in seconds; the rest is for a machine that
 /// does other things as well.
 pub const GAP_MAX: Duration = Duration::from_secs(30);
 
@@ -134,6 +135,10 @@ impl Drill {
         cluster.keep_logs();
         cluster.set("QUARRY_CACHE_MIB", "32");
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", DOOM_GRACE_SECONDS);
+        if !is_long() {
+            // A drill fails the same disk repeatedly, and would spend most of its time waiting for it.
+            cluster.set("QUARRY_FLAP_WAIT_SECONDS", "1");
+        }
         for (variable, value) in setup.settings {
             cluster.set(variable, value);
         }

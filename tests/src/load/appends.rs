@@ -1,4 +1,4 @@
-//! Records appended to a file that others append to as well.
+//! A workload that appends records to a file shared with other clients.
 
 use super::meter::{Kind, Outcome};
 use super::records::{Records, record};

@@ -1,4 +1,4 @@
-//! Bytes that need not be kept to be compared: they follow from a seed.
+//! File contents derived from a seed, so that they can be verified without being stored.
 
 use rand::rngs::SmallRng;
 use rand::{RngCore, SeedableRng};

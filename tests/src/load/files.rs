@@ -1,4 +1,4 @@
-//! Files that come, are replaced, written over, moved, and go, each looked at again.
+//! A workload that creates, replaces, overwrites, renames and removes files, and verifies each step.
 
 use super::content::{Content, bytes, difference};
 use super::ledger::{Change, Ledger};

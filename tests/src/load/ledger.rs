@@ -1,4 +1,4 @@
-//! What was acknowledged: which files must be there, with which contents.
+//! The record of acknowledged operations: which files must exist, with which contents.
 
 use super::content::Content;
 use std::collections::BTreeMap;

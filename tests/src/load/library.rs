@@ -1,4 +1,4 @@
-//! Files that are there before anything happens, and are read all the time.
+//! A workload that keeps reading files stored before the first fault.
 
 use super::content::{Content, difference};
 use super::meter::{Kind, Outcome};

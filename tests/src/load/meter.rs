@@ -1,4 +1,4 @@
-//! How many operations were done, and how long there was none.
+//! Counts completed operations and measures the longest gap between them.
 
 use quarry_common::error::{Code, Error, Result};
 use std::collections::BTreeMap;

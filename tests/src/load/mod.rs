@@ -1,7 +1,7 @@
-//! A load on a cluster: clients that do what users do, all the time, and in the end know what must be there.
+//! A continuous client load that records the state that the cluster must have at the end.
 //!
-//! Everything follows from a seed but the order in which the clients come to their turn. What was acknowledged is
-//! written down by whoever did it; in the end all of it is read by a client that is new.
+//! A seed determines everything except the scheduling of the clients. Each client records its acknowledged operations,
+//! and a new client verifies all of them at the end.
 
 mod appends;
 mod content;

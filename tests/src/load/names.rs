@@ -1,4 +1,4 @@
-//! Names that come, move and go, without contents.
+//! A metadata-only workload that creates, renames and removes names.
 
 use super::content::Content;
 use super::ledger::{Change, Ledger};

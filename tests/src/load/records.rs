@@ -1,4 +1,4 @@
-//! Records that many append to one file: each must be there whole, once, where it was said to be.
+//! Verifies concurrent appends: each record must appear whole, once, at the offset that was reported for it.
 
 use super::content::bytes;
 use std::collections::BTreeMap;

@@ -1,4 +1,4 @@
-//! Snapshots of folders that change all the time, and files that come back after they were removed.
+//! A workload that takes snapshots of changing directories and undeletes files.
 
 use super::content::Content;
 use super::ledger::{Change, Ledger};

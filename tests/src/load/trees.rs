@@ -1,4 +1,4 @@
-//! Trees that go up, come down, are compared, moved and removed.
+//! A workload that uploads, downloads, compares, renames and removes trees.
 
 use super::content::bytes;
 use super::meter::{Kind, Outcome};

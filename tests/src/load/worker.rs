@@ -1,4 +1,4 @@
-//! What all workers of a load have, and the little that they do alike.
+//! The state and helpers that all workloads share.
 
 use super::content::{Content, difference, digest};
 use super::ledger::{Change, Ledger};

@@ -1,5 +1,5 @@
-//! The system calls of a sequence. Names and handles are numbers of few, so that calls meet, and any selection of a sequence
-//! is one as well.
+//! The system calls of a generated sequence. Names and handles come from small pools, so that calls interact and any
+//! subsequence is also valid.
 
 use proptest::prelude::{Strategy, any};
 use rand::rngs::SmallRng;
@@ -245,7 +245,7 @@ fn open_flags(random: &mut SmallRng) -> OFlags {
     flags
 }
 
-/// Not made: FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not have (docs/POSIX.md).
+/// Not made: FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not have (docs/posix.md).
 fn allocate_flags(random: &mut SmallRng) -> FallocateFlags {
     let (keep, punch) = (FallocateFlags::KEEP_SIZE, FallocateFlags::PUNCH_HOLE);
     let zero = FallocateFlags::ZERO_RANGE;

@@ -1,4 +1,4 @@
-//! A range of a file in memory.
+//! A memory mapping of a range of a file.
 
 use std::fs::File;
 use std::io;

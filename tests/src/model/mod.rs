@@ -1,7 +1,7 @@
-//! A local disk as the model of a mount: the same calls are made on both, and everything is compared.
+//! Uses a local disk as the model of a mount: both receive the same calls, and the results are compared.
 //!
-//! Sequences come from a seed ([`call`]). What is compared of a call is its [`side::Seen`], and of everything that there is a
-//! [`look::Look`]; what must differ is left out there, with the reason. One that fails proptest makes as short as it gets.
+//! Sequences come from a seed ([`call`]). A [`side::Seen`] is the result of one call and a [`look::Look`] is the whole
+//! state; each omits the fields that must differ and says why. proptest shrinks a failing sequence.
 
 pub mod call;
 pub mod look;

@@ -1,7 +1,8 @@
-//! Two mounts that make calls in one directory at the same moment.
+//! Two mounts that make calls in one directory concurrently.
 //!
-//! No local disk can say what each call is to answer then. But none fails in a way that a local disk does not know, and whenever
-//! both have synced, each shows what a third mount does that caches nothing: no race has left anything old in a cache.
+//! A local disk cannot predict the result of each call. But no call may fail in a way that a local disk could not, and
+//! once both mounts have synced, each must match a third mount that caches nothing: no race may leave a stale cache
+//! entry.
 
 use super::call::{Call, Step};
 use super::look::{Look, Times, difference, look};

@@ -1,4 +1,4 @@
-//! A directory that calls are made in, and what they said.
+//! Executes calls in one directory and records their results.
 
 use super::call::{Call, GROUP, Place, SLOTS, Slot, Step};
 use super::mapping::Mapping;

@@ -1,5 +1,5 @@
-//! What a killed mount may leave of the files that were open: at each place what was synced last or something that was written
-//! there since, and never anything else.
+//! The contents that a killed mount may leave in open files: at each offset, the last synced byte or one written there
+//! since.
 
 use super::look::contents;
 use super::side::Side;

@@ -70,7 +70,7 @@ fn a_variable_of_the_environment_is_named() -> Result<()> {
 }
 
 #[test]
-fn what_can_not_be_written_to_standard_output_is_an_error() -> Result<()> {
+fn a_failed_write_to_standard_output_is_an_error() -> Result<()> {
     for args in [&["help"][..], &["help", "put"], &["--help"], &["--version"]] {
         let mut command = quarry(args);
         command.stdout(fs::File::create("/dev/full")?);
@@ -80,7 +80,7 @@ fn what_can_not_be_written_to_standard_output_is_an_error() -> Result<()> {
 }
 
 #[test]
-fn names_and_paths_that_can_not_be_are_refused() -> Result<()> {
+fn invalid_names_and_paths_are_refused() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
     let dev = Dev::start(&disk.path().join("cluster"), 1)?;
@@ -268,6 +268,7 @@ fn a_full_cluster_takes_files_again_soon_after_some_were_removed() -> Result<()>
     let addresses = Processes::free_addresses(2)?;
     let mut cluster = Processes::init(&place.path().join("cluster"), &addresses, None)?;
     cluster.set("QUARRY_DOOM_GRACE_SECONDS", "2");
+    cluster.set("QUARRY_SESSION_LEASE_SECONDS", "10");
     let config = cluster.folder("dataserver-1").join("dataserver.toml");
     let path = disk.path().join("quarry");
     let path = path.to_str().context("utf-8")?;
@@ -343,7 +344,7 @@ fn a_full_disk_among_others_is_passed_over() -> Result<()> {
 }
 
 #[test]
-fn a_metaserver_whose_disk_is_full_says_so_and_goes_on_where_there_is_room() -> Result<()> {
+fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let place = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
     let own = LoopDisk::new(scratch.path(), "own", 300 << 20)?;
@@ -414,7 +415,7 @@ fn a_metaserver_whose_disk_is_full_says_so_and_goes_on_where_there_is_room() -> 
 }
 
 #[test]
-fn servers_that_can_not_be_right_do_not_start() -> Result<()> {
+fn misconfigured_servers_do_not_start() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let place = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
     let at = |name: &str| place.path().join(name);

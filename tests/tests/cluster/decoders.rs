@@ -1,5 +1,4 @@
-//! No bytes make a decoder panic, no stored or sent type is without a decoder in the table, and none
-//! of them changes its bytes.
+//! No input makes a decoder panic, every stored or sent type is in the decoder table, and no encoding changes.
 
 use anyhow::{Context, Result, bail, ensure};
 use quarry_tests::decoders::{self, Decoder};
@@ -13,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-/// How long each decoder is fed with mutated bytes, unless `QUARRY_FUZZ_SECONDS` says otherwise.
-const SECONDS: f64 = 2.0;
+/// Mutated inputs for each decoder, unless `QUARRY_FUZZ_INPUTS` gives another count.
+const INPUTS: u64 = 200_000;
 
 /// Decoders that are fed at the same time.
 const THREADS: usize = 2;
@@ -56,8 +55,8 @@ fn mutated(samples: &[Vec<u8>], random: &mut SmallRng) -> Vec<u8> {
     bytes
 }
 
-/// Feeds one decoder; how often, and how often it accepted.
-fn feed(decoder: &Decoder, seconds: f64) -> Result<(u64, u64)> {
+/// Feeds `inputs` mutated samples to one decoder and returns how many it accepted.
+fn feed(decoder: &Decoder, inputs: u64) -> Result<u64> {
     for sample in &decoder.samples {
         ensure!(
             decoder.accepts(sample),
@@ -66,9 +65,8 @@ fn feed(decoder: &Decoder, seconds: f64) -> Result<(u64, u64)> {
         );
     }
     let mut random = SmallRng::seed_from_u64(7);
-    let until = Instant::now() + Duration::from_secs_f64(seconds);
-    let (mut fed, mut accepted) = (0, 0);
-    while Instant::now() < until {
+    let mut accepted = 0;
+    for _ in 0..inputs {
         let bytes = mutated(&decoder.samples, &mut random);
         let begun = Instant::now();
         let accepts = catch_unwind(AssertUnwindSafe(|| decoder.accepts(&bytes)));
@@ -81,17 +79,16 @@ fn feed(decoder: &Decoder, seconds: f64) -> Result<(u64, u64)> {
             decoder.name,
             begun.elapsed()
         );
-        fed += 1;
         accepted += u64::from(accepts);
     }
-    Ok((fed, accepted))
+    Ok(accepted)
 }
 
 #[test]
 fn no_bytes_make_a_decoder_panic() -> Result<()> {
-    let seconds = match std::env::var("QUARRY_FUZZ_SECONDS") {
-        Ok(text) => text.parse().context("QUARRY_FUZZ_SECONDS is a number")?,
-        Err(_) => SECONDS,
+    let inputs = match std::env::var("QUARRY_FUZZ_INPUTS") {
+        Ok(text) => text.parse().context("QUARRY_FUZZ_INPUTS is a number")?,
+        Err(_) => INPUTS,
     };
     let waiting = Mutex::new(decoders::all()?);
     let next = || waiting.lock().expect("no thread panics").pop();
@@ -99,9 +96,8 @@ fn no_bytes_make_a_decoder_panic() -> Result<()> {
         let feeders = [(); THREADS].map(|()| {
             threads.spawn(|| -> Result<()> {
                 while let Some(decoder) = next() {
-                    let (fed, accepted) = feed(&decoder, seconds)?;
-                    println!("{}: {fed} inputs, {accepted} accepted", decoder.name);
-                    ensure!(fed > 10, "{} was hardly tried", decoder.name);
+                    let accepted = feed(&decoder, inputs)?;
+                    println!("{}: {inputs} inputs, {accepted} accepted", decoder.name);
                 }
                 Ok(())
             })
@@ -218,7 +214,7 @@ fn every_format_of_a_disk_is_pinned_beside_it() -> Result<()> {
 const PINNED: &str = include_str!("../formats.golden");
 
 #[test]
-fn what_is_stored_and_sent_has_the_bytes_that_it_always_had() -> Result<()> {
+fn encodings_match_the_golden_bytes() -> Result<()> {
     let mut now = String::new();
     let table = decoders::all()?;
     for decoder in table.iter().filter(|decoder| !decoder.pinned.is_empty()) {

@@ -1,5 +1,4 @@
-//! A laptop cluster whose servers are processes of their own: anyone can kill, pause and start them, and none
-//! outlives the cluster.
+//! `quarry dev --processes`: servers can be killed, paused and restarted, and none outlives the cluster.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;
@@ -76,7 +75,7 @@ fn metaservers(dev: &Dev) -> Result<Vec<Value>> {
 }
 
 #[test]
-fn what_was_stored_is_read_and_changed_while_servers_are_killed_paused_and_started() -> Result<()> {
+fn files_stay_usable_while_servers_are_killed_paused_and_started() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let dir = scratch.path().join("cluster");
     let mut dev = Dev::start_with(&dir, 3, PROCESSES)?;

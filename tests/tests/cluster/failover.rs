@@ -1,4 +1,4 @@
-//! Metaservers die, come, and go while clients work: every change that was answered is there, and happened once.
+//! Metaservers are killed, added and removed under load. Every acknowledged mutation is applied exactly once.
 
 use anyhow::{Context, Result, bail, ensure};
 use quarry_client::{Client, ClientFile};
@@ -15,7 +15,7 @@ const DEATHS: usize = 20;
 /// Tasks that change something all the time.
 const WORKERS: u64 = 16;
 
-/// A failover takes less (DESIGN §8), as those who wait for an answer see it.
+/// A failover takes less, as those who wait for an answer see it.
 const FAILOVER: Duration = Duration::from_secs(3);
 
 /// For what takes as long as a busy machine needs.
@@ -275,7 +275,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
 /// A client file and a dataserver's configuration that name none of the metaservers that there are: the removed ones, as
 /// long as they run, name the others, and the dataserver has noted them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_metaservers_are_replaced_and_who_starts_later_finds_the_new_ones() -> Result<()> {
+async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut cluster = start(&scratch.path().join("cluster"))?;
     cluster.start("dataserver-1")?;
@@ -347,7 +347,7 @@ fn fails_soon(cluster: &Processes<'_>, args: &[&str]) -> Result<(String, String)
 }
 
 #[test]
-fn where_no_majority_is_left_it_is_told_within_seconds_who_answers() -> Result<()> {
+fn status_without_a_quorum_lists_the_metaservers_that_answer() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let mut cluster = start(&scratch.path().join("cluster"))?;
     for server in ["metaserver-1", "metaserver-2"] {

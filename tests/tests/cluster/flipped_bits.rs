@@ -1,4 +1,4 @@
-//! A flipped bit in a stored chunk is never read: another replica is, or the reader gets an error, and the rest of the file.
+//! A flipped bit in a stored chunk is never returned. The client reads another replica, or fails for that range only.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;

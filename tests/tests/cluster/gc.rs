@@ -1,5 +1,5 @@
-//! Clients that create, replace and remove files are killed all the time, and snapshots come and go; in the end every disk has exactly the
-//! chunks that files refer to.
+//! Garbage collection with killed clients and changing snapshots: in the end each disk holds exactly the referenced
+//! chunks.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Place};
@@ -93,6 +93,7 @@ async fn in_the_end_every_disk_has_exactly_what_files_refer_to() -> Result<()> {
     let addresses = Processes::free_addresses(1 + DATASERVERS as usize)?;
     let mut cluster = Processes::init(&disk.path().join("cluster"), &addresses, None)?;
     cluster.set("QUARRY_DOOM_GRACE_SECONDS", "2");
+    cluster.set("QUARRY_SESSION_LEASE_SECONDS", "10");
     cluster.set("QUARRY_COLLECT_EVERY_SECONDS", "3");
     cluster.start_all(DATASERVERS)?;
 

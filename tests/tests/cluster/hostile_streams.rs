@@ -1,8 +1,8 @@
-//! Nonsense on a stream ends that stream and nothing else: a transfer that runs meanwhile is unharmed.
+//! Malformed input ends its own stream and does not affect a concurrent transfer.
 //!
-//! For every kind of stream, also kinds that do not exist, of both servers: garbage, a valid opening
-//! cut at every byte, and lengths that are one too long or as long as can be; from a user of the
-//! cluster and from strangers, who send it before the server has looked at their certificate.
+//! Both servers receive, on every stream kind including unknown ones: garbage, a valid opening truncated at every byte,
+//! and lengths just over the limit or at the maximum. The senders are a user of the cluster, and strangers that send
+//! before the server has checked their certificate.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::ClientFile;

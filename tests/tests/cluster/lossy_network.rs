@@ -1,4 +1,4 @@
-//! A transfer goes on over a network that loses nearly every third packet and then all of them.
+//! A transfer survives 30 % packet loss followed by a complete outage.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::network::{Cable, SERVERS};

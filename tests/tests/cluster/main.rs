@@ -11,6 +11,7 @@ mod flipped_bits;
 mod gc;
 mod hostile_streams;
 mod lossy_network;
+mod manual;
 mod merging;
 mod mounts;
 mod power_cut;

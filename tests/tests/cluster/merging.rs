@@ -1,5 +1,4 @@
-//! Files that are written in thousands of small pieces become whole again, though who wrote them is killed, and the metaserver
-//! too.
+//! Files written in thousands of small pieces are merged, even if the writer and the metaserver are killed.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Place};
@@ -78,12 +77,12 @@ async fn extents(client: &Client, path: &str) -> Result<(BTreeSet<u64>, usize)> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_written_in_thousands_of_pieces_becomes_whole_and_nothing_is_left_over()
--> Result<()> {
+async fn fragmented_files_are_merged_and_old_chunks_deleted() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let addresses = Processes::free_addresses(1 + DATASERVERS as usize)?;
     let mut cluster = Processes::init(&scratch.path().join("cluster"), &addresses, None)?;
     cluster.set("QUARRY_DOOM_GRACE_SECONDS", "2");
+    cluster.set("QUARRY_SESSION_LEASE_SECONDS", "10");
     cluster.set("QUARRY_COLLECT_EVERY_SECONDS", "3");
     cluster.start_all(DATASERVERS)?;
     let mount = Mount::new(cluster.quarry(["mount"]), &scratch.path().join("mount"))?;

@@ -1,4 +1,4 @@
-//! What was reported as stored survives the loss of power of everything at once.
+//! Acknowledged data survives a simultaneous power cut of all servers.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;
@@ -65,7 +65,7 @@ fn upload_until_cut(
 }
 
 #[test]
-fn what_was_reported_survives_a_power_cut_of_everything() -> Result<()> {
+fn acknowledged_files_survive_a_power_cut() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 24 << 30)?;
     make(&scratch.path().join("tree"), 99, Scale::Small)?;
@@ -192,7 +192,7 @@ fn write_on_a_mount(folder: &Path, writer: u64) -> Result<()> {
     Ok(())
 }
 
-/// A part of [`what_was_acknowledged_on_a_mount_survives_power_cuts`], in a process of its own: servers that the test starts
+/// A part of [`acknowledged_writes_on_a_mount_survive_power_cuts`], in a process of its own: servers that the test starts
 /// would inherit files that it has open on the mount, and close them before they serve, which waits for them.
 #[test]
 #[ignore = "another test starts it"]
@@ -271,7 +271,7 @@ impl Drop for Programs {
 /// Programs on a mount go on by themselves when the servers have power again, and nothing is lost that these had acknowledged. The mount lives
 /// on: what it owes by itself is shown where it is killed.
 #[test]
-fn what_was_acknowledged_on_a_mount_survives_power_cuts() -> Result<()> {
+fn acknowledged_writes_on_a_mount_survive_power_cuts() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
     let mut dev = Dev::start(&disk.path().join("cluster"), 3)?;

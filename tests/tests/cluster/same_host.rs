@@ -1,5 +1,4 @@
-//! A client on the host of the dataservers reads chunk files past the network: the same bytes, checked
-//! in the same way, and by the network when that fails.
+//! A client on a dataserver's host reads chunk files directly, verifies them as usual, and falls back to the network.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile, Options};

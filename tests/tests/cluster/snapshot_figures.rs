@@ -1,4 +1,4 @@
-//! What snapshots cost whoever takes them and whoever writes afterwards: figures, by `scripts/bench-snapshots.sh`.
+//! Measures the cost of taking snapshots and of writing after one. Run by `scripts/bench-snapshots.sh`.
 
 use anyhow::Result;
 use quarry_client::{Client, ClientFile};

@@ -1,15 +1,16 @@
-//! What was is there: snapshots show it, and what was removed comes back, also after every server was killed.
+//! Snapshots, schedules and undelete, also after every server was killed.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, XattrMode};
-use quarry_tests::cluster::Dev;
+use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::wait_until;
+use quarry_tests::scenarios;
 use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::FileExt;
@@ -64,8 +65,17 @@ fn set(all: &[(&str, &str)]) -> BTreeSet<(String, String)> {
         .collect()
 }
 
+scenarios! {
+    it = Sandbox::start(3);
+    diff_lists_the_changes: differences(&it.dev, it.scratch.path());
+    hard_links_are_compared_and_restored: files_with_several_names(&it.dev, it.scratch.path());
+    every_reading_command_takes_a_snapshot_name: all_that_reads_sees_snapshots(&it.dev, it.scratch.path());
+    a_large_directory_is_restored_in_place: a_large_directory_comes_back_in_place(&it.dev, it.scratch.path());
+    a_restore_keeps_directory_settings: what_has_settings_keeps_them(&it.dev, it.scratch.path());
+}
+
 #[test]
-fn snapshots_show_what_was_and_bring_it_back() -> Result<()> {
+fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let scratch = scratch.path();
     let disk = LoopDisk::new(scratch, "disk", 8 << 30)?;
@@ -114,11 +124,6 @@ fn snapshots_show_what_was_and_bring_it_back() -> Result<()> {
     is_same(&dev, scratch, &["/a/odd"], &odd)?;
     let left = changes(&dev, &["/a", "one"])?;
     ensure!(left.is_empty(), "{left:?}");
-    differences(&dev, scratch)?;
-    files_with_several_names(&dev, scratch)?;
-    all_that_reads_sees_snapshots(&dev, scratch)?;
-    a_large_directory_comes_back_in_place(&dev, scratch)?;
-    what_has_settings_keeps_them(&dev, scratch)?;
 
     // A directory keeps its snapshots where it goes, and does not go without them.
     dev.ok(["mv", "/a", "/c"])?;
@@ -385,7 +390,7 @@ impl User<'_> {
 }
 
 #[test]
-fn who_is_no_admin_has_back_what_it_had() -> Result<()> {
+fn an_ordinary_user_restores_their_own_files() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
     let dev = Dev::start(&disk.path().join("cluster"), 1)?;
@@ -509,7 +514,7 @@ fn a_read_only_directory(ann: &User) -> Result<()> {
 }
 
 #[test]
-fn what_was_removed_comes_back_with_all_versions() -> Result<()> {
+fn undelete_restores_every_version() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let scratch = scratch.path();
     let disk = LoopDisk::new(scratch, "disk", 8 << 30)?;

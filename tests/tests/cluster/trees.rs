@@ -1,4 +1,4 @@
-//! Trees of real and odd files come back as they went up, also after every server was killed.
+//! Trees of ordinary and unusual files are read back unchanged, also after every server was killed.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;

@@ -1,4 +1,4 @@
-//! Who waits for servers that are away is told why, and then served.
+//! A client that waits for an unreachable server logs one warning, and continues when the server returns.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::processes::Processes;
@@ -49,7 +49,7 @@ impl Waiting {
 }
 
 #[test]
-fn who_waits_for_a_server_is_told_so_once_and_served_when_it_is_back() -> Result<()> {
+fn a_stalled_client_warns_once_and_then_continues() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let addresses = Processes::free_addresses(2)?;
     let mut cluster = Processes::init(&scratch.path().join("cluster"), &addresses, None)?;

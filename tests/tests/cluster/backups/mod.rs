@@ -1,5 +1,5 @@
-//! Backups of a real cluster come back as what they are of, whatever happened meanwhile. (Faults of a store at every call, and all who
-//! are at work on one at once: the unit tests of the crate.)
+//! Backups of a real cluster restore exactly, after interruptions, damage and concurrent work. The unit tests of the
+//! backup crate cover store faults at every call and all combinations of concurrent operations.
 
 mod proxy;
 mod s3;
@@ -12,6 +12,7 @@ use quarry_tests::generator::{Scale, make};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::{ok, wait_until};
+use quarry_tests::scenarios;
 use rustix::fs::{Mode, OFlags};
 use rustix::pty::{OpenptFlags, openpt, ptsname, unlockpt};
 use rustix::termios::{LocalModes, tcgetattr};
@@ -76,9 +77,30 @@ struct World {
     dev: Dev,
     scratch: PathBuf,
     target: String,
+    _disk: Option<(LoopDisk, tempfile::TempDir)>,
 }
 
 impl World {
+    /// A cluster with a generated tree at `/tree`, and an empty repository.
+    fn start() -> Result<World> {
+        let scratch = tempfile::tempdir()?;
+        let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
+        let world = World {
+            dev: Dev::start_with(&disk.path().join("cluster"), 1, &["--processes"])?,
+            scratch: scratch.path().to_owned(),
+            target: text(&scratch.path().join("backups"))?.to_owned(),
+            _disk: Some((disk, scratch)),
+        };
+        make(&world.scratch.join("tree"), 20_261_221, Scale::Medium)?;
+        world.dev.ok(["put", "-r", &world.at("tree")?, "/"])?;
+        ok(&mut world.backup(&["init", &world.target]))?;
+        Ok(world)
+    }
+
+    fn end(mut self) -> Result<()> {
+        self.dev.stop()
+    }
+
     fn at(&self, name: &str) -> Result<String> {
         Ok(text(&self.scratch.join(name))?.to_owned())
     }
@@ -119,33 +141,26 @@ impl World {
     }
 }
 
-#[test]
-fn backups_come_back_whatever_happened() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
-    let dev = Dev::start_with(&disk.path().join("cluster"), 1, &["--processes"])?;
-    let world = World {
-        dev,
-        scratch: scratch.path().to_owned(),
-        target: text(&scratch.path().join("backups"))?.to_owned(),
-    };
-    make(&scratch.path().join("tree"), 20_261_221, Scale::Medium)?;
-    world.dev.ok(["put", "-r", &world.at("tree")?, "/"])?;
-    ok(&mut world.backup(&["init", &world.target]))?;
-    let first = interrupted_backup(&world)?;
-    let second = little_is_read(&world, &first)?;
-    what_is_in_it_is_listed(&world, &second)?;
-    interrupted_restores(&world)?;
-    at_once(&world)?;
-    damage(&world, &first)?;
-    drills(&world, &second)?;
-    forgotten(&world)?;
-    others(&world)?;
-    full(&world)?;
-    in_a_cluster(&world)?;
-    another_program_restores_it(&world)?;
-    a_key_opens_it(&world)?;
-    a_killed_metaserver_leaves_no_process(&world)
+scenarios! {
+    world = World::start();
+    a_repository_survives_interruptions_damage_and_pruning: life_of_a_repository(&world);
+    // Where a scenario has two steps, the second uses the files of the first.
+    other_users_back_up_and_a_cluster_holds_a_repository: others(&world).and_then(|()| in_a_cluster(&world));
+    a_second_implementation_restores_and_keys_unlock: another_program_restores_it(&world).and_then(|()| a_key_opens_it(&world));
+    a_scheduled_backup_ends_with_its_metaserver: a_killed_metaserver_leaves_no_process(&world);
+}
+
+/// Each step needs the backups that the steps before it left.
+fn life_of_a_repository(world: &World) -> Result<()> {
+    let first = interrupted_backup(world)?;
+    let second = little_is_read(world, &first)?;
+    what_is_in_it_is_listed(world, &second)?;
+    interrupted_restores(world)?;
+    at_once(world)?;
+    damage(world, &first)?;
+    drills(world, &second)?;
+    forgotten(world)?;
+    full(world)
 }
 
 /// A killed backup is none, and the next one uses what it has stored. Returns its id.
@@ -454,7 +469,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// One that knows nothing but docs/FORMATS.md, with and without a password.
+/// One that knows nothing but docs/formats.md, with and without a password.
 fn another_program_restores_it(world: &World) -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/restore-backup.py");
     make(&world.scratch.join("plain"), 3, Scale::Small)?;
@@ -600,6 +615,7 @@ fn a_mount_of_the_directory_is_no_place_for_its_backups() -> Result<()> {
         dev: Dev::start(&disk.path().join("cluster"), 1)?,
         scratch: scratch.path().to_owned(),
         target: text(&scratch.path().join("mount/backups"))?.to_owned(),
+        _disk: None,
     };
     world.dev.ok(["mkdir", "-p", "/home/ann/tree", "/tree"])?;
     let command = world.dev.quarry(["mount", "--subdir", "/home/ann"]);
@@ -632,6 +648,7 @@ fn two_clusters_have_backups_of_each_other() -> Result<()> {
         dev: Dev::start(&disk.path().join("cluster"), 1)?,
         scratch: scratch.path().to_owned(),
         target: "quarry://other/backups".to_owned(),
+        _disk: None,
     };
     let config = world.dev.dir().join("xdg/quarry");
     fs::create_dir_all(&config)?;

@@ -1,4 +1,4 @@
-//! Stands between an HTTP client and its server, and breaks what goes through.
+//! An HTTP proxy that injects faults.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};

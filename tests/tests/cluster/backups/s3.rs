@@ -1,4 +1,4 @@
-//! Backups in an object store: a real server of its protocol, behind a proxy that breaks what goes through.
+//! Backups to an S3 server behind a proxy that injects faults.
 
 use super::proxy::{Fault, Proxy};
 use super::{json, text, tool};

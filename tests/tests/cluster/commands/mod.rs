@@ -1,4 +1,4 @@
-//! The commands do what the Unix commands of those names do, and say how it went.
+//! The file commands behave like the Unix commands of the same names.
 
 mod copies;
 mod paths;
@@ -9,10 +9,11 @@ use anyhow::{Context, Result, ensure};
 use copies::{a_copied_tree_is_as_the_one_it_is_of, links_and_copies};
 use paths::{odd_names, slashes};
 use quarry_client::{Client, ClientFile, OpenOptions};
-use quarry_tests::cluster::Dev;
+use quarry_tests::cluster::{Dev, Sandbox};
 use quarry_tests::compare::assert_same;
 use quarry_tests::generator::{Scale, make};
 use quarry_tests::power::LoopDisk;
+use quarry_tests::scenarios;
 use status::standing;
 use std::ffi::OsStr;
 use std::fs;
@@ -53,23 +54,23 @@ fn interrupt(child: &mut std::process::Child) -> Result<(Option<i32>, Duration)>
     Ok((child.wait()?.code(), begun.elapsed()))
 }
 
-#[test]
-fn commands_do_what_their_namesakes_do() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
-    let dev = Dev::start(&disk.path().join("cluster"), 1)?;
-    directories_and_lists(&dev)?;
-    contents(&dev, scratch.path())?;
-    links_and_copies(&dev, scratch.path())?;
-    a_copied_tree_is_as_the_one_it_is_of(&dev, scratch.path())?;
-    slashes(&dev, scratch.path())?;
-    trees(&dev, scratch.path())?;
-    what_is_allowed(&dev, scratch.path())?;
-    lost_client_files(&dev, scratch.path())?;
-    attributes(&dev)?;
-    removals(&dev)?;
-    odd_names(&dev)?;
-    standing(&dev)
+// Where a scenario has several steps, the later ones use the files of the earlier ones.
+scenarios! {
+    it = Sandbox::start(1);
+    mkdir_and_ls_work: directories_and_lists(&it.dev);
+    contents_and_attributes_are_changed: contents(&it.dev, it.scratch.path()).and_then(|()| attributes(&it.dev));
+    files_are_linked_copied_and_removed: contents(&it.dev, it.scratch.path())
+        .and_then(|()| links_and_copies(&it.dev, it.scratch.path()))
+        .and_then(|()| removals(&it.dev));
+    a_copied_tree_equals_its_source: a_copied_tree_is_as_the_one_it_is_of(&it.dev, it.scratch.path());
+    trailing_slashes_require_directories: slashes(&it.dev, it.scratch.path());
+    trees_are_stored_and_fetched: trees(&it.dev, it.scratch.path());
+    users_are_limited_by_permissions: what_is_allowed(&it.dev, it.scratch.path());
+    lost_client_files_are_replaced: lost_client_files(&it.dev, it.scratch.path());
+    unusual_names_are_handled: odd_names(&it.dev);
+    status_commands_describe_the_cluster: directories_and_lists(&it.dev)
+        .and_then(|()| contents(&it.dev, it.scratch.path()))
+        .and_then(|()| standing(&it.dev));
 }
 
 fn directories_and_lists(dev: &Dev) -> Result<()> {
@@ -317,7 +318,7 @@ fn removals(dev: &Dev) -> Result<()> {
 }
 
 #[test]
-fn a_bar_is_drawn_on_a_terminal_and_nothing_half_stays_of_what_is_interrupted() -> Result<()> {
+fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
     let dev = Dev::start(&disk.path().join("cluster"), 1)?;
@@ -397,7 +398,7 @@ fn a_bar_is_drawn_on_a_terminal_and_nothing_half_stays_of_what_is_interrupted() 
 }
 
 #[test]
-fn a_cluster_that_is_not_there_is_told_within_seconds_and_ctrl_c_ends_the_waiting() -> Result<()> {
+fn an_unreachable_cluster_is_reported_and_ctrl_c_ends_the_wait() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
     let mut dev = Dev::start(&disk.path().join("cluster"), 1)?;

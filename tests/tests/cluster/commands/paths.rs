@@ -1,4 +1,4 @@
-//! Paths that end in a slash, and names that nobody expects.
+//! Paths with trailing slashes, and unusual names.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! What a cluster says of itself.
+//! The commands that describe a cluster, and exit codes.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Who may do what, and client files that are lost.
+//! Permissions of users, and replacing a lost client file.
 
 use super::*;
 

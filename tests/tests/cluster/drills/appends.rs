@@ -1,4 +1,4 @@
-//! Many clients append to one file through changes of leaders: each record is there whole, once, where it was said to be.
+//! Many clients append to one file across leader changes. Each record appears whole, once, at its reported offset.
 
 use anyhow::{Result, ensure};
 use quarry_tests::drill::{Fault, GAP_MAX, Setup, is_long, run};

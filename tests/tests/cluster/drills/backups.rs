@@ -1,4 +1,4 @@
-//! Backups, restores and schedules go on while servers die, and end as if nobody had.
+//! Backups, restores and schedules complete correctly while servers are killed.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::compare::assert_same;

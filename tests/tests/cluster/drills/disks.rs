@@ -1,4 +1,4 @@
-//! What can happen to a disk: no byte is lost, and in the end every group is clean.
+//! Disks are removed, emptied, rolled back and swapped. No data is lost, and every placement group becomes clean.
 
 use anyhow::{Context, Result, bail, ensure};
 use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};

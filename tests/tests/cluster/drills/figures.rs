@@ -1,4 +1,5 @@
-//! How long reads, writes, appends and metadata stand still when a server dies: figures, by `scripts/drills.sh figures`.
+//! Measures how long reads, writes, appends and metadata operations stall when a server dies. Run by `scripts/drills.sh
+//! figures`.
 
 use anyhow::Result;
 use quarry_tests::drill::{Drill, Fault, Setup, run};

@@ -1,4 +1,4 @@
-//! Power cuts of everything, and faults of all kinds one after the other.
+//! Power cuts of the whole cluster, and overlapping faults of all kinds.
 
 use anyhow::{Context, Result};
 use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};

@@ -1,4 +1,4 @@
-//! What one mount has cached and another changes: the first sees it at once, and asks nobody while nothing changes.
+//! A mount sees another mount's changes at once, and sends no requests while nothing changes.
 
 use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};

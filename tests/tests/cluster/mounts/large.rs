@@ -1,4 +1,4 @@
-//! Directories of very many names.
+//! Directories with very many entries.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};

@@ -1,4 +1,4 @@
-//! Listings that the kernel keeps: they ask nobody, are never old, and lose no name whatever happens in the middle.
+//! Listings cached by the kernel need no requests, are never stale, and lose no entry under concurrent changes.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::mounts::Mount;

@@ -1,4 +1,4 @@
-//! What a mount takes of the machine stays within what it was told, however many files are opened, written and read.
+//! A mount stays within its memory limit, however many files are opened, written and read.
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
@@ -43,8 +43,7 @@ fn check(mount: &Mount, after: &str) -> Result<()> {
 }
 
 #[test]
-fn a_mount_takes_no_more_memory_than_it_may_and_keeps_what_it_read_where_it_is_told() -> Result<()>
-{
+fn a_mount_keeps_its_memory_limit_and_uses_its_disk_cache() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
     let dev = Dev::start(&disk.path().join("cluster"), 3)?;

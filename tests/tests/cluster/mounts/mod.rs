@@ -1,4 +1,4 @@
-//! A mounted cluster is a file system: programs that know nothing of it run on it as on a local disk.
+//! Unmodified programs run on a mount as they do on a local disk.
 
 mod full;
 mod invalidation;
@@ -37,11 +37,12 @@ use quarry_tests::generator::{Scale, make};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::run::tool;
+use quarry_tests::scenarios;
 use rules::{rules, rules_of_containers};
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -190,7 +191,7 @@ fn unlinked_but_open(mount: &Mount, other: &Mount) -> Result<()> {
 }
 
 #[test]
-fn a_mount_is_umounted_whoever_is_away() -> Result<()> {
+fn a_mount_is_unmounted_during_an_outage() -> Result<()> {
     a_mount_whose_reads_wait_is_umounted(tempfile::tempdir()?.path())
 }
 
@@ -202,42 +203,6 @@ fn a_full_cluster_says_so_and_loses_nothing() -> Result<()> {
 #[test]
 fn nothing_fails_while_servers_die_and_disks_are_rebuilt() -> Result<()> {
     outages::programs_go_on_while_servers_die(tempfile::tempdir()?.path())
-}
-
-/// What one has cached and the other changes, on one cluster.
-#[test]
-fn what_others_change_is_told() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let at = |name: &str| scratch.path().join(name);
-    let mut dev = Dev::start(&at("cluster"), 1)?;
-    let one = mounted(&dev, &at("one"), &[])?;
-    let other = mounted(&dev, &at("other"), &[])?;
-    invalidation::what_is_cached_is_asked_for_once(one.path())?;
-    invalidation::changes_are_seen_at_once(one.path(), other.path())?;
-    invalidation::open_files_see_what_others_write(&one, &other)?;
-    pages::a_log_that_grows_is_read_as_it_was_written(&one, &other)?;
-    listings::kept_listings_are_right(&one, &other)?;
-    invalidation::own_changes_look_the_same_everywhere(&one, &other)?;
-    races::names_are_seen_in_a_directory_that_is_busy(&one, &other)?;
-    races::what_was_overtaken_is_not_believed(&one, &other)?;
-    invalidation::attributes_go_with_the_bytes(&one, &other)?;
-    invalidation::a_listing_that_goes_on_brings_nothing_old_back(&one, &other)?;
-    // Nobody tells this one, so it alone changes what it has listed.
-    let untold = mounted(&dev, &at("untold"), &["-o", "ttl=60"])?;
-    invalidation::a_listing_that_goes_on_brings_nothing_old_back(&untold, &untold)?;
-    untold.end()?;
-    // This one believes nothing for any time.
-    let strict = mounted(&dev, &at("strict"), &["-o", "strict"])?;
-    invalidation::changes_are_seen_at_once(one.path(), strict.path())?;
-    invalidation::open_files_see_what_others_write(&one, &strict)?;
-    pages::a_log_that_grows_is_read_as_it_was_written(&one, &strict)?;
-    strict.end()?;
-    invalidation::two_that_change_one_directory_do_not_stop_each_other(&one, &other)?;
-    invalidation::what_is_in_use_stays_while_names_change(&one, &other)?;
-    invalidation::a_stopped_mount_costs_a_second_once(&one, &other)?;
-    one.end()?;
-    other.end()?;
-    dev.stop()
 }
 
 /// What a directory was is in its `.snapshot`.
@@ -269,36 +234,111 @@ fn containers_have_the_rights_that_they_have_on_a_local_disk() -> Result<()> {
     dev.stop()
 }
 
-/// All on one cluster: starting one takes longer than most of them.
-#[test]
-fn a_mounted_cluster_is_a_file_system() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let at = |name: &str| scratch.path().join(name);
-    // On a file system of its own, sparse: on a machine's large disk the servers keep 5 % free.
-    let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
-    let mut dev = Dev::start(&disk.path().join("cluster"), 3)?;
-    let one = mounted(&dev, &at("one"), &["--allow-other"])?;
-    let other = mounted(&dev, &at("other"), &[])?;
-    trees(&dev, scratch.path(), &one)?;
-    let local = disk.path().join("local");
-    fs::create_dir(&local)?;
-    rules(&local, one.path())?;
-    permissions::rights(&dev, scratch.path(), &local, &one)?;
-    large_directories(&dev, &one)?;
-    two_mounts(&one, &other)?;
-    append_that_comes_and_goes(&one, &other)?;
-    unlinked_but_open(&one, &other)?;
-    who_reads_meanwhile_leaves_no_old_pages(&one)?;
-    who_opens_a_changed_file_reads_what_it_is(&one, &other)?;
-    what_was_written_is_read(&one, &other)?;
-    other.end()?;
-    what_was_synced_survives_a_killed_mount(&dev, &at("other"))?;
-    where_it_goes(&dev, scratch.path())?;
-    mount_and_umount_know_the_type(&dev, scratch.path())?;
-    a_user_mounts_and_umounts(scratch.path())?;
-    a_mount_in_use_is_umounted(&dev, scratch.path())?;
-    what_stands_in_the_way_is_told(&dev, scratch.path())?;
-    an_outage_is_waited_for_and_can_be_killed(&mut dev, &one, &at("other"))?;
-    one.end()?;
-    dev.stop()
+/// A cluster with two mounts. The fields are dropped in this order if a test fails.
+struct TwoMounts {
+    one: Mount,
+    other: Mount,
+    dev: Dev,
+    disk: LoopDisk,
+    scratch: tempfile::TempDir,
+}
+
+impl TwoMounts {
+    /// `dev_options` go to `quarry dev`, and `options` to the first mount.
+    fn start(
+        dataservers: u32,
+        dev_options: &[&'static str],
+        options: &[&str],
+    ) -> Result<TwoMounts> {
+        let scratch = tempfile::tempdir()?;
+        // Servers keep 5 % of a disk free, which the machine's own disk may not have.
+        let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
+        let dev = Dev::start_with(&disk.path().join("cluster"), dataservers, dev_options)?;
+        Ok(TwoMounts {
+            one: mounted(&dev, &scratch.path().join("one"), options)?,
+            other: mounted(&dev, &scratch.path().join("other"), &[])?,
+            dev,
+            disk,
+            scratch,
+        })
+    }
+
+    fn at(&self, name: &str) -> PathBuf {
+        self.scratch.path().join(name)
+    }
+
+    /// Creates a directory on a local file system, to compare a mount with.
+    fn local(&self) -> Result<PathBuf> {
+        let local = self.disk.path().join("local");
+        fs::create_dir(&local)?;
+        Ok(local)
+    }
+
+    /// Runs `scenario` with a third mount that has these `-o` options.
+    fn with_third(&self, options: &str, scenario: impl FnOnce(&Mount) -> Result<()>) -> Result<()> {
+        let third = mounted(&self.dev, &self.at("third"), &["-o", options])?;
+        scenario(&third)?;
+        third.end()
+    }
+
+    fn end(mut self) -> Result<()> {
+        self.one.end()?;
+        self.other.end()?;
+        self.dev.stop()
+    }
+}
+
+// Cache coherence between mounts.
+scenarios! {
+    it = TwoMounts::start(1, &[], &[]);
+    cached_metadata_is_requested_once: invalidation::what_is_cached_is_asked_for_once(it.one.path());
+    remote_changes_are_visible_at_once: invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
+    open_files_see_remote_writes: invalidation::open_files_see_what_others_write(&it.one, &it.other);
+    a_growing_log_reads_as_written: pages::a_log_that_grows_is_read_as_it_was_written(&it.one, &it.other);
+    cached_listings_are_correct: listings::kept_listings_are_right(&it.one, &it.other);
+    local_changes_look_the_same_on_every_mount: invalidation::own_changes_look_the_same_everywhere(&it.one, &it.other);
+    new_names_are_visible_in_a_busy_directory: races::names_are_seen_in_a_directory_that_is_busy(&it.one, &it.other);
+    superseded_attributes_are_not_cached: races::what_was_overtaken_is_not_believed(&it.one, &it.other);
+    attributes_are_committed_with_the_data: invalidation::attributes_go_with_the_bytes(&it.one, &it.other);
+    a_continued_listing_revives_no_stale_entry:
+        invalidation::a_listing_that_goes_on_brings_nothing_old_back(&it.one, &it.other);
+    // This mount receives no invalidations, so it makes the changes itself.
+    a_continued_listing_revives_no_stale_entry_with_a_ttl:
+        it.with_third("ttl=60", |ttl| invalidation::a_listing_that_goes_on_brings_nothing_old_back(ttl, ttl));
+    a_strict_mount_sees_remote_changes:
+        it.with_third("strict", |strict| invalidation::changes_are_seen_at_once(it.one.path(), strict.path()));
+    a_strict_mount_sees_remote_writes:
+        it.with_third("strict", |strict| invalidation::open_files_see_what_others_write(&it.one, strict));
+    a_strict_mount_reads_a_growing_log:
+        it.with_third("strict", |strict| pages::a_log_that_grows_is_read_as_it_was_written(&it.one, strict));
+    two_mounts_changing_one_directory_do_not_deadlock:
+        invalidation::two_that_change_one_directory_do_not_stop_each_other(&it.one, &it.other);
+    paths_in_use_survive_invalidations: invalidation::what_is_in_use_stays_while_names_change(&it.one, &it.other);
+    a_stopped_mount_delays_one_mutation: invalidation::a_stopped_mount_costs_a_second_once(&it.one, &it.other);
+}
+
+// File system semantics, and mounting itself.
+scenarios! {
+    it = TwoMounts::start(3, &[], &["--allow-other"]);
+    trees_are_the_same_through_commands_and_mounts: trees(&it.dev, it.scratch.path(), &it.one);
+    system_calls_behave_as_on_a_local_disk: rules(&it.local()?, it.one.path());
+    permissions_are_enforced: permissions::rights(&it.dev, it.scratch.path(), &it.local()?, &it.one);
+    large_directories_are_listed_and_evicted: large_directories(&it.dev, &it.one);
+    writes_from_two_mounts_reach_one_file: two_mounts(&it.one, &it.other);
+    append_mode_can_be_toggled: append_that_comes_and_goes(&it.one, &it.other);
+    an_unlinked_file_stays_usable_while_open: unlinked_but_open(&it.one, &it.other);
+    concurrent_reads_leave_no_stale_pages: who_reads_meanwhile_leaves_no_old_pages(&it.one);
+    open_sees_the_latest_contents: who_opens_a_changed_file_reads_what_it_is(&it.one, &it.other);
+    a_mount_reads_its_own_writes: what_was_written_is_read(&it.one, &it.other);
+    synced_data_survives_a_killed_mount: what_was_synced_survives_a_killed_mount(&it.dev, &it.at("third"));
+    // The later steps use the files and the user of the first.
+    a_subdirectory_is_mounted_by_command_helper_and_unprivileged_user: where_it_goes(&it.dev, it.scratch.path())
+        .and_then(|()| mount_and_umount_know_the_type(&it.dev, it.scratch.path()))
+        .and_then(|()| a_user_mounts_and_umounts(it.scratch.path()));
+    a_busy_mount_can_be_unmounted: a_mount_in_use_is_umounted(&it.dev, it.scratch.path());
+    mount_errors_name_their_cause: what_stands_in_the_way_is_told(&it.dev, it.scratch.path());
+    calls_wait_out_an_outage_and_can_be_killed: {
+        let third = it.at("third");
+        an_outage_is_waited_for_and_can_be_killed(&mut it.dev, &it.one, &third)
+    };
 }

@@ -1,4 +1,4 @@
-//! Whatever programs do in a mount, it is as on a local disk: random calls on both, from seeds. `scripts/model.sh` runs many.
+//! Random system calls give the same results on a mount and on a local disk. `scripts/model.sh` runs more seeds.
 
 use anyhow::Result;
 use quarry_tests::cluster::Dev;

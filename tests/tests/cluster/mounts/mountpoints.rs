@@ -1,4 +1,4 @@
-//! Where a mount goes, what /proc/mounts shows of it, and what is said when it can not be made.
+//! Mounting and unmounting: options, mount helpers, /proc/mounts and error messages.
 
 use crate::mounts::locks::program::Program;
 use crate::mounts::mounted;
@@ -220,6 +220,7 @@ pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
     };
     let (none, file, place) = (path("none")?, path("file")?, path("place")?);
     fs::write(&file, "")?;
+    fs::create_dir(&place)?;
     let second = mounted(dev, &scratch.join("second"), &[])?;
     let there = path("second")?;
     for (args, wanted) in [

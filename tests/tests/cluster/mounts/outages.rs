@@ -1,4 +1,4 @@
-//! A mount that is killed, and one whose cluster is away.
+//! Killed mounts, and mounts whose cluster is unreachable.
 
 use crate::mounts::locks::program::Program;
 use crate::mounts::mounted;

@@ -1,4 +1,4 @@
-//! Rights: what the cluster says of access control lists is what a local disk does; and what is open in a user's mount stays so.
+//! The cluster evaluates access control lists as a local disk does, and open files survive a change of permissions.
 
 use crate::mounts::invalidation;
 use anyhow::{Context, Result, bail, ensure};

@@ -1,4 +1,4 @@
-//! Answers of the cluster that changes of another mount overtake.
+//! Replies that another mount's changes make stale while they are in flight.
 
 use anyhow::{Result, ensure};
 use quarry_tests::mounts::Mount;
@@ -145,7 +145,7 @@ pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) ->
         missed
     })?;
     println!("{missed} of {ROUNDS} names were seen late");
-    // On a machine that is too busy a mount does not wait long enough (docs/POSIX.md). One that does not wait misses one in seven.
+    // On a machine that is too busy a mount does not wait long enough (docs/posix.md). One that does not wait misses one in seven.
     ensure!(missed <= ROUNDS / 20, "{missed} of {ROUNDS}");
     Ok(())
 }

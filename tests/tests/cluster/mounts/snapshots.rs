@@ -1,4 +1,4 @@
-//! Every directory has its snapshots in `.snapshot`: as it was, for ever, until they are deleted.
+//! Each directory shows its snapshots in `.snapshot`, unchanged until they are deleted.
 
 use crate::mounts::mounted;
 use anyhow::{Context, Result, ensure};

@@ -1,5 +1,5 @@
-//! What others have written to tell whether a file system is one passes on a mount: pjdfstest (POSIX's rules of system calls, and
-//! their errors) and fsx (random reads, writes and mappings of one file).
+//! Runs two outside suites on a mount: pjdfstest (POSIX semantics and errors of system calls) and fsx (random reads,
+//! writes and mappings of one file).
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::Dev;

@@ -1,4 +1,4 @@
-//! sync(2) means durable. It waits for every mount of the machine, so no test that stops one runs beside this.
+//! Data is durable after sync(2). That call waits for every mount on the machine, so this test runs alone.
 
 use anyhow::{Result, ensure};
 use quarry_tests::cluster::Dev;
@@ -13,7 +13,7 @@ fn listeners() -> Result<usize> {
 }
 
 #[test]
-fn what_was_written_before_sync_survives_a_killed_mount() -> Result<()> {
+fn writes_before_sync_survive_a_killed_mount() -> Result<()> {
     if !is_linux_at_least(6, 18) {
         println!("skipped: this kernel tells no FUSE server of sync(2)");
         return Ok(());

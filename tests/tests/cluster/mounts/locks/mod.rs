@@ -1,13 +1,13 @@
-//! Locks between mounts are what they are between processes of one machine.
+//! Locks between mounts behave like locks between processes on one machine.
 
 pub mod program;
 
-use crate::mounts::mounted;
+use crate::mounts::{TwoMounts, mounted};
 use anyhow::{Context, Result, ensure};
 use program::Program;
 use quarry_tests::cluster::Dev;
 use quarry_tests::mounts::Mount;
-use quarry_tests::power::LoopDisk;
+use quarry_tests::scenarios;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use std::fmt::Write as _;
@@ -347,21 +347,13 @@ fn paused_mount(dev: &Dev, one: &Path, scratch: &Path) -> Result<()> {
     Ok(())
 }
 
-#[test]
-fn locks_hold_between_mounts() -> Result<()> {
-    let scratch = tempfile::tempdir()?;
-    let at = |name: &str| scratch.path().join(name);
-    let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
-    let cluster = disk.path().join("cluster");
-    let dev = Dev::start_with(&cluster, 1, &["--metaservers", "3", "--processes"])?;
-    let one = mounted(&dev, &at("one"), &[])?;
-    let other = mounted(&dev, &at("other"), &[])?;
-    as_on_a_local_disk(&disk.path().join("local"), one.path(), other.path())?;
-    counters(one.path(), other.path(), || Ok(()))?;
-    databases(one.path(), other.path())?;
-    killed_mount(&dev, one.path(), &at("killed"))?;
-    counters(one.path(), other.path(), || leader_dies(&dev))?;
-    paused_mount(&dev, one.path(), scratch.path())?;
-    other.end()?;
-    one.end()
+scenarios! {
+    it = TwoMounts::start(1, &["--metaservers", "3", "--processes"], &[]);
+    locks_behave_as_on_a_local_disk: as_on_a_local_disk(&it.disk.path().join("local"), it.one.path(), it.other.path());
+    locks_protect_counters: counters(it.one.path(), it.other.path(), || Ok(()));
+    locks_protect_databases: databases(it.one.path(), it.other.path());
+    a_killed_mount_releases_its_locks: killed_mount(&it.dev, it.one.path(), &it.at("killed"));
+    locks_survive_a_leader_change: counters(it.one.path(), it.other.path(), || leader_dies(&it.dev));
+    // The one test that waits out the default lease.
+    a_paused_mount_loses_its_locks_with_its_lease: paused_mount(&it.dev, it.one.path(), it.scratch.path());
 }

@@ -1,4 +1,4 @@
-//! A process that does what it is told, step by step: locks are a process's.
+//! A child process that runs statements one at a time, because locks belong to processes.
 
 use anyhow::{Context, Result, ensure};
 use std::io::{BufRead, BufReader, Write};

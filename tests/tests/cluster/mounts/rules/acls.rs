@@ -1,4 +1,4 @@
-//! Access control lists: what sets, shows, changes, inherits and copies them.
+//! Setting, reading, changing, inheriting and copying access control lists.
 
 use super::Found;
 use super::rights::as_user;

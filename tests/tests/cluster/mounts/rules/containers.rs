@@ -1,4 +1,4 @@
-//! Rights that only the kernel knows of: capabilities, user namespaces, id-mapped mounts, overlays.
+//! Privileges that only the kernel knows about: capabilities, user namespaces, id-mapped mounts and overlays.
 
 use super::Found;
 use super::rights::as_user;

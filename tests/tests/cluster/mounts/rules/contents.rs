@@ -1,4 +1,4 @@
-//! Contents and times: lengths, holes, copies, and what changes which time.
+//! File contents and times: lengths, holes, copies, and which call updates which time.
 
 use super::Found;
 use anyhow::Result;

@@ -1,5 +1,4 @@
-//! What each system call does, by comparison: the same calls in a directory of a local disk and in a mount must have the same
-//! outcome, down to the errno.
+//! Makes the same system calls on a local disk and on a mount, and requires the same results, including the errno.
 
 mod acls;
 mod containers;

@@ -1,4 +1,4 @@
-//! Names and what they lead to: making, moving, removing, opening.
+//! Creating, renaming, removing and opening files.
 
 use super::Found;
 use anyhow::Result;

@@ -1,4 +1,4 @@
-//! Permissions: what other users may, and what becomes of set-id bits.
+//! Permission checks for other users, and clearing of set-id bits.
 
 use super::Found;
 use anyhow::Result;
