@@ -1,8 +1,8 @@
 //! Where the bytes of a file are, asked of the metaserver a window at a time.
 
 use crate::client::Client;
+use crate::meta::cache::Point;
 use crate::meta::unexpected;
-use crate::watch::Point;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::Result;

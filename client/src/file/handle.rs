@@ -5,7 +5,7 @@
 
 use super::shared::SharedFile;
 use crate::client::Client;
-use crate::namespace::shown;
+use crate::client::namespace::shown;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;

@@ -3,8 +3,8 @@
 use super::extents::{GOOD_FOR, Segment, Window};
 use super::source::Piece;
 use crate::client::Client;
-use crate::progress::Progress;
-use crate::session::OpenInode;
+use crate::file::progress::Progress;
+use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
@@ -440,7 +440,7 @@ impl Client {
     pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
         use quarry_common::wire::meta::FileKind;
         let attr = self.stat(path).await?;
-        let name = crate::namespace::shown(path).into_owned();
+        let name = crate::client::namespace::shown(path).into_owned();
         match attr.kind {
             FileKind::File => {
                 self.note_read_of(&attr);

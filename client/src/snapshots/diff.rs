@@ -4,8 +4,8 @@
 //! one name and has another was renamed. What is in directories that came or went is found by walking those.
 
 use crate::client::Client;
+use crate::client::namespace::shown;
 use crate::meta::unexpected;
-use crate::namespace::shown;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId};
 use quarry_common::wire::meta::{

@@ -10,8 +10,8 @@ pub use diff::{Change, Difference};
 pub use restore::Replaced;
 
 use crate::client::Client;
+use crate::client::namespace::shown;
 use crate::meta::unexpected;
-use crate::namespace::shown;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;

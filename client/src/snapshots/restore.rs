@@ -1,7 +1,7 @@
 //! Bringing back what a snapshot shows: copies that share its chunks are made beside the place, and take it in one step.
 
 use crate::client::Client;
-use crate::namespace::shown;
+use crate::client::namespace::shown;
 use crate::tree::{Keep, Transfer, copy_file, copy_tree};
 use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};

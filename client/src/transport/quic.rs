@@ -4,7 +4,7 @@ use super::{
     DataFrame, FrameSink, FrameSource, Peer, Pending, PushSource, ReadStream, ReplySource,
     Transport, WatchSink, WatchStream, WriteFrame, WriteStream, unix,
 };
-use crate::client_file::ClientFile;
+use crate::config::client_file::ClientFile;
 use bytes::Bytes;
 use quarry_common::codec;
 use quarry_common::error::{Code, Error, Result};

@@ -2,8 +2,8 @@
 
 use super::local_error;
 use super::xattrs::{self, Xattrs};
+use crate::file::progress::Progress;
 use crate::file::source::{Piece, Source, cut_zeros};
-use crate::progress::Progress;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::BLOCK_LEN;

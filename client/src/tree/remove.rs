@@ -1,7 +1,7 @@
 //! Removes trees.
 
 use crate::client::Client;
-use crate::namespace::{not_found, shown};
+use crate::client::namespace::{not_found, shown};
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;

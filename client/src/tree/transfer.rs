@@ -1,7 +1,7 @@
 //! What the files and trees of one command have in common.
 
 use super::{Copied, TreeOptions, TreeReport};
-use crate::progress::Progress;
+use crate::file::progress::Progress;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::View;

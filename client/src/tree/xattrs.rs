@@ -1,7 +1,7 @@
 //! Extended attributes of local files and directories: those of the `user.` kind, and access control lists where owners are kept,
 //! since these name users and groups. Others mean something only to the machine that they are on.
 
-use crate::text::escaped;
+use crate::client::escape::escaped;
 use quarry_common::acl::{ACCESS, DEFAULT};
 use rustix::io::Errno;
 use std::ffi::OsStr;

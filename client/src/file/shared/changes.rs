@@ -1,11 +1,11 @@
 //! What is done to an open file as a whole, after everything that was written before.
 
 use super::SharedFile;
-use super::leaving::is_outdated;
+use super::write_back::is_outdated;
 use crate::client::Client;
-use crate::file::assembler::{Assembler, Batch};
+use crate::client::publish::REPEATS;
+use crate::data::assembler::{Assembler, Batch};
 use crate::file::extents::{Segment, Window};
-use crate::file::publish::REPEATS;
 use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};

@@ -6,22 +6,25 @@
 
 mod appended;
 mod changes;
-mod files;
-mod later;
-mod leaving;
+mod deferred_attrs;
+pub(super) mod dirty;
+mod locks;
 mod origin;
+mod overlay;
+mod table;
+mod write_back;
 
-pub(crate) use files::SharedFiles;
+pub(crate) use table::SharedFiles;
 
 use self::appended::Appended;
-use self::later::Later;
-use self::leaving::Leaving;
+use self::deferred_attrs::Later;
+use self::dirty::Dirty;
 use self::origin::Origin;
-use super::assembler::Assembler;
-use super::dirty::Dirty;
+use self::write_back::Leaving;
 use super::reader::Reader;
-use crate::budget::Budget;
 use crate::client::Client;
+use crate::data::assembler::Assembler;
+use crate::data::budget::Budget;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};

@@ -4,7 +4,7 @@
 //! committed where nobody has written since, and lost where somebody has: theirs was durable, and ours never was.
 
 use super::SharedFile;
-use crate::file::assembler::{Batch, Written};
+use crate::data::assembler::{Batch, Written};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, SessionId, Version};

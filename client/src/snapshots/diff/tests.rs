@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::client::Options;
-use crate::client_file::{ClientFile, MetaAddress};
+use crate::config::client_file::{ClientFile, MetaAddress};
 use crate::transport::{Peer, Pending, ReadStream, Transport, WatchStream, WriteStream};
 use quarry_common::ids::{ClusterId, ServerId, Version};
 use quarry_common::map::ClusterMap;

@@ -5,7 +5,7 @@ use super::super::transfer::is_silence;
 use super::super::xattrs::without_lists;
 use super::steps::{STEP_LEN, Steps};
 use super::{Context, Entry, Keep, Listed, Listing, Made, into_itself, join, owner_of};
-use crate::namespace::{attr_of, shown};
+use crate::client::namespace::{attr_of, shown};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::{FILE_LEN_MAX, LIST_OPS_MAX};

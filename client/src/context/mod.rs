@@ -1,0 +1,4 @@
+//! The request context.
+
+pub mod commit;
+pub mod locks;

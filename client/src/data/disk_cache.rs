@@ -1,0 +1,562 @@
+//! Bytes of chunks that were read, kept on a disk of this machine: for clients that are far from the cluster.
+//!
+//! Chunks never change, so what is here is never old. Bytes are looked for here only by who has got the extents of a file from the
+//! metaserver, which checks rights. Several clients may use one directory, also at the same time, and it may be emptied at any
+//! time.
+//!
+//! A file holds blocks of a mebibyte of a chunk (integers little-endian):
+//!
+//! ```text
+//! "quarry cache 1 \n" | pool u16 | chunk u64 | number of the mebibyte u32 | zeros up to 64
+//! a length u32 and a CRC u32 for each of 16 blocks; 0 where there is none
+//! the blocks, from 4,096 on, each at a multiple of 64 KiB after that
+//! ```
+//!
+//! Nothing is synced: what a crash has left half written does not match its CRC, and is as if it were not there.
+
+use crate::file::extents::ChunkRange;
+use bytes::{Bytes, BytesMut};
+use quarry_common::checksum::Crc;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{ChunkId, ClusterId, PoolId};
+use quarry_common::limits::BLOCK_LEN;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, SystemTime};
+use tokio::sync::Semaphore;
+
+const MAGIC: &[u8; 16] = b"quarry cache 1 \n";
+const ENTRIES_AT: usize = 64;
+const ENTRY_LEN: usize = 8;
+const BLOCKS_AT: usize = 4_096;
+
+/// A file has so much of a chunk.
+const UNIT_LEN: u32 = 1 << 20;
+const BLOCKS: usize = UNIT_LEN as usize / BLOCK_LEN;
+
+/// Files that are being written. What is read beyond that is not kept.
+const WRITES_MAX: usize = 16;
+
+/// A file that is used is marked as such again after so long.
+const TOUCH_AFTER: Duration = Duration::from_secs(60);
+
+/// A file that was not finished in that time is nobody's.
+const UNFINISHED_FOR: Duration = Duration::from_secs(600);
+
+/// It is looked how much there is whenever a part of what there may be was written.
+const LOOK_AFTER_PART: u64 = 32;
+
+/// Beyond its size the cache is emptied to so many eighths of it.
+const KEPT_EIGHTHS: u64 = 7;
+
+/// A directory with chunks that were read.
+#[derive(Debug)]
+pub struct DiskCache {
+    dir: PathBuf,
+    size: u64,
+    writes: Arc<Semaphore>,
+    /// Bytes written since it was looked how much there is.
+    written: AtomicU64,
+    is_looked: AtomicBool,
+}
+
+/// A mebibyte of a chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Unit {
+    pool: PoolId,
+    chunk: ChunkId,
+    number: u32,
+}
+
+impl Unit {
+    fn head(&self) -> [u8; ENTRIES_AT] {
+        let mut head = [0; ENTRIES_AT];
+        head[..16].copy_from_slice(MAGIC);
+        head[16..18].copy_from_slice(&self.pool.0.to_le_bytes());
+        head[18..26].copy_from_slice(&self.chunk.0.to_le_bytes());
+        head[26..30].copy_from_slice(&self.number.to_le_bytes());
+        head
+    }
+
+    /// `1a/1-0000000000007b1a-3`
+    fn path(&self, dir: &Path) -> PathBuf {
+        let Unit {
+            pool,
+            chunk,
+            number,
+        } = self;
+        let folder = format!("{:02x}", chunk.0 & 0xff);
+        dir.join(folder)
+            .join(format!("{}-{:016x}-{number}", pool.0, chunk.0))
+    }
+}
+
+/// Where a range of a chunk is: each mebibyte of it with the first and the last byte in that.
+fn units(range: &ChunkRange) -> impl Iterator<Item = (Unit, u32, u32)> {
+    let (pool, chunk) = (range.pool, range.chunk);
+    let (start, end) = (range.offset, range.offset + range.len);
+    (start / UNIT_LEN..end.div_ceil(UNIT_LEN)).map(move |number| {
+        let base = number * UNIT_LEN;
+        let unit = Unit {
+            pool,
+            chunk,
+            number,
+        };
+        (
+            unit,
+            start.max(base) - base,
+            end.min(base.saturating_add(UNIT_LEN)) - base,
+        )
+    })
+}
+
+/// What of a chunk is to be fetched for a range of it to be kept: whole blocks, which travel in any case.
+pub fn whole_blocks(range: &ChunkRange) -> ChunkRange {
+    let block = BLOCK_LEN as u32;
+    let end = range.offset + range.len;
+    let offset = range.offset - range.offset % block;
+    let blocks_end = end.checked_next_multiple_of(block).unwrap_or(end);
+    let end = blocks_end.min(range.chunk_len.max(end));
+    ChunkRange {
+        offset,
+        len: end - offset,
+        ..range.clone()
+    }
+}
+
+impl DiskCache {
+    /// The cache of a cluster in a directory, which is made if it is not there; it has at most so many bytes.
+    ///
+    /// # Errors
+    /// `Configuration`: it can not be used, with what to do.
+    pub fn open(dir: &Path, size: u64, cluster: ClusterId) -> Result<Arc<DiskCache>> {
+        let unfit = |text: String| {
+            let text = format!("the cache directory {}: {text}", dir.display());
+            Error::new(Code::Configuration, text)
+        };
+        let own = dir.join(format!("quarry-{cluster}"));
+        let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
+        made.map_err(|error| unfit(format!("can not be made: {error}")))?;
+        // Not what a link leads to: where everybody may write, anybody may have made one, to files that would be removed as old.
+        let about = fs::symlink_metadata(&own).map_err(|error| unfit(error.to_string()))?;
+        let uid = rustix::process::geteuid().as_raw();
+        if !about.is_dir() || about.uid() != uid || about.mode() & 0o077 != 0 {
+            return Err(unfit(format!(
+                "{} is a link or another user's, or others may read it: use another directory, or remove it",
+                own.display()
+            )));
+        }
+        let cache = Arc::new(DiskCache {
+            dir: own,
+            size,
+            writes: Arc::new(Semaphore::new(WRITES_MAX)),
+            written: AtomicU64::new(0),
+            is_looked: AtomicBool::new(false),
+        });
+        cache.look_soon();
+        Ok(cache)
+    }
+
+    /// The bytes of a range, if all of them are here.
+    pub async fn get(self: &Arc<Self>, range: &ChunkRange) -> Option<Bytes> {
+        let (cache, wanted) = (self.clone(), range.clone());
+        let reading = tokio::task::spawn_blocking(move || cache.read(&wanted));
+        let found = reading.await.ok().flatten()?;
+        let is_whole = range.offset == 0 && range.len == range.chunk_len;
+        if is_whole && Crc::of(&found) != range.chunk_crc {
+            return None;
+        }
+        Some(found)
+    }
+
+    fn read(&self, range: &ChunkRange) -> Option<Bytes> {
+        let mut data = BytesMut::with_capacity(range.len as usize);
+        for (unit, start, end) in units(range) {
+            let path = unit.path(&self.dir);
+            let file = File::open(&path).ok()?;
+            let found = read_unit(&file, unit, start, end);
+            match found {
+                Ok(Some(found)) => data.extend_from_slice(&found),
+                Ok(None) => return None,
+                Err(error) => {
+                    tracing::debug!("{}: {error}", path.display());
+                    return None;
+                }
+            }
+            touch(&file);
+        }
+        Some(data.freeze())
+    }
+
+    /// Keeps the bytes of a range of [`whole_blocks`], unless there is too much to do. Nobody waits for it.
+    pub fn put(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) {
+        let Ok(turn) = self.writes.clone().try_acquire_owned() else {
+            return;
+        };
+        let (cache, range, pieces) = (self.clone(), range.clone(), pieces.to_vec());
+        tokio::task::spawn_blocking(move || {
+            let _turn = turn;
+            cache.write(&range, &pieces);
+        });
+    }
+
+    fn write(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) {
+        let data = match pieces {
+            [one] => one.clone(),
+            pieces => pieces.concat().into(),
+        };
+        let mut at = 0;
+        for (unit, start, end) in units(range) {
+            let len = (end - start) as usize;
+            if let Err(error) = self.write_unit(unit, start, &data[at..at + len]) {
+                tracing::debug!("{}: {error}", unit.path(&self.dir).display());
+                // There may be no room left: others fill the disk as well.
+                self.look_soon();
+                return;
+            }
+            at += len;
+        }
+        let written = self.written.fetch_add(at as u64, Ordering::Relaxed);
+        if written > self.size / LOOK_AFTER_PART {
+            self.look_soon();
+        }
+    }
+
+    fn write_unit(&self, unit: Unit, start: u32, data: &[u8]) -> io::Result<()> {
+        let path = unit.path(&self.dir);
+        let there = File::options().read(true).write(true).open(&path);
+        if let Ok(file) = there
+            && is_of(&file, unit)?
+        {
+            return write_blocks(&file, start, data);
+        }
+        let folder = path.parent().unwrap_or(&self.dir);
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(folder)?;
+        // It has its name when it is whole, whoever else makes the same.
+        let new = folder.join(format!("new-{:016x}", rand::random::<u64>()));
+        let file = OpenOptions::new()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(&new)?;
+        let written = file
+            .write_all_at(&unit.head(), 0)
+            .and_then(|()| write_blocks(&file, start, data))
+            .and_then(|()| fs::rename(&new, &path));
+        if written.is_err() {
+            // It is in the way of nobody, and goes later.
+            fs::remove_file(&new).ok();
+        }
+        written
+    }
+
+    /// Looks in the background how much there is, and removes what was not used for longest if it is too much.
+    fn look_soon(self: &Arc<Self>) {
+        if self.is_looked.swap(true, Ordering::AcqRel) {
+            return;
+        }
+        let cache = self.clone();
+        std::thread::spawn(move || {
+            cache.written.store(0, Ordering::Relaxed);
+            if let Err(error) = cache.tidy(SystemTime::now()) {
+                tracing::warn!("the cache in {}: {error}", cache.dir.display());
+            }
+            cache.is_looked.store(false, Ordering::Release);
+        });
+    }
+
+    fn tidy(&self, now: SystemTime) -> io::Result<()> {
+        let mut kept = Vec::new();
+        let mut total = 0;
+        for folder in fs::read_dir(&self.dir)? {
+            let folder = folder?;
+            if !folder.file_type()?.is_dir() {
+                // None of ours.
+                continue;
+            }
+            for file in fs::read_dir(folder.path())? {
+                let file = file?;
+                // Another client may have removed it.
+                let Ok(about) = file.metadata() else {
+                    continue;
+                };
+                let used_at = about.modified()?;
+                let path = file.path();
+                let age = now.duration_since(used_at).unwrap_or_default();
+                let is_new = file.file_name().to_string_lossy().starts_with("new-");
+                if is_new && age > UNFINISHED_FOR {
+                    fs::remove_file(&path).ok();
+                    continue;
+                }
+                let len = about.blocks() * 512;
+                total += len;
+                kept.push((used_at, len, path));
+            }
+        }
+        if total <= self.size {
+            return Ok(());
+        }
+        kept.sort_unstable();
+        for (_, len, path) in kept {
+            if total <= self.size / 8 * KEPT_EIGHTHS {
+                break;
+            }
+            match fs::remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+                _ => total -= len,
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether a file is what its name says.
+fn is_of(file: &File, unit: Unit) -> io::Result<bool> {
+    let mut head = [0; ENTRIES_AT];
+    match file.read_exact_at(&mut head, 0) {
+        Ok(()) => Ok(head == unit.head()),
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        Err(error) => Err(error),
+    }
+}
+
+/// Writes whole blocks, and then that they are there.
+fn write_blocks(file: &File, start: u32, data: &[u8]) -> io::Result<()> {
+    file.write_all_at(data, (BLOCKS_AT + start as usize) as u64)?;
+    let first = start as usize / BLOCK_LEN;
+    let entry = |block: &[u8]| {
+        let len = (block.len() as u32).to_le_bytes();
+        [len, Crc::of(block).0.to_le_bytes()].concat()
+    };
+    let entries: Vec<u8> = data.chunks(BLOCK_LEN).flat_map(entry).collect();
+    file.write_all_at(&entries, (ENTRIES_AT + first * ENTRY_LEN) as u64)
+}
+
+/// Bytes of a mebibyte, if all of their blocks are there and good.
+fn read_unit(file: &File, unit: Unit, start: u32, end: u32) -> io::Result<Option<Bytes>> {
+    let mut head = [0; ENTRIES_AT + BLOCKS * ENTRY_LEN];
+    let read = file.read_at(&mut head, 0)?;
+    if read < head.len() || head[..ENTRIES_AT] != unit.head() {
+        return Ok(None);
+    }
+    let (start, end) = (start as usize, end as usize);
+    let blocks = start / BLOCK_LEN..end.div_ceil(BLOCK_LEN);
+    let number = |at: usize| {
+        let bytes = head.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
+        bytes.map_or(0, u32::from_le_bytes)
+    };
+    // Of the last one there may be more than is wanted, or less.
+    let mut lens = Vec::with_capacity(blocks.len());
+    for block in blocks.clone() {
+        let entry = ENTRIES_AT + block * ENTRY_LEN;
+        let len = number(entry) as usize;
+        if len > BLOCK_LEN || block * BLOCK_LEN + len < end.min((block + 1) * BLOCK_LEN) {
+            return Ok(None);
+        }
+        lens.push((len, Crc(number(entry + 4))));
+    }
+    let from = blocks.start * BLOCK_LEN;
+    let last = lens.last().map_or(0, |(len, _)| *len);
+    let mut data = vec![0; (blocks.len() - 1) * BLOCK_LEN + last];
+    match file.read_exact_at(&mut data, (BLOCKS_AT + from) as u64) {
+        Ok(()) => {}
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
+        Err(error) => return Err(error),
+    }
+    let mut parts = data.chunks(BLOCK_LEN).zip(&lens);
+    if !parts.all(|(part, (len, crc))| part.len() == *len && Crc::of(part) == *crc) {
+        return Ok(None);
+    }
+    Ok(Some(Bytes::from(data).slice(start - from..end - from)))
+}
+
+/// Marks a file as used, now and then.
+fn touch(file: &File) {
+    let age = file.metadata().and_then(|about| about.modified());
+    let age = age.map(|used_at| used_at.elapsed().unwrap_or_default());
+    if age.is_ok_and(|age| age > TOUCH_AFTER) {
+        // Else it goes sooner than it should.
+        file.set_modified(SystemTime::now()).ok();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::token::Capability;
+
+    const SIZE: u64 = 1 << 30;
+    const CLUSTER: ClusterId = ClusterId([7; 16]);
+
+    fn chunk(len: usize) -> Vec<u8> {
+        (0..len).map(|at| (at ^ (at >> 9)) as u8).collect()
+    }
+
+    fn range(all: &[u8], offset: usize, len: usize) -> ChunkRange {
+        let (pool, chunk) = (PoolId(1), ChunkId(0x7b1a));
+        ChunkRange {
+            pool,
+            chunk,
+            offset: offset as u32,
+            len: len as u32,
+            chunk_len: all.len() as u32,
+            chunk_crc: Crc::of(all),
+            capability: Arc::new(Capability::none(pool, chunk)),
+        }
+    }
+
+    /// Keeps what is read for a range.
+    fn keep(cache: &Arc<DiskCache>, all: &[u8], offset: usize, len: usize) {
+        let whole = whole_blocks(&range(all, offset, len));
+        let (from, to) = (whole.offset as usize, (whole.offset + whole.len) as usize);
+        assert!(from <= offset && to >= offset + len && to <= all.len());
+        let middle = from + (to - from) / 3;
+        let pieces = [from..middle, middle..to];
+        let pieces = pieces.map(|part| Bytes::copy_from_slice(&all[part]));
+        cache.write(&whole, &pieces);
+    }
+
+    #[tokio::test]
+    async fn what_was_read_is_there_and_what_was_not_is_not() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
+        let all = chunk(3_000_001);
+        let has = async |offset: usize, len: usize| match cache.get(&range(&all, offset, len)).await
+        {
+            Some(found) => {
+                assert!(found == all[offset..offset + len], "{offset} {len}");
+                true
+            }
+            None => false,
+        };
+        assert!(!has(0, 10).await);
+        keep(&cache, &all, 1_000_000, 200_000);
+        assert!(has(1_000_000, 200_000).await);
+        assert!(has(983_040, 1).await, "the beginning of its block");
+        assert!(!has(983_039, 2).await);
+        assert!(!has(1_000_000, 400_000).await);
+        keep(&cache, &all, 2_900_000, 100_001);
+        assert!(has(2_999_999, 2).await);
+        // It survives the client, and is another's as well.
+        let other = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
+        assert!(other.get(&range(&all, 2_999_999, 2)).await.is_some());
+        let elsewhere = DiskCache::open(folder.path(), SIZE, ClusterId([8; 16])).unwrap();
+        assert!(elsewhere.get(&range(&all, 2_999_999, 2)).await.is_none());
+        let about = fs::metadata(&cache.dir).unwrap();
+        assert_eq!(about.mode() & 0o777, 0o700);
+    }
+
+    #[tokio::test]
+    async fn a_chunk_that_grew_is_asked_for_again() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
+        let all = chunk(50_000);
+        keep(&cache, &all[..20_000], 0, 20_000);
+        assert!(cache.get(&range(&all, 0, 20_000)).await.is_some());
+        assert!(cache.get(&range(&all, 0, 20_001)).await.is_none());
+        keep(&cache, &all, 0, 50_000);
+        assert!(cache.get(&range(&all, 100, 49_900)).await.unwrap() == all[100..]);
+        assert!(cache.get(&range(&all, 0, 50_000)).await.unwrap() == all);
+    }
+
+    #[tokio::test]
+    async fn damage_is_as_if_it_were_not_there() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap();
+        let all = chunk(200_000);
+        let wanted = range(&all, 70_000, 100);
+        let path = units(&wanted).next().unwrap().0.path(&cache.dir);
+        keep(&cache, &all, 0, 200_000);
+        let whole = fs::read(&path).unwrap();
+        for at in [
+            0,
+            17,
+            20,
+            27,
+            ENTRIES_AT + ENTRY_LEN,
+            ENTRIES_AT + 13,
+            BLOCKS_AT + 70_000,
+        ] {
+            let mut bytes = whole.clone();
+            bytes[at] ^= 1;
+            fs::write(&path, &bytes).unwrap();
+            assert!(cache.get(&wanted).await.is_none(), "byte {at}");
+        }
+        for len in [0, 10, ENTRIES_AT + 20, BLOCKS_AT, BLOCKS_AT + 100_000] {
+            fs::write(&path, &whole[..len]).unwrap();
+            assert!(cache.get(&wanted).await.is_none(), "{len} bytes");
+        }
+        // What is read then takes its place, and so it does when all was removed.
+        keep(&cache, &all, 70_000, 100);
+        assert!(cache.get(&wanted).await.is_some());
+        fs::remove_dir_all(&cache.dir).unwrap();
+        assert!(cache.get(&wanted).await.is_none());
+        keep(&cache, &all, 70_000, 100);
+        assert!(cache.get(&wanted).await.is_some());
+    }
+
+    #[tokio::test]
+    async fn what_was_not_used_for_longest_goes_first() {
+        let folder = tempfile::tempdir().unwrap();
+        let cache = DiskCache::open(folder.path(), 2_500_000, CLUSTER).unwrap();
+        while cache.is_looked.load(Ordering::Acquire) {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+        // Not in between.
+        cache.is_looked.store(true, Ordering::Release);
+        // Somebody's, and in nobody's way.
+        fs::write(cache.dir.join("note"), "x").unwrap();
+        let all = chunk(4 << 20);
+        let now = SystemTime::now();
+        for unit in 0..4 {
+            keep(&cache, &all, unit << 20, 1 << 20);
+            let path = units(&range(&all, unit << 20, 1))
+                .next()
+                .unwrap()
+                .0
+                .path(&cache.dir);
+            let used_at = now - Duration::from_secs([50, 10, 40, 20][unit]);
+            File::options()
+                .write(true)
+                .open(path)
+                .unwrap()
+                .set_modified(used_at)
+                .unwrap();
+        }
+        cache.tidy(now).unwrap();
+        let mut left = Vec::new();
+        for unit in 0..4 {
+            left.push(cache.get(&range(&all, unit << 20, 10)).await.is_some());
+        }
+        assert_eq!(left, [false, true, false, true]);
+    }
+
+    #[test]
+    fn a_directory_of_others_is_refused() {
+        let folder = tempfile::tempdir().unwrap();
+        let own = folder.path().join(format!("quarry-{CLUSTER}"));
+        DirBuilder::new().mode(0o755).create(&own).unwrap();
+        let refused = DiskCache::open(folder.path(), SIZE, CLUSTER).err().unwrap();
+        assert_eq!(refused.code, Code::Configuration);
+        assert!(refused.text.contains("others may read it"), "{refused}");
+    }
+
+    #[test]
+    fn a_link_to_other_files_of_the_user_is_no_cache() {
+        let folder = tempfile::tempdir().unwrap();
+        let own = folder.path().join("own");
+        DirBuilder::new().mode(0o700).create(&own).unwrap();
+        let place = folder.path().join(format!("quarry-{CLUSTER}"));
+        std::os::unix::fs::symlink(&own, &place).unwrap();
+        let refused = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap_err();
+        assert_eq!(refused.code, Code::Configuration);
+        assert!(refused.text.contains("is a link"), "{refused}");
+    }
+}

@@ -1,0 +1,12 @@
+//! The data path: reads and writes chunks on the dataservers. This layer knows chunks and disks, but not inodes or paths.
+
+pub mod assembler;
+pub mod budget;
+pub mod disk_cache;
+mod fetch;
+mod health;
+mod link;
+mod same_host;
+mod writer;
+
+pub use link::{DataLink, DataOptions, Target, peer_of};

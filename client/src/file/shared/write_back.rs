@@ -1,0 +1,305 @@
+//! How what was written leaves: it is handed on to the dataservers, is durable there, and is committed.
+
+use super::appended::Appended;
+use super::deferred_attrs::Later;
+use super::{FRESH_DUE, SharedFile};
+use crate::client::Client;
+use crate::client::publish::REPEATS;
+use crate::data::assembler::{Assembler, Batch, Written};
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr};
+use std::iter;
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// Fresh bytes without a gap leave once there are so many of them.
+const RUN_LEN: u64 = 1 << 20;
+
+/// Bytes that have left are held until they are committed, since those of a session that is lost are written again. With
+/// more, the oldest are committed first.
+const LEAVING_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
+
+/// Ranges that are durable and not committed: more are committed at once.
+const UNCOMMITTED_MAX: usize = 128;
+
+/// Between attempts of a commit that was not done.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// What has left and is not committed.
+pub(super) struct Leaving {
+    assembler: Assembler,
+    /// Durable, in the order of the writes, none overlapping another.
+    uncommitted: Vec<Written>,
+}
+
+impl Leaving {
+    pub(super) fn new(assembler: Assembler) -> Leaving {
+        Leaving {
+            assembler,
+            uncommitted: Vec::new(),
+        }
+    }
+}
+
+impl SharedFile {
+    /// What is not committed is lost.
+    pub(super) fn lose(&self, leaving: &mut Leaving, why: Error) {
+        *leaving = Leaving::new(Assembler::new(self.client.shared.data.clone()));
+        self.change(|state| {
+            state.dirty.discard();
+            state.later = Later::default();
+            state.appended = Appended::default();
+            state.failed.get_or_insert(why);
+        });
+        self.client.shared.shared_files.handle_loss(self);
+        self.fewer.notify_waiters();
+    }
+
+    /// Hands on much of what is fresh: long runs, and if there are few of them all. After an error as [`SharedFile::hand_on`].
+    pub(super) async fn hand_on_many(&self, leaving: &mut Leaving) -> Result<()> {
+        self.hand_on(leaving, RUN_LEN).await?;
+        let are_few = self.state().dirty.fresh_len() < FRESH_DUE;
+        match are_few {
+            true => Ok(()),
+            false => self.hand_on(leaving, 1).await,
+        }
+    }
+
+    /// Hands on what is fresh now, of runs of at least `least`. After an error all is to be given up: [`SharedFile::lose`].
+    pub(super) async fn hand_on(&self, leaving: &mut Leaving, least: u64) -> Result<()> {
+        let runs = self.state().dirty.runs(least);
+        for run in runs {
+            if self.state().dirty.is_leaving(&run) {
+                // Older bytes of the same place first.
+                self.commit_leaving(leaving).await?;
+            }
+            let pieces = self.change(|state| state.dirty.hand_on(&run));
+            self.fewer.notify_waiters();
+            for (offset, bytes) in pieces {
+                leaving.assembler.write(offset, bytes).await?;
+            }
+            self.keep_few(leaving).await?;
+        }
+        Ok(())
+    }
+
+    /// Commits what is durable while there is much of it.
+    async fn keep_few(&self, leaving: &mut Leaving) -> Result<()> {
+        leaving.uncommitted.extend(leaving.assembler.take_done());
+        if leaving.uncommitted.len() >= UNCOMMITTED_MAX {
+            self.commit_durable(leaving).await?;
+        }
+        while self.state().dirty.leaving_len() > LEAVING_MAX {
+            let waited = leaving.assembler.settle_oldest().await?;
+            leaving.uncommitted.extend(leaving.assembler.take_done());
+            self.commit_durable(leaving).await?;
+            if !waited {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Commits what has left.
+    pub(super) async fn commit_leaving(&self, leaving: &mut Leaving) -> Result<()> {
+        let rest = leaving.assembler.take().await?;
+        leaving.uncommitted.extend(rest);
+        self.commit_durable(leaving).await
+    }
+
+    /// The time of the last write, as a look at the file showed it before. Whose clock is late gets the metaserver's time.
+    fn written_at(&self) -> Option<Nanos> {
+        let state = self.state();
+        let at = state.written.map(|(.., at)| at);
+        at.filter(|at| *at >= state.mtime_seen)
+    }
+
+    /// The time with which some is committed: what others see before all is there has another one, or who compares times would
+    /// never see the rest.
+    fn time_of(&self, some: &[Written], written_at: Option<Nanos>) -> Option<Nanos> {
+        let is_all = self.state().dirty.len() <= len_of(some);
+        written_at.map(|at| if is_all { at } else { Nanos(at.0 - 1) })
+    }
+
+    async fn commit_durable(&self, leaving: &mut Leaving) -> Result<()> {
+        let (begun, patience) = (Instant::now(), self.client.shared.options.data_deadline);
+        let written_at = self.written_at();
+        let mut rest = std::mem::take(&mut leaving.uncommitted);
+        while !rest.is_empty() {
+            let after = rest.split_off(rest.len().min(UNCOMMITTED_MAX));
+            let mut some = std::mem::replace(&mut rest, after);
+            let mut repeats = 0;
+            loop {
+                let mtime = self.time_of(&some, written_at);
+                match self.commit_standing(&some, mtime).await {
+                    // Not done, and perhaps done the next time.
+                    Err(error) if is_of_the_moment(&error) && begun.elapsed() < patience => {
+                        tokio::time::sleep(PAUSE).await;
+                    }
+                    // Refused: the session that wrote them was lost, or the members of their groups have changed.
+                    Err(error) if is_outdated(&error) && repeats < REPEATS => {
+                        tracing::info!(name = self.name, %error, "what was not committed is written again");
+                        repeats += 1;
+                        some = self.write_again(&ranges(&some)).await?;
+                    }
+                    // The session ended before the answer came. The same bytes at the same place once more do no harm.
+                    Err(error)
+                        if error.code == Code::UnknownOutcome && begun.elapsed() < patience =>
+                    {
+                        tracing::info!(name = self.name, %error, "what may be committed is written again");
+                        self.handle_unknown_outcome();
+                        some = self.write_again(&ranges(&some)).await?;
+                    }
+                    // It replaces more extents than one command may: fewer at a time, and if it is one, its halves.
+                    Err(error) if error.code == Code::TooBig && some.len() > 1 => {
+                        rest.splice(0..0, some.split_off(some.len() / 2));
+                    }
+                    Err(error) if error.code == Code::TooBig && len_of(&some) > 1 => {
+                        some = self.write_again(&halves(&some)).await?;
+                    }
+                    committed => {
+                        committed?;
+                        break;
+                    }
+                }
+            }
+            self.handle_committed(&some);
+        }
+        self.fewer.notify_waiters();
+        Ok(())
+    }
+
+    fn handle_committed(&self, some: &[Written]) {
+        // Before they are gone from here: who reads sees them in one place at least.
+        self.reader.forget();
+        self.change(|state| {
+            let ranges = some.iter().map(Written::range);
+            ranges.for_each(|range| state.dirty.handle_committed(&range));
+        });
+    }
+
+    /// Commits everything that was written before and sets attributes, in one command: half the work of whoever unpacks small
+    /// files with their times. `None` if that is not possible, or was refused: then nothing was done, or what was done does no
+    /// harm when it is done again.
+    pub(super) async fn commit_with(
+        &self,
+        leaving: &mut Leaving,
+        client: &Client,
+        sets: &[SetAttr],
+    ) -> Result<Option<Attr>> {
+        self.hand_on(leaving, 1).await?;
+        let rest = leaving.assembler.take().await?;
+        leaving.uncommitted.extend(rest);
+        let some = &leaving.uncommitted;
+        let has_size = sets.iter().any(|set| set.size.is_some());
+        if some.is_empty() || some.len() > UNCOMMITTED_MAX || has_size {
+            return Ok(None);
+        }
+        let Batch { extents, receipts } = Batch::of(some);
+        let bytes = Op::CommitExtents {
+            inode: self.inode,
+            extents,
+            receipts,
+            size: None,
+            mtime: self.written_at(),
+        };
+        let sets = sets.iter().map(|set| Op::SetAttr {
+            inode: self.inode,
+            set: set.clone(),
+        });
+        let all = Op::List {
+            expectations: Vec::new(),
+            ops: iter::once(bytes).chain(sets).collect(),
+        };
+        let Ok((session, None)) = self.standing().await else {
+            return Ok(None);
+        };
+        let replies = match client.mutate_in(Some(session), all).await {
+            Ok(OpReply::List(replies)) => replies,
+            Ok(_) => return Err(unexpected("what a list did")),
+            Err(error) => {
+                tracing::debug!(name = self.name, %error, "bytes and attributes go one after the other");
+                if error.code == Code::UnknownOutcome {
+                    self.handle_unknown_outcome();
+                }
+                return Ok(None);
+            }
+        };
+        let some = std::mem::take(&mut leaving.uncommitted);
+        self.handle_committed(&some);
+        self.fewer.notify_waiters();
+        match replies.into_iter().last() {
+            Some(OpReply::Attr(attr)) => {
+                self.handle_changed_in(Some(session), &attr);
+                Ok(Some(attr))
+            }
+            _ => Err(unexpected("attributes")),
+        }
+    }
+
+    /// The same bytes in new chunks, of each range in chunks of its own.
+    async fn write_again(&self, ranges: &[Range<u64>]) -> Result<Vec<Written>> {
+        let mut assembler = Assembler::new(self.client.shared.data.clone());
+        for range in ranges {
+            assembler.end_range().await?;
+            let pieces = self.state().dirty.leaving(range);
+            let len: usize = pieces.iter().map(|(_, bytes)| bytes.len()).sum();
+            if len as u64 != range.end - range.start {
+                let text = format!("{}: bytes that are not committed were not kept", self.name);
+                return Err(Error::bug(text));
+            }
+            for (offset, bytes) in pieces {
+                assembler.write(offset, bytes).await?;
+            }
+        }
+        assembler.take().await
+    }
+
+    /// Commits everything that was written before. After an error as [`SharedFile::hand_on`].
+    pub(super) async fn commit_all(&self, leaving: &mut Leaving) -> Result<()> {
+        self.change(|state| {
+            if let Some((first, ..)) = &mut state.written {
+                // What comes from now on counts from now on.
+                *first = Instant::now();
+            }
+        });
+        self.hand_on(leaving, 1).await?;
+        self.commit_later(leaving).await?;
+        self.commit_leaving(leaving).await?;
+        self.commit_appended().await;
+        Ok(())
+    }
+}
+
+fn ranges(written: &[Written]) -> Vec<Range<u64>> {
+    written.iter().map(Written::range).collect()
+}
+
+fn halves(written: &[Written]) -> Vec<Range<u64>> {
+    let halves = ranges(written).into_iter().flat_map(|range| {
+        let middle = range.start + (range.end - range.start) / 2;
+        [range.start..middle, middle..range.end]
+    });
+    halves.collect()
+}
+
+fn len_of(written: &[Written]) -> u64 {
+    let ranges = ranges(written).into_iter();
+    ranges.map(|range| range.end - range.start).sum()
+}
+
+/// Whether a commit was not done, since the session has just been lost, others were faster, or nobody leads.
+fn is_of_the_moment(error: &Error) -> bool {
+    matches!(
+        error.code,
+        Code::SessionLost | Code::Changed | Code::Unreachable
+    )
+}
+
+/// Whether a commit was refused because of receipts that others would not be.
+pub(super) fn is_outdated(error: &Error) -> bool {
+    matches!(error.code, Code::OldReceipt | Code::BadReceipt)
+}

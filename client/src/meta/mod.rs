@@ -1,0 +1,15 @@
+//! The metadata path: requests to the leader, and the state that the client keeps for them (session, cluster map,
+//! metadata cache, locks, open-file tokens and access times).
+
+pub mod atime;
+pub mod backoff;
+pub mod cache;
+mod link;
+pub mod locks;
+pub mod map_cache;
+pub mod quorum_probe;
+pub mod session;
+pub mod stall_warning;
+pub mod tokens;
+
+pub use link::{MetaLink, unexpected};
