@@ -8,6 +8,7 @@ mod client;
 mod config;
 mod context;
 mod data;
+mod deprecated;
 mod file;
 mod meta;
 mod snapshots;
@@ -17,19 +18,22 @@ mod tree;
 pub use client::dir::Dir;
 pub use client::escape::escaped;
 pub use client::locate::{Located, Place, ReplicaAt};
-pub use client::publish::{PublishOptions, worth_repeating};
+pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::undelete::Undeleted;
 pub use client::usage::Usage;
 pub use client::{Client, Options};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
-pub use data::budget::Reading;
+pub use data::budget::MemoryPermit;
+pub use deprecated::*;
 pub use file::progress::Progress;
-pub use file::{File, OpenOptions, Piece, Reader, Sequence, SharedFile, Source};
+pub use file::{File, OpenOptions, Piece, Reader, SequentialReader, SharedFile, Source};
 pub use meta::atime::ReadTimes;
-pub use meta::cache::{Doing, Known, Names, OwnChange, Point, Watcher};
-pub use meta::quorum_probe::{Asked, RollCall, Says};
-pub use snapshots::{Change, Difference, FOLDER as SNAPSHOT_FOLDER, Replaced, SnapshotWanted};
+pub use meta::cache::{
+    BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
+};
+pub use meta::quorum_probe::{ProbeResult, QuorumProbe, Role};
+pub use snapshots::{Change, Difference, FOLDER as SNAPSHOT_FOLDER, Replaced, SnapshotSelector};
 pub use tree::{
-    Keep, Told, Transfer, TreeOptions, TreeReport, copy_file, copy_tree, get_file, get_tree, local,
-    put_file, put_tree,
+    Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree, get_file,
+    get_tree, local, put_file, put_tree,
 };

@@ -16,8 +16,8 @@ impl Client {
     /// # Errors
     /// `Stale` if it is gone.
     pub async fn stat_inode(&self, inode: InodeId) -> Result<Attr> {
-        if self.past.is_none()
-            && let Some(attr) = self.shared.meta.watch.attr(inode)
+        if self.snapshot_view.is_none()
+            && let Some(attr) = self.shared.meta.cache.attr(inode)
         {
             return Ok(attr);
         }
@@ -251,7 +251,7 @@ impl Client {
     ///
     /// # Errors
     /// What the metaserver says.
-    pub async fn disinherit(&self, made: &Attr) -> Result<()> {
+    pub async fn remove_inherited_acls(&self, made: &Attr) -> Result<()> {
         let lists: &[&[u8]] = match made.kind {
             FileKind::Directory => &[ACCESS, DEFAULT],
             _ => &[ACCESS],
@@ -288,7 +288,7 @@ impl Client {
                 to,
                 to_offset: FileOffset(to_offset),
             };
-            match self.present().mutate(Op::Clone(range)).await {
+            match self.live().mutate(Op::Clone(range)).await {
                 Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
                 // More extents than one command may have.
                 Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,

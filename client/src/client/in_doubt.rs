@@ -23,7 +23,7 @@ impl Client {
     ///
     /// # Errors
     /// `UnknownOutcome` if it is not what was published; the text says what to do.
-    pub(crate) async fn settle(
+    pub(crate) async fn resolve_in_doubt(
         &self,
         parent: InodeId,
         name: &[u8],

@@ -14,7 +14,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// A server that does not answer for so long is reported as such.
-const PATIENCE: Duration = Duration::from_secs(3);
+const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A range of a file and where it is.
 #[derive(Clone, Debug)]
@@ -125,7 +125,7 @@ impl Client {
             return Ok(Place::Inline);
         };
         let (pg, row) = map.locate(*pool, *chunk)?;
-        let mut asking = JoinSet::new();
+        let mut requests = JoinSet::new();
         for (order, disk) in row.sources().into_iter().enumerate() {
             let member = row.members.iter().flatten().find(|m| m.disk == disk);
             let role = match member.map(|member| member.state) {
@@ -147,9 +147,9 @@ impl Client {
             };
             let client = self.clone();
             let request = stat_of(disk, *pool, *chunk, capability);
-            asking.spawn(async move {
+            requests.spawn(async move {
                 let transport = &client.shared.data.transport;
-                let reply = transport.data(&peer, &request, PATIENCE).await;
+                let reply = transport.data(&peer, &request, STAT_TIMEOUT).await;
                 replica.info = reply.and_then(|reply| match reply {
                     DataReply::Chunk(info) => Ok(info),
                     _ => Err(Error::malformed("a dataserver answered something else")),
@@ -157,7 +157,7 @@ impl Client {
                 (order, replica)
             });
         }
-        let mut replicas = asking.join_all().await;
+        let mut replicas = requests.join_all().await;
         replicas.sort_by_key(|(order, _)| *order);
         let inside = from - extent.offset.0;
         Ok(Place::Chunk {

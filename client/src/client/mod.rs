@@ -13,18 +13,18 @@ pub mod undelete;
 pub mod usage;
 
 use crate::config::client_file::ClientFile;
-use crate::data::budget::{Budget, Reading};
+use crate::data::budget::{MemoryBudget, MemoryPermit};
 use crate::data::disk_cache::DiskCache;
 use crate::data::{DataLink, DataOptions};
-use crate::file::{Ahead, SharedFiles};
-use crate::meta::atime::{Reads, spawn_teller};
-use crate::meta::cache::{self, Known, Watcher};
+use crate::file::{Prefetcher, SharedFiles};
+use crate::meta::atime::{AccessTimes, spawn_atime_flusher};
+use crate::meta::cache::{self, InvalidationHandler, MetadataCache};
 use crate::meta::locks::{self, Locks};
 use crate::meta::map_cache::MapCache;
 use crate::meta::session::Sessions;
-use crate::meta::tokens::{Asking, Openings, spawn_renewer};
+use crate::meta::tokens::{Credentials, OpenFileTokens, spawn_renewer};
 use crate::meta::{MetaLink, unexpected};
-use crate::snapshots::Past;
+use crate::snapshots::SnapshotView;
 use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{PoolId, SessionId};
@@ -81,9 +81,9 @@ pub struct Client {
     pub(crate) shared: Arc<Shared>,
     pub(crate) act_as: Option<Arc<Caller>>,
     /// What it sees in the place of the present.
-    pub(crate) past: Option<Arc<Past>>,
+    pub(crate) snapshot_view: Option<Arc<SnapshotView>>,
     /// Of the file whose client it is.
-    pub(crate) openings: Openings,
+    pub(crate) tokens: OpenFileTokens,
 }
 
 pub(crate) struct Shared {
@@ -92,12 +92,12 @@ pub(crate) struct Shared {
     pub(crate) meta: Arc<MetaLink>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) data: Arc<DataLink>,
-    pub(crate) budget: Arc<Budget>,
+    pub(crate) budget: Arc<MemoryBudget>,
     pub(crate) shared_files: SharedFiles,
-    pub(crate) ahead: Ahead,
-    pub(crate) reads: Reads,
+    pub(crate) prefetcher: Prefetcher,
+    pub(crate) access_times: AccessTimes,
     pub(crate) locks: Locks,
-    watching: Mutex<Option<AbortOnDropHandle<()>>>,
+    invalidation_task: Mutex<Option<AbortOnDropHandle<()>>>,
 }
 
 impl Client {
@@ -160,7 +160,7 @@ impl Client {
             disk_cache,
         };
         let data = DataLink::new(transport, meta.clone(), map, sessions.clone(), data_options);
-        let budget = Arc::new(Budget::new(options.memory_max));
+        let budget = Arc::new(MemoryBudget::new(options.memory_max));
         let client = Client {
             shared: Arc::new(Shared {
                 file,
@@ -170,18 +170,18 @@ impl Client {
                 data: Arc::new(data),
                 budget,
                 shared_files: SharedFiles::default(),
-                ahead: Ahead::default(),
-                reads: Reads::default(),
+                prefetcher: Prefetcher::default(),
+                access_times: AccessTimes::default(),
                 locks: Locks::default(),
-                watching: Mutex::default(),
+                invalidation_task: Mutex::default(),
             }),
             act_as: None,
-            past: None,
-            openings: Openings::default(),
+            snapshot_view: None,
+            tokens: OpenFileTokens::default(),
         };
         client.spawn_reestablishing();
         spawn_renewer(Arc::downgrade(&client.shared));
-        spawn_teller(Arc::downgrade(&client.shared));
+        spawn_atime_flusher(Arc::downgrade(&client.shared));
         Ok(client)
     }
 
@@ -190,8 +190,8 @@ impl Client {
         Client {
             shared,
             act_as: None,
-            past: None,
-            openings: Openings::default(),
+            snapshot_view: None,
+            tokens: OpenFileTokens::default(),
         }
     }
 
@@ -200,31 +200,32 @@ impl Client {
         Client {
             shared: self.shared.clone(),
             act_as: Some(Arc::new(caller)),
-            past: self.past.clone(),
-            openings: Openings::default(),
+            snapshot_view: self.snapshot_view.clone(),
+            tokens: OpenFileTokens::default(),
         }
     }
 
     /// The same client, as its own user.
     pub(crate) fn itself(&self) -> Client {
         Client {
-            past: self.past.clone(),
+            snapshot_view: self.snapshot_view.clone(),
             ..Client::over(self.shared.clone())
         }
     }
 
-    /// From now on the metaserver tells of what others change: what it shows is kept, and `watcher` hears when that does not
+    /// From now on the metaserver tells of what others change: what it shows is kept, and `handler` hears when that does not
     /// count any more. Once, for all clones.
-    pub fn watch(&self, watcher: Arc<dyn Watcher>) {
-        let keeping = tokio::spawn(cache::keep(self.shared.meta.clone(), watcher));
-        let watching = self.shared.watching.lock();
-        *watching.unwrap_or_else(PoisonError::into_inner) = Some(AbortOnDropHandle::new(keeping));
+    pub fn subscribe_invalidations(&self, handler: Arc<dyn InvalidationHandler>) {
+        let task = tokio::spawn(cache::maintain(self.shared.meta.clone(), handler));
+        let invalidation_task = self.shared.invalidation_task.lock();
+        *invalidation_task.unwrap_or_else(PoisonError::into_inner) =
+            Some(AbortOnDropHandle::new(task));
     }
 
-    /// What is known of the namespace, as long as this is held: see [`Client::watch`]. Not to be held for long, or across an
+    /// What is known of the namespace, as long as this is held: see [`Client::subscribe_invalidations`]. Not to be held for long, or across an
     /// await.
-    pub fn known(&self) -> RwLockReadGuard<'_, Known> {
-        self.shared.meta.watch.known()
+    pub fn metadata_cache(&self) -> RwLockReadGuard<'_, MetadataCache> {
+        self.shared.meta.cache.entries()
     }
 
     /// Ends the session, so that nothing waits for its lease. Other clones may go on; their next
@@ -233,7 +234,7 @@ impl Client {
     /// # Errors
     /// None today.
     pub async fn close(&self) -> Result<()> {
-        self.tell_reads().await;
+        self.flush_access_times().await;
         self.shared.sessions.close().await;
         Ok(())
     }
@@ -272,7 +273,7 @@ impl Client {
     }
 
     /// Waits until there is room in memory to read so many bytes; it is to be held until they are not needed any more.
-    pub async fn room_to_read(&self, len: u64) -> Reading {
+    pub async fn reserve_read_memory(&self, len: u64) -> MemoryPermit {
         self.shared.budget.read(len).await
     }
 
@@ -280,17 +281,17 @@ impl Client {
         Instant::now() + self.shared.options.meta_deadline
     }
 
-    fn asking<'a>(&'a self, opened: &'a [Opening]) -> Asking<'a> {
-        Asking {
+    fn asking<'a>(&'a self, opened: &'a [Opening]) -> Credentials<'a> {
+        Credentials {
             act_as: self.act_as.as_deref(),
             opened,
         }
     }
 
     /// The same client for what reads a file of another one.
-    pub(crate) fn with_openings_of(&self, other: &Client) -> Client {
+    pub(crate) fn with_tokens_of(&self, other: &Client) -> Client {
         Client {
-            openings: self.openings.with(&other.openings),
+            tokens: self.tokens.with(&other.tokens),
             ..self.clone()
         }
     }
@@ -301,7 +302,7 @@ impl Client {
     /// The metaserver's own; `Unreachable` after the deadline.
     pub async fn read(&self, read: Read) -> Result<ReadReply> {
         let body = MetaBody::Read(read);
-        let opened = self.openings.all();
+        let opened = self.tokens.all();
         let caller = self.asking(&opened);
         match self
             .shared
@@ -328,8 +329,8 @@ impl Client {
     /// # Errors
     /// As [`Client::mutate`]; `SessionLost` if the session that was given has ended: it was not done.
     pub(crate) async fn mutate_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
-        self.check_is_present()?;
-        let opened = self.openings.all();
+        self.check_writable()?;
+        let opened = self.tokens.all();
         let caller = self.asking(&opened);
         let written = locks::written_by(&op);
         if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {

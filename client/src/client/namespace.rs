@@ -380,7 +380,7 @@ impl Client {
         let sets_atime = set.atime.is_some();
         let done = attr_of(self.mutate(Op::SetAttr { inode, set }).await?);
         if sets_atime {
-            self.shared.reads.forget(inode);
+            self.shared.access_times.forget(inode);
         }
         done
     }

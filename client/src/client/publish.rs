@@ -22,7 +22,7 @@ const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
 
 /// What lost its session or the members of its chunks is begun again so often, by those who still have
 /// the bytes.
-pub(crate) const REPEATS: u32 = 3;
+pub(crate) const RETRIES_MAX: u32 = 3;
 
 /// What a published file is like.
 #[derive(Clone, Debug)]
@@ -97,7 +97,8 @@ impl Client {
                 Err(Error::new(Code::SessionLost, error.text))
             }
             Err(error) if error.code == Code::UnknownOutcome => {
-                self.settle(parent, name, options, &contents, error).await
+                self.resolve_in_doubt(parent, name, options, &contents, error)
+                    .await
             }
             // No look at it: another one may have replaced it already.
             published => published,
@@ -132,7 +133,7 @@ impl Client {
             }
             if assembler.done_count() >= EXTENTS_AT_ONCE {
                 let written = assembler.take_done();
-                self.commit_aside(parent, options, &mut unnamed, written)
+                self.commit_unnamed(parent, options, &mut unnamed, written)
                     .await?;
             }
         }
@@ -146,7 +147,7 @@ impl Client {
             };
             return Ok((contents, rest));
         }
-        self.commit_aside(parent, options, &mut unnamed, rest)
+        self.commit_unnamed(parent, options, &mut unnamed, rest)
             .await?;
         let inode = unnamed.ok_or_else(|| Error::bug("no inode to publish"))?;
         let begun = Instant::now();
@@ -189,7 +190,7 @@ impl Client {
     }
 
     /// Commits ranges to the inode without a name, which is made with the first.
-    async fn commit_aside(
+    async fn commit_unnamed(
         &self,
         parent: InodeId,
         options: &PublishOptions,
@@ -240,7 +241,7 @@ impl Client {
 
 /// Whether doing an upload again from the start can help: the session, or the members that
 /// confirmed the chunks, are no more. Nothing was published then.
-pub fn worth_repeating(error: &Error) -> bool {
+pub fn is_upload_retryable(error: &Error) -> bool {
     matches!(
         error.code,
         Code::OldReceipt | Code::BadReceipt | Code::SessionLost | Code::Stale

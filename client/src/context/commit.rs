@@ -36,7 +36,7 @@ impl Client {
                     ) && Instant::now() < deadline =>
                 {
                     tracing::debug!(%error, "a commit has to wait");
-                    self.shared.data.telling.tell(begun, deadline, || {
+                    self.shared.data.stall_warning.warn(begun, deadline, || {
                         format!("what was written can not be committed yet ({error})")
                     });
                     backoff.wait(deadline).await;

@@ -3,7 +3,7 @@
 
 use crate::client::Client;
 use crate::meta::locks::InUse;
-use crate::meta::tokens::Asking;
+use crate::meta::tokens::Credentials;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
@@ -71,14 +71,14 @@ impl Client {
             }
         }
         for locked in locked {
-            if let Err(error) = self.standing(&locked, self.meta_deadline()).await {
+            if let Err(error) = self.lock_session(&locked, self.meta_deadline()).await {
                 tracing::debug!(inode = %locked.inode(), %error, "its locks are not there");
             }
         }
     }
 
     /// The session that has the locks of a file, after they were taken again if it was lost; `None` if there are none.
-    pub(crate) async fn standing(
+    pub(crate) async fn lock_session(
         &self,
         locked: &InUse,
         deadline: Instant,
@@ -86,14 +86,14 @@ impl Client {
         match locked.session()? {
             Some(session) if self.shared.sessions.current() != Some(session) => {
                 let _turn = locked.turn().await;
-                self.standing_in_turn(locked, deadline).await
+                self.lock_session_in_turn(locked, deadline).await
             }
             session => Ok(session),
         }
     }
 
     /// The same for who has the turn.
-    pub(crate) async fn standing_in_turn(
+    pub(crate) async fn lock_session_in_turn(
         &self,
         locked: &InUse,
         deadline: Instant,
@@ -108,20 +108,20 @@ impl Client {
             }
             // Their answers say which contents are this client's own.
             timeout(ANSWERED_WITHIN, locked.none_changes()).await.ok();
-            match self.take_again(locked, session, deadline).await {
+            match self.reacquire_locks(locked, session, deadline).await {
                 Ok(()) => {
                     locked.handle_moved(session);
                     tracing::info!(inode = %locked.inode(), "its locks were taken again in a new session");
                 }
-                Err(error) if is_of_the_past(&error) && Instant::now() < deadline => {}
-                Err(error) if has_happened(&error) => return Err(self.lose_locks(locked, error)),
+                Err(error) if is_session_gone(&error) && Instant::now() < deadline => {}
+                Err(error) if is_conflict(&error) => return Err(self.lose_locks(locked, error)),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// Takes all locks of a file if nobody has one that excludes them, nor has changed the file since they were last known to be held.
-    async fn take_again(
+    async fn reacquire_locks(
         &self,
         locked: &InUse,
         session: SessionId,
@@ -177,12 +177,12 @@ impl Client {
         &self,
         locked: &InUse,
         only: Option<SessionId>,
-        caller: Asking<'_>,
+        caller: Credentials<'_>,
         op: Op,
     ) -> Result<OpReply> {
         let deadline = self.meta_deadline();
         loop {
-            let held = self.standing(locked, deadline).await?;
+            let held = self.lock_session(locked, deadline).await?;
             let sessions = &self.shared.sessions;
             let within = held.or(only);
             let changing = locked.begin_change();
@@ -205,11 +205,11 @@ impl Client {
 }
 
 /// Whether locks are refused for good.
-fn has_happened(error: &Error) -> bool {
+fn is_conflict(error: &Error) -> bool {
     matches!(error.code, Code::Changed | Code::Locked) || matches!(error.kind(), Kind::Posix(_))
 }
 
 /// Whether the session ended in which something was to be done.
-pub(crate) fn is_of_the_past(error: &Error) -> bool {
+pub(crate) fn is_session_gone(error: &Error) -> bool {
     matches!(error.code, Code::SessionLost | Code::UnknownOutcome)
 }

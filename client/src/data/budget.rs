@@ -13,7 +13,7 @@ const READS_LEAST: u64 = 4 << 20;
 
 /// A count with a bound that each user is asked to respect: three quarters for what is written, one for what is read.
 #[derive(Debug)]
-pub struct Budget {
+pub struct MemoryBudget {
     written_max: u64,
     written: AtomicU64,
     /// Some of it was given back.
@@ -24,17 +24,17 @@ pub struct Budget {
 
 /// Room for bytes that are being read, given back when this is dropped.
 #[derive(Debug)]
-pub struct Reading {
+pub struct MemoryPermit {
     _units: Option<OwnedSemaphorePermit>,
 }
 
-impl Budget {
+impl MemoryBudget {
     /// Of so many bytes.
-    pub fn new(most: u64) -> Budget {
+    pub fn new(most: u64) -> MemoryBudget {
         let reads = (most / 4).max(READS_LEAST) / UNIT_LEN;
         // More than a machine has would not be a number of units.
         let reads_max = u32::try_from(reads).unwrap_or(u32::MAX >> 4);
-        Budget {
+        MemoryBudget {
             written_max: most - most / 4,
             written: AtomicU64::new(0),
             fewer: Notify::new(),
@@ -44,7 +44,7 @@ impl Budget {
     }
 
     /// Whether more may be written.
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         self.written.load(Ordering::Relaxed) < self.written_max
     }
 
@@ -68,10 +68,10 @@ impl Budget {
     }
 
     /// Waits for room to read so many bytes.
-    pub async fn read(&self, len: u64) -> Reading {
+    pub async fn read(&self, len: u64) -> MemoryPermit {
         let units = len.div_ceil(UNIT_LEN).min(u64::from(self.reads_max)) as u32;
         let units = self.reads.clone().acquire_many_owned(units).await;
-        Reading {
+        MemoryPermit {
             // It is never closed.
             _units: units.ok(),
         }
@@ -87,7 +87,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_reads_waits_for_others_and_never_for_itself() {
-        let budget = Budget::new(64 * MIB);
+        let budget = MemoryBudget::new(64 * MIB);
         let half = budget.read(8 * MIB).await;
         let other = budget.read(8 * MIB).await;
         let soon = Duration::from_millis(10);
@@ -101,14 +101,14 @@ mod tests {
 
     #[tokio::test]
     async fn who_waits_to_write_hears_when_there_is_room() {
-        let budget = Arc::new(Budget::new(4 * MIB));
+        let budget = Arc::new(MemoryBudget::new(4 * MIB));
         budget.change(0, 3 * MIB);
-        assert!(!budget.has_room());
+        assert!(!budget.has_space());
         let waiting = budget.clone();
         let waiting = tokio::spawn(async move { waiting.wait().await });
         tokio::time::sleep(Duration::from_millis(10)).await;
         budget.change(3 * MIB, MIB);
         waiting.await.unwrap();
-        assert!(budget.has_room());
+        assert!(budget.has_space());
     }
 }

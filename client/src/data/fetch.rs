@@ -3,11 +3,11 @@
 
 use super::disk_cache::whole_blocks;
 use super::same_host::ChunkFile;
-use crate::data::health::Doing;
+use crate::data::health::IoKind;
 use crate::data::{DataLink, peer_of};
 use crate::file::extents::ChunkRange;
 use crate::meta::backoff::Backoff;
-use crate::transport::patience::in_time;
+use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, ReadStream};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// One replica may take so long for a small answer or for the next frame, which may take longer over a slow link
-/// ([`in_time`]); longer each round.
+/// ([`with_stall_timeout`]); longer each round.
 const PATIENCE: Duration = Duration::from_secs(4);
 
 /// A replica is believed to be bad for good when it was so in this many rounds.
@@ -84,7 +84,7 @@ impl DataLink {
                 Ok(sources) => sources,
                 Err(error) if Instant::now() >= deadline => return Err(error.context(file)),
                 Err(error) => {
-                    self.telling.tell(begun, deadline, || {
+                    self.stall_warning.warn(begun, deadline, || {
                         format!("no dataserver is known to have the bytes of {file} now ({error})")
                     });
                     Vec::new()
@@ -106,7 +106,7 @@ impl DataLink {
                 let done = done.and_then(|()| check_whole(range, &mut have));
                 match done {
                     Ok(()) => {
-                        self.health.handle_success(disk, Doing::Read);
+                        self.health.handle_success(disk, IoKind::Read);
                         self.report_bad(range, &failed);
                         // The next unit need not wait for them again.
                         for (disk, error) in &failed {
@@ -121,7 +121,7 @@ impl DataLink {
             // Who has them and does not answer is worth more words than a member that never had them.
             let told = failed.iter().rfind(|(_, error)| has_part(error));
             if let Some((disk, error)) = told.or(failed.last()) {
-                self.telling.tell(begun, deadline, || {
+                self.stall_warning.warn(begun, deadline, || {
                     format!("no dataserver gives the bytes of {file} yet (disk {disk}: {error})")
                 });
             }
@@ -171,7 +171,7 @@ impl DataLink {
             error.code,
             Code::NotYet | Code::NotMember | Code::OldMap | Code::BadCapability
         ) {
-            self.handle_failure(disk, Doing::Read, error);
+            self.handle_failure(disk, IoKind::Read, error);
         }
     }
 
@@ -243,7 +243,7 @@ impl DataLink {
             outcome = &mut second => match settle(other.disk, outcome) {
                 Some(answer) => {
                     // Late once more it would hold up each unit. It may be slow and alive: nobody is told.
-                    self.health.handle_failure(source.disk, Doing::Read, Instant::now());
+                    self.health.handle_failure(source.disk, IoKind::Read, Instant::now());
                     Some(answer)
                 }
                 None => settle(source.disk, first.await),
@@ -344,7 +344,7 @@ impl DataLink {
         let moved = || self.transport.moved(&peer);
         let mut at = start;
         while at < end {
-            let next = in_time(patience, moved, stream.frames.next()).await;
+            let next = with_stall_timeout(patience, moved, stream.frames.next()).await;
             let Some(frame) = next.unwrap_or_else(|| Err(too_late()))? else {
                 return Err(Error::malformed("a chunk's data ended early"));
             };

@@ -58,7 +58,7 @@ struct Failures {
 
 /// What a disk was asked to do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Doing {
+pub enum IoKind {
     /// To give bytes.
     Read,
     /// To take them.
@@ -66,10 +66,10 @@ pub enum Doing {
 }
 
 impl Disk {
-    fn failures(&mut self, doing: Doing) -> &mut Failures {
-        match doing {
-            Doing::Read => &mut self.reads,
-            Doing::Write => &mut self.writes,
+    fn failures(&mut self, kind: IoKind) -> &mut Failures {
+        match kind {
+            IoKind::Read => &mut self.reads,
+            IoKind::Write => &mut self.writes,
         }
     }
 }
@@ -80,9 +80,9 @@ impl Health {
     }
 
     /// A disk did not do its part.
-    pub fn handle_failure(&self, disk: DiskId, doing: Doing, now: Instant) {
+    pub fn handle_failure(&self, disk: DiskId, kind: IoKind, now: Instant) {
         let mut state = self.state();
-        let failures = state.disks.entry(disk).or_default().failures(doing);
+        let failures = state.disks.entry(disk).or_default().failures(kind);
         let pause = AVOID_FIRST * 2u32.saturating_pow(failures.count.min(8));
         failures.count += 1;
         failures.avoid_until = Some(now + pause.min(AVOID_LONGEST));
@@ -105,11 +105,11 @@ impl Health {
     }
 
     /// A disk did its part. One that can be read may still be full, or fail whenever it is written to.
-    pub fn handle_success(&self, disk: DiskId, doing: Doing) {
+    pub fn handle_success(&self, disk: DiskId, kind: IoKind) {
         let mut state = self.state();
-        match (doing, state.disks.get_mut(&disk)) {
-            (Doing::Read, Some(disk)) => disk.reads = Failures::default(),
-            (Doing::Write, Some(_)) => drop(state.disks.remove(&disk)),
+        match (kind, state.disks.get_mut(&disk)) {
+            (IoKind::Read, Some(disk)) => disk.reads = Failures::default(),
+            (IoKind::Write, Some(_)) => drop(state.disks.remove(&disk)),
             (_, None) => {}
         }
     }
@@ -169,13 +169,13 @@ mod tests {
     fn a_disk_that_fails_again_is_avoided_longer_and_one_success_clears_it() {
         let health = Health::default();
         let (disk, start) = (DiskId(1), Instant::now());
-        for doing in [Doing::Read, Doing::Write] {
-            health.handle_failure(disk, doing, start);
+        for kind in [IoKind::Read, IoKind::Write] {
+            health.handle_failure(disk, kind, start);
             assert!(health.is_avoided(disk, start));
             assert!(!health.is_avoided(disk, start + AVOID_FIRST));
-            health.handle_failure(disk, doing, start);
+            health.handle_failure(disk, kind, start);
             assert!(health.is_avoided(disk, start + AVOID_FIRST));
-            health.handle_success(disk, doing);
+            health.handle_success(disk, kind);
             assert!(!health.is_avoided(disk, start));
         }
     }
@@ -185,10 +185,10 @@ mod tests {
         let health = Health::default();
         let (disk, start) = (DiskId(1), Instant::now());
         health.handle_full(disk, start);
-        health.handle_failure(disk, Doing::Write, start);
-        health.handle_success(disk, Doing::Read);
+        health.handle_failure(disk, IoKind::Write, start);
+        health.handle_success(disk, IoKind::Read);
         assert!(health.is_full(disk, start) && health.is_avoided(disk, start));
-        health.handle_success(disk, Doing::Write);
+        health.handle_success(disk, IoKind::Write);
         assert!(!health.is_full(disk, start) && !health.is_avoided(disk, start));
     }
 

@@ -1,13 +1,13 @@
 //! The way to the dataservers: map, chunk ids, health, and where a chunk goes.
 
 use crate::data::disk_cache::DiskCache;
-use crate::data::health::{Doing, Health};
+use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
 use crate::meta::session::Sessions;
 use crate::meta::session::ranges::OpenChunk;
-use crate::meta::stall_warning::Telling;
+use crate::meta::stall_warning::StallWarning;
 use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
@@ -45,7 +45,7 @@ pub struct DataLink {
     pub(crate) map: Arc<MapCache>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: Health,
-    pub(crate) telling: Telling,
+    pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
     pub(crate) disk_cache: Option<Arc<DiskCache>>,
     pub(crate) deadline: Duration,
@@ -101,7 +101,7 @@ impl DataLink {
             map,
             sessions,
             health: Health::default(),
-            telling: Telling::default(),
+            stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
             disk_cache: options.disk_cache,
             deadline: options.deadline,
@@ -113,15 +113,15 @@ impl DataLink {
     /// All members of a pipeline did their part.
     pub(crate) fn handle_written(&self, target: &Target) {
         for disk in &target.members {
-            self.health.handle_success(*disk, Doing::Write);
+            self.health.handle_success(*disk, IoKind::Write);
         }
     }
 
     /// A disk did not do its part: it is avoided, and if its server did not answer, the metaserver is told so, which asks it
     /// and finds others for its groups sooner than its silence would make it.
-    pub(crate) fn handle_failure(&self, disk: DiskId, doing: Doing, error: &Error) {
+    pub(crate) fn handle_failure(&self, disk: DiskId, kind: IoKind, error: &Error) {
         let now = Instant::now();
-        self.health.handle_failure(disk, doing, now);
+        self.health.handle_failure(disk, kind, now);
         let Ok(peer) = peer_of(&self.map.get(), disk) else {
             return;
         };

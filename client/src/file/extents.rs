@@ -1,7 +1,7 @@
 //! Where the bytes of a file are, asked of the metaserver a window at a time.
 
 use crate::client::Client;
-use crate::meta::cache::Point;
+use crate::meta::cache::CacheGeneration;
 use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 const AHEAD: u64 = 1 << 30;
 
 /// What is known is asked again after this long, since others may write to the file.
-pub const GOOD_FOR: Duration = Duration::from_secs(2);
+pub const TTL: Duration = Duration::from_secs(2);
 
 /// The same where the metaserver would tell of that: chunks may be merged, and the old ones are deleted after a while.
-const GOOD_FOR_IF_TOLD: Duration = Duration::from_secs(60);
+const TTL_WITH_INVALIDATIONS: Duration = Duration::from_secs(60);
 
-const _: () = assert!(GOOD_FOR_IF_TOLD.as_secs() * 2 < DOOM_GRACE.as_secs());
+const _: () = assert!(TTL_WITH_INVALIDATIONS.as_secs() * 2 < DOOM_GRACE.as_secs());
 
 /// Bytes of a file that are read in one go.
 #[derive(Clone, Debug)]
@@ -76,7 +76,7 @@ pub struct Window {
     pub data_version: Version,
     extents: Vec<Extent>,
     fetched_at: Instant,
-    asked: Option<Point>,
+    generation: Option<CacheGeneration>,
 }
 
 impl Window {
@@ -96,13 +96,13 @@ impl Window {
             offset: FileOffset(offset),
             len: to.saturating_sub(offset),
         };
-        let asked = match client.past {
-            None => client.shared.meta.watch.point(),
+        let generation = match client.snapshot_view {
+            None => client.shared.meta.cache.generation(),
             Some(_) => None,
         };
         match client.read(read).await? {
             ReadReply::Extents(page) => Ok(Window {
-                asked,
+                generation,
                 ..Window::of(page, offset, to)
             }),
             _ => Err(unexpected("extents")),
@@ -121,23 +121,33 @@ impl Window {
             data_version: page.data_version,
             extents: page.extents,
             fetched_at: Instant::now(),
-            asked: None,
+            generation: None,
         }
     }
 
     /// Whether it can answer for an offset of its inode now.
     pub fn covers(&self, client: &Client, inode: InodeId, offset: u64) -> bool {
-        let good_for = || match client.shared.meta.watch.is_unchanged(self.asked, inode) {
-            Some(true) => GOOD_FOR_IF_TOLD,
+        let ttl = || match client
+            .shared
+            .meta
+            .cache
+            .is_unchanged(self.generation, inode)
+        {
+            Some(true) => TTL_WITH_INVALIDATIONS,
             Some(false) => Duration::ZERO,
-            None => GOOD_FOR,
+            None => TTL,
         };
-        offset >= self.from && offset < self.to && self.fetched_at.elapsed() < good_for()
+        offset >= self.from && offset < self.to && self.fetched_at.elapsed() < ttl()
     }
 
     /// Whether others would have told if they had changed the contents since it was asked for.
-    pub fn is_as_it_was(&self, client: &Client, inode: InodeId) -> bool {
-        client.shared.meta.watch.is_unchanged(self.asked, inode) == Some(true)
+    pub fn is_unchanged(&self, client: &Client, inode: InodeId) -> bool {
+        client
+            .shared
+            .meta
+            .cache
+            .is_unchanged(self.generation, inode)
+            == Some(true)
     }
 
     /// What stands at `offset`, at most `len` bytes of it; `None` at the end of the file and

@@ -149,7 +149,7 @@ impl Client {
             }
         }
         if options.writes() {
-            self.check_is_present()?;
+            self.check_writable()?;
         }
         let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
         if !options.writes() {

@@ -10,8 +10,8 @@ pub mod source;
 mod stream;
 
 pub use handle::{File, OpenOptions};
-pub(crate) use prefetch::Ahead;
-pub use reader::{Reader, Sequence};
+pub(crate) use prefetch::Prefetcher;
+pub use reader::{Reader, SequentialReader};
 pub use shared::SharedFile;
 pub(crate) use shared::SharedFiles;
 pub use source::{Piece, Source};

@@ -30,11 +30,11 @@ const DIRS_MAX: usize = 16;
 const FILES_MAX: usize = 4_096;
 
 /// Who reads a file that is being fetched waits for that no longer, and reads it from another dataserver perhaps.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The small files of a directory in the order in which they were listed.
 #[derive(Debug, Default)]
-struct Order {
+struct ListingOrder {
     files: Vec<InodeId>,
     /// Those before this one were read or left out.
     read: usize,
@@ -44,7 +44,7 @@ struct Order {
     ahead: usize,
 }
 
-impl Order {
+impl ListingOrder {
     /// A file is read from its beginning; returns those that are to be fetched now.
     fn handle_read(&mut self, file: InodeId) -> &[InodeId] {
         let rest = self.files.get(self.read..).unwrap_or_default();
@@ -66,15 +66,15 @@ type Fetched = Arc<Slot<Option<(Version, Bytes)>>>;
 
 #[derive(Default)]
 struct State {
-    orders: HashMap<InodeId, Order>,
+    orders: HashMap<InodeId, ListingOrder>,
     fetched: VecDeque<(InodeId, Fetched)>,
 }
 
 /// What a client fetches before it is read.
 #[derive(Default)]
-pub(crate) struct Ahead(Mutex<State>);
+pub(crate) struct Prefetcher(Mutex<State>);
 
-impl Ahead {
+impl Prefetcher {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("nobody panics with this lock")
     }
@@ -83,7 +83,7 @@ impl Ahead {
 impl Client {
     /// Somebody lists a directory, perhaps to read what is in it: these come next, or first.
     pub fn handle_listed(&self, dir: InodeId, entries: &[DirEntry], are_first: bool) {
-        if self.past.is_some() {
+        if self.snapshot_view.is_some() {
             return;
         }
         let is_small = |entry: &&DirEntry| {
@@ -91,13 +91,13 @@ impl Client {
             entry.kind == FileKind::File && (1..=SMALL).contains(&size)
         };
         let files = entries.iter().filter(is_small).map(|entry| entry.inode);
-        let mut state = self.shared.ahead.lock();
+        let mut state = self.shared.prefetcher.lock();
         if state.orders.len() >= DIRS_MAX && !state.orders.contains_key(&dir) {
             state.orders.clear();
         }
         let order = state.orders.entry(dir).or_default();
         if are_first || order.files.len() + entries.len() > FILES_MAX {
-            *order = Order::default();
+            *order = ListingOrder::default();
         }
         order.files.extend(files);
     }
@@ -109,23 +109,23 @@ impl Client {
         offset: u64,
         len: usize,
     ) -> Option<(Version, Bytes)> {
-        if self.past.is_some() || self.act_as.is_some() {
+        if self.snapshot_view.is_some() || self.act_as.is_some() {
             return None;
         }
         // Only where it would be told that others have changed it.
-        let attr = self.shared.meta.watch.attr(inode)?;
+        let attr = self.shared.meta.cache.attr(inode)?;
         if attr.size > SMALL {
             return None;
         }
         let found = {
-            let mut state = self.shared.ahead.lock();
+            let mut state = self.shared.prefetcher.lock();
             if offset == 0 {
                 self.fetch_next(&mut state, attr.parent, inode);
             }
             let mut fetched = state.fetched.iter();
             fetched.find(|(file, _)| *file == inode)?.1.clone()
         };
-        let found = timeout(PATIENCE, found.lock()).await.ok()?.clone();
+        let found = timeout(WAIT_MAX, found.lock()).await.ok()?.clone();
         let (version, bytes) = found?;
         if version != attr.data_version || bytes.len() as u64 != attr.size {
             return None;
@@ -149,7 +149,7 @@ impl Client {
             if state.fetched.len() > HELD_MAX {
                 state.fetched.pop_front();
             }
-            let reader = Arc::new(Reader::in_passing(self.clone(), *next));
+            let reader = Arc::new(Reader::unpinned(self.clone(), *next));
             tokio::spawn(async move {
                 match reader.read_small(SMALL).await {
                     Ok(found) => *slot = found,
@@ -165,10 +165,10 @@ impl Client {
 mod tests {
     use super::*;
 
-    fn order(count: u64) -> Order {
-        Order {
+    fn order(count: u64) -> ListingOrder {
+        ListingOrder {
             files: (0..count).map(InodeId).collect(),
-            ..Order::default()
+            ..ListingOrder::default()
         }
     }
 

@@ -1,6 +1,6 @@
 //! Reading a file: single ranges, and in sequence with read-ahead.
 
-use super::extents::{GOOD_FOR, Segment, Window};
+use super::extents::{Segment, TTL, Window};
 use super::source::Piece;
 use crate::client::Client;
 use crate::file::progress::Progress;
@@ -24,7 +24,7 @@ const UNIT_LEN: u64 = 1 << 20;
 const WINDOW_LEN: u64 = BUFFER_LEN as u64;
 
 /// A piece that is on its way or waits counts as so many bytes at least: a log of short records has as many of them.
-const PIECE_ROOM_LEAST: u64 = 64 << 10;
+const PIECE_COST_MIN: u64 = 64 << 10;
 
 /// A file that is open and not read holds on to where its bytes are, if it has no more extents.
 const KEPT_EXTENTS: usize = 64;
@@ -38,21 +38,21 @@ pub struct Reader {
     inode: InodeId,
     /// The file's name in errors.
     name: String,
-    window: Arc<Mutex<Known>>,
+    window: Arc<Mutex<ExtentCache>>,
     _held: Option<OpenInode>,
 }
 
 /// What is known of where the bytes are.
 #[derive(Default)]
-struct Known {
+struct ExtentCache {
     window: Option<Arc<Window>>,
     /// How often all was forgotten: an answer that was on its way meanwhile is not kept.
-    forgotten: u64,
+    invalidations: u64,
     /// The oldest and the newest version of the contents that was seen.
     versions: Option<(Version, Version)>,
 }
 
-impl Known {
+impl ExtentCache {
     fn handle_seen(&mut self, version: Version) {
         let (oldest, newest) = self.versions.unwrap_or((version, version));
         self.versions = Some((oldest.min(version), newest.max(version)));
@@ -66,7 +66,7 @@ impl Reader {
     /// `Overloaded`: the client has too many files open.
     pub fn new(client: Client, inode: InodeId, name: String) -> Result<Reader> {
         // What a snapshot shows stays as long as that.
-        let held = match client.past {
+        let held = match client.snapshot_view {
             None => Some(client.shared.sessions.hold(inode)),
             Some(_) => None,
         };
@@ -81,7 +81,7 @@ impl Reader {
     }
 
     /// Reads an inode that need not be there still: it is not announced as open.
-    pub(super) fn in_passing(client: Client, inode: InodeId) -> Reader {
+    pub(super) fn unpinned(client: Client, inode: InodeId) -> Reader {
         Reader {
             client,
             inode,
@@ -100,52 +100,52 @@ impl Reader {
         if size > most {
             return Ok(None);
         }
-        let bytes = self.read_there(0, size as usize).await?;
+        let bytes = self.read_direct(0, size as usize).await?;
         Ok(self.is_all_of(version).then_some((version, bytes)))
     }
 
     /// Forgets what is known of the file, since it was written to.
     pub fn forget(&self) {
-        let mut known = self.known();
-        known.window = None;
-        known.forgotten += 1;
+        let mut cache = self.cache();
+        cache.window = None;
+        cache.invalidations += 1;
     }
 
     /// Forgets what is known of the file, unless it is of this version of its contents.
     pub fn forget_others(&self, version: Version) {
         let is_other = |window: &Arc<Window>| window.data_version != version;
-        if self.known().window.as_ref().is_none_or(is_other) {
+        if self.cache().window.as_ref().is_none_or(is_other) {
             self.forget();
         }
     }
 
     /// Whether all that was read so far is of this version of the contents.
     pub fn is_all_of(&self, version: Version) -> bool {
-        let seen = self.known().versions;
+        let seen = self.cache().versions;
         seen.is_none_or(|seen| seen == (version, version))
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, Known> {
+    fn cache(&self) -> std::sync::MutexGuard<'_, ExtentCache> {
         self.window.lock().expect("nobody panics with this lock")
     }
 
     /// Extents around an offset.
     async fn window(&self, offset: u64) -> Result<Arc<Window>> {
-        let (known, forgotten) = {
-            let known = self.known();
-            (known.window.clone(), known.forgotten)
+        let (cache, invalidations) = {
+            let cache = self.cache();
+            (cache.window.clone(), cache.invalidations)
         };
-        if let Some(window) = known.filter(|known| known.covers(&self.client, self.inode, offset)) {
+        if let Some(window) = cache.filter(|cache| cache.covers(&self.client, self.inode, offset)) {
             return Ok(window);
         }
         let fetched = Window::fetch(&self.client, self.inode, offset).await;
         let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
         let version = fetched.data_version;
-        let mut known = self.known();
-        known.handle_seen(version);
-        let is_newest = |known: &Arc<Window>| known.data_version <= version;
-        if known.forgotten == forgotten && known.window.as_ref().is_none_or(is_newest) {
-            known.window = Some(fetched.clone());
+        let mut cache = self.cache();
+        cache.handle_seen(version);
+        let is_newest = |cache: &Arc<Window>| cache.data_version <= version;
+        if cache.invalidations == invalidations && cache.window.as_ref().is_none_or(is_newest) {
+            cache.window = Some(fetched.clone());
             if fetched.extents().len() > KEPT_EXTENTS {
                 drop_later(&self.window, &fetched);
             }
@@ -175,7 +175,7 @@ impl Reader {
         match window.at(offset, len) {
             Some(segment) => Ok(Some(segment)),
             // It may have grown since, where nobody would have told.
-            None if offset >= window.size && !window.is_as_it_was(&self.client, self.inode) => {
+            None if offset >= window.size && !window.is_unchanged(&self.client, self.inode) => {
                 self.forget();
                 let window = self.window(offset).await?;
                 Ok(window.at(offset, len))
@@ -228,13 +228,13 @@ impl Reader {
     /// `Io` when no replica can be read, naming the file; never wrong bytes.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
         if let Some((version, bytes)) = self.client.fetched(self.inode, offset, len).await {
-            self.known().handle_seen(version);
+            self.cache().handle_seen(version);
             return Ok(bytes);
         }
-        self.read_there(offset, len).await
+        self.read_direct(offset, len).await
     }
 
-    async fn read_there(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
+    async fn read_direct(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
         let end = offset.saturating_add(len as u64);
         let first = match self.segment(offset, (len as u64).min(UNIT_LEN)).await? {
             None => return Ok(Bytes::new()),
@@ -249,7 +249,7 @@ impl Reader {
             });
         }
         let mut bytes = BytesMut::with_capacity(len.min(WINDOW_LEN as usize));
-        let mut sequence = Sequence::new(self.clone(), offset..end);
+        let mut sequence = SequentialReader::new(self.clone(), offset..end);
         while let Some(piece) = sequence.next().await? {
             match piece {
                 Piece::Data(data) => bytes.extend_from_slice(&data),
@@ -261,17 +261,17 @@ impl Reader {
 }
 
 /// Drops a window when it is of no more use, if nothing has taken its place: a file may stay open for years.
-fn drop_later(known: &Arc<Mutex<Known>>, window: &Arc<Window>) {
-    let (known, window) = (Arc::downgrade(known), Arc::downgrade(window));
+fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
+    let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
     tokio::spawn(async move {
-        tokio::time::sleep(GOOD_FOR).await;
-        let Some(known) = known.upgrade() else {
+        tokio::time::sleep(TTL).await;
+        let Some(cache) = cache.upgrade() else {
             return;
         };
-        let mut known = known.lock().expect("nobody panics with this lock");
+        let mut cache = cache.lock().expect("nobody panics with this lock");
         let is_it = |kept: &Arc<Window>| std::ptr::eq(Arc::as_ptr(kept), window.as_ptr());
-        if known.window.as_ref().is_some_and(is_it) {
-            known.window = None;
+        if cache.window.as_ref().is_some_and(is_it) {
+            cache.window = None;
         }
     });
 }
@@ -282,36 +282,36 @@ enum Loaded {
 }
 
 /// A piece that was asked for.
-enum Coming {
+enum ReadAhead {
     /// What needs no dataserver.
     Here(Loaded),
     Loading(AbortOnDropHandle<Result<Loaded>>),
 }
 
 /// A range of a file, read in sequence with read-ahead. Dropping it stops what is on its way.
-pub struct Sequence {
+pub struct SequentialReader {
     reader: Arc<Reader>,
     /// What is not yet asked for.
     rest: Range<u64>,
-    coming: VecDeque<(u64, Coming)>,
-    coming_len: u64,
+    in_flight: VecDeque<(u64, ReadAhead)>,
+    in_flight_len: u64,
     here: VecDeque<Bytes>,
 }
 
-impl Sequence {
+impl SequentialReader {
     /// Reads `range`, or up to the end of the file.
-    pub fn new(reader: Arc<Reader>, range: Range<u64>) -> Sequence {
-        Sequence {
+    pub fn new(reader: Arc<Reader>, range: Range<u64>) -> SequentialReader {
+        SequentialReader {
             reader,
             rest: range,
-            coming: VecDeque::new(),
-            coming_len: 0,
+            in_flight: VecDeque::new(),
+            in_flight_len: 0,
             here: VecDeque::new(),
         }
     }
 
-    async fn ask_ahead(&mut self) -> Result<()> {
-        while !self.rest.is_empty() && self.coming_len < WINDOW_LEN {
+    async fn read_ahead(&mut self) -> Result<()> {
+        while !self.rest.is_empty() && self.in_flight_len < WINDOW_LEN {
             let offset = self.rest.start;
             let left = self.rest.end - offset;
             let Some(segment) = self.reader.segment(offset, left).await? else {
@@ -319,25 +319,25 @@ impl Sequence {
                 self.rest.end = offset;
                 break;
             };
-            let (len, held_len, coming) = match segment {
+            let (len, held_len, in_flight) = match segment {
                 // Of any length it takes no room.
-                Segment::Hole(len) => (len, 0, Coming::Here(Loaded::Zeros(len))),
+                Segment::Hole(len) => (len, 0, ReadAhead::Here(Loaded::Zeros(len))),
                 Segment::Inline(bytes) => {
                     let len = bytes.len() as u64;
-                    (len, len, Coming::Here(Loaded::Data(vec![bytes])))
+                    (len, len, ReadAhead::Here(Loaded::Data(vec![bytes])))
                 }
                 Segment::Chunk(mut range) => {
                     range.len = u64::from(range.len).min(UNIT_LEN) as u32;
                     let len = u64::from(range.len);
                     let load = self.reader.clone().load(offset, Segment::Chunk(range));
                     let load = AbortOnDropHandle::new(tokio::spawn(load));
-                    (len, len, Coming::Loading(load))
+                    (len, len, ReadAhead::Loading(load))
                 }
             };
             self.rest.start += len;
-            let room = held_len.max(PIECE_ROOM_LEAST);
-            self.coming_len += room;
-            self.coming.push_back((room, coming));
+            let cost = held_len.max(PIECE_COST_MIN);
+            self.in_flight_len += cost;
+            self.in_flight.push_back((cost, in_flight));
         }
         Ok(())
     }
@@ -351,17 +351,17 @@ impl Sequence {
             if let Some(bytes) = self.here.pop_front() {
                 return Ok(Some(Piece::Data(bytes)));
             }
-            self.ask_ahead().await?;
-            let Some((room, coming)) = self.coming.pop_front() else {
+            self.read_ahead().await?;
+            let Some((cost, in_flight)) = self.in_flight.pop_front() else {
                 return Ok(None);
             };
-            let loaded = match coming {
-                Coming::Here(loaded) => loaded,
-                Coming::Loading(load) => load
+            let loaded = match in_flight {
+                ReadAhead::Here(loaded) => loaded,
+                ReadAhead::Loading(load) => load
                     .await
                     .map_err(|error| Error::bug("a reader's task failed").with_source(error))??,
             };
-            self.coming_len -= room;
+            self.in_flight_len -= cost;
             match loaded {
                 Loaded::Zeros(len) => return Ok(Some(Piece::Zeros(len))),
                 Loaded::Data(pieces) => self.here = pieces.into(),
@@ -372,7 +372,7 @@ impl Sequence {
     /// Writes everything to `writer`, holes as zeros; returns the bytes written.
     ///
     /// # Errors
-    /// As [`Sequence::next`]; those of the writer.
+    /// As [`SequentialReader::next`]; those of the writer.
     pub async fn write_to(
         mut self,
         writer: &mut (impl AsyncWrite + Unpin + Send),
@@ -432,7 +432,7 @@ impl Client {
             Some(range) => range,
             None => 0..reader.size().await?,
         };
-        let sequence = Sequence::new(Arc::new(reader), range);
+        let sequence = SequentialReader::new(Arc::new(reader), range);
         sequence.write_to(writer, progress.as_ref()).await
     }
 

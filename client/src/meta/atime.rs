@@ -13,24 +13,24 @@ use std::sync::{Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 /// How often it is told.
-const TELL_EVERY: Duration = Duration::from_secs(30);
+const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
 /// How long telling may take: a leader that is away has not heard of some reads.
-const TELL_WITHIN: Duration = Duration::from_secs(3);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Inodes that are noted at a time. More are not.
-const NOTED_MAX: usize = 256 * ACCESSED_MAX;
+const RECORDED_MAX: usize = 256 * ACCESSED_MAX;
 
 /// What was read and is not told yet, and when.
 #[derive(Debug, Default)]
-pub(crate) struct Reads(Mutex<HashMap<InodeId, Noted>>);
+pub(crate) struct AccessTimes(Mutex<HashMap<InodeId, Access>>);
 
 /// When something was read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Noted {
+struct Access {
     at: Nanos,
     /// The metaserver has heard of it. Attributes that are kept here do not show it yet.
-    is_told: bool,
+    is_flushed: bool,
 }
 
 /// The times of something that is being read, as far as its reader knows them.
@@ -41,19 +41,19 @@ pub struct ReadTimes {
     changed_at: Nanos,
 }
 
-impl Reads {
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Noted>> {
+impl AccessTimes {
+    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Access>> {
         self.0.lock().expect("nobody panics with this lock")
     }
 
-    fn note(&self, inode: InodeId, at: Nanos) {
-        let mut noted = self.lock();
-        if noted.len() >= NOTED_MAX {
-            noted.retain(|_, noted| !noted.is_told);
+    fn record(&self, inode: InodeId, at: Nanos) {
+        let mut recorded = self.lock();
+        if recorded.len() >= RECORDED_MAX {
+            recorded.retain(|_, recorded| !recorded.is_flushed);
         }
-        if noted.len() < NOTED_MAX {
-            let is_told = false;
-            noted.insert(inode, Noted { at, is_told });
+        if recorded.len() < RECORDED_MAX {
+            let is_flushed = false;
+            recorded.insert(inode, Access { at, is_flushed });
         }
     }
 
@@ -63,23 +63,26 @@ impl Reads {
     }
 
     /// Tells all that is noted.
-    async fn tell(&self, meta: &MetaLink) -> Result<()> {
+    async fn flush(&self, meta: &MetaLink) -> Result<()> {
         let all: Vec<(InodeId, Nanos)> = {
-            let noted = self.lock();
-            let new = noted.iter().filter(|(_, noted)| !noted.is_told);
-            new.map(|(inode, noted)| (*inode, noted.at)).collect()
+            let recorded = self.lock();
+            let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
+            new.map(|(inode, recorded)| (*inode, recorded.at)).collect()
         };
         for some in all.chunks(ACCESSED_MAX) {
             let body = MetaBody::Accessed(some.to_vec());
-            let told = meta.call(None, body, Instant::now() + TELL_WITHIN).await;
-            let mut noted = self.lock();
+            let flushed = meta.call(None, body, Instant::now() + FLUSH_TIMEOUT).await;
+            let mut recorded = self.lock();
             for (inode, at) in some {
-                if let Some(noted) = noted.get_mut(inode).filter(|noted| noted.at == *at) {
-                    noted.is_told = true;
+                if let Some(recorded) = recorded
+                    .get_mut(inode)
+                    .filter(|recorded| recorded.at == *at)
+                {
+                    recorded.is_flushed = true;
                 }
             }
-            drop(noted);
-            told?;
+            drop(recorded);
+            flushed?;
         }
         Ok(())
     }
@@ -87,7 +90,7 @@ impl Reads {
 
 impl Client {
     /// Somebody begins to read what has these attributes.
-    pub fn reading(&self, attr: &Attr) -> ReadTimes {
+    pub fn begin_read(&self, attr: &Attr) -> ReadTimes {
         let attr_atime = self.atime(attr);
         ReadTimes {
             inode: attr.inode,
@@ -98,60 +101,60 @@ impl Client {
 
     /// It was read just now; `changed_at` is when it was changed last, if that is known to be later than at the beginning.
     /// Returns whether that changes its access time (relatime), which is decided again where it is told.
-    pub fn note_read(&self, reading: &ReadTimes, changed_at: Option<Nanos>) -> bool {
-        let (now, atime) = (Nanos::now(), Nanos(reading.atime.load(Ordering::Relaxed)));
-        let changed_at = changed_at.map_or(reading.changed_at, |at| at.max(reading.changed_at));
+    pub fn note_read(&self, times: &ReadTimes, changed_at: Option<Nanos>) -> bool {
+        let (now, atime) = (Nanos::now(), Nanos(times.atime.load(Ordering::Relaxed)));
+        let changed_at = changed_at.map_or(times.changed_at, |at| at.max(times.changed_at));
         let counts = read_counts(atime, changed_at, now);
         if counts {
-            reading.atime.store(now.0, Ordering::Relaxed);
-            self.shared.reads.note(reading.inode, now);
+            times.atime.store(now.0, Ordering::Relaxed);
+            self.shared.access_times.record(times.inode, now);
         }
         counts
     }
 
     /// The same of what is read once.
     pub(crate) fn note_read_of(&self, attr: &Attr) {
-        if self.past.is_none() && self.shared.options.access_times {
-            self.note_read(&self.reading(attr), None);
+        if self.snapshot_view.is_none() && self.shared.options.access_times {
+            self.note_read(&self.begin_read(attr), None);
         }
     }
 
     /// An inode of which no more is known was read.
     pub fn note_read_inode(&self, inode: InodeId) {
-        self.shared.reads.note(inode, Nanos::now());
+        self.shared.access_times.record(inode, Nanos::now());
     }
 
     /// The access time, with what was read here and is not told yet.
     pub fn atime(&self, attr: &Attr) -> Nanos {
-        let noted = self
+        let recorded = self
             .shared
-            .reads
+            .access_times
             .lock()
             .get(&attr.inode)
-            .map(|noted| noted.at);
+            .map(|recorded| recorded.at);
         let changed_at = attr.mtime.max(attr.ctime);
-        let noted = noted.filter(|at| read_counts(attr.atime, changed_at, *at));
-        let noted = noted.filter(|_| self.past.is_none());
-        noted.unwrap_or(attr.atime)
+        let recorded = recorded.filter(|at| read_counts(attr.atime, changed_at, *at));
+        let recorded = recorded.filter(|_| self.snapshot_view.is_none());
+        recorded.unwrap_or(attr.atime)
     }
 
     /// Tells what is noted, at the end.
-    pub(crate) async fn tell_reads(&self) {
-        if let Err(error) = self.shared.reads.tell(&self.shared.meta).await {
+    pub(crate) async fn flush_access_times(&self) {
+        if let Err(error) = self.shared.access_times.flush(&self.shared.meta).await {
             tracing::debug!(%error, "some access times are lost");
         }
     }
 }
 
 /// Tells what is noted, now and then; ends with the client.
-pub(crate) fn spawn_teller(client: Weak<Shared>) {
+pub(crate) fn spawn_atime_flusher(client: Weak<Shared>) {
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(TELL_EVERY).await;
+            tokio::time::sleep(FLUSH_EVERY).await;
             let Some(shared) = client.upgrade() else {
                 return;
             };
-            if let Err(error) = shared.reads.tell(&shared.meta).await {
+            if let Err(error) = shared.access_times.flush(&shared.meta).await {
                 tracing::debug!(%error, "some access times are lost");
             }
         }

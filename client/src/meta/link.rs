@@ -1,11 +1,11 @@
 //! Calls to the metaservers: finds the leader, and asks again what got no answer.
 
 use crate::meta::backoff::Backoff;
-use crate::meta::cache::Watch;
-use crate::meta::quorum_probe::RollCall;
-use crate::meta::stall_warning::Telling;
-use crate::meta::tokens::Asking;
-use crate::transport::{Peer, Transport, WatchStream};
+use crate::meta::cache::SharedCache;
+use crate::meta::quorum_probe::QuorumProbe;
+use crate::meta::stall_warning::StallWarning;
+use crate::meta::tokens::Credentials;
+use crate::transport::{InvalidationStream, Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::LOCK_WAIT;
@@ -45,26 +45,26 @@ const RIGHT_FILE: &str =
 /// The way to the metaservers, shared by everything in a client.
 pub struct MetaLink {
     transport: Arc<dyn Transport>,
-    known: watch::Sender<Known>,
+    known: watch::Sender<Metaservers>,
     /// Any of them has answered anything.
     reached: AtomicBool,
     seen: AtomicU64,
     newest_epoch: watch::Sender<Epoch>,
     /// Held by the one call that asks on behalf of all who leads.
     doubting: tokio::sync::Mutex<()>,
-    telling: Telling,
+    stall_warning: StallWarning,
     /// What answers show is kept while the metaserver tells of changes.
-    pub(crate) watch: Watch,
+    pub(crate) cache: SharedCache,
 }
 
 /// The metaservers that are known, of which one is asked first.
-struct Known {
+struct Metaservers {
     servers: Vec<Peer>,
     /// The index of the one that led last.
     leader: usize,
 }
 
-impl Known {
+impl Metaservers {
     fn current(&self) -> &Peer {
         &self.servers[self.leader]
     }
@@ -137,13 +137,13 @@ impl MetaLink {
     pub fn new(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> MetaLink {
         MetaLink {
             transport,
-            known: watch::Sender::new(Known { servers, leader: 0 }),
+            known: watch::Sender::new(Metaservers { servers, leader: 0 }),
             reached: AtomicBool::new(false),
             seen: AtomicU64::new(0),
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             doubting: tokio::sync::Mutex::default(),
-            telling: Telling::default(),
-            watch: Watch::default(),
+            stall_warning: StallWarning::default(),
+            cache: SharedCache::default(),
         }
     }
 
@@ -160,7 +160,7 @@ impl MetaLink {
     }
 
     /// Opens a watch.
-    pub(crate) async fn open_watch(&self, peer: &Peer) -> Result<WatchStream> {
+    pub(crate) async fn open_invalidation_stream(&self, peer: &Peer) -> Result<InvalidationStream> {
         self.transport.watch(peer).await
     }
 
@@ -168,8 +168,8 @@ impl MetaLink {
     pub(crate) async fn find_leader(&self) -> Result<()> {
         let since = *self.newest_epoch.borrow();
         let body = MetaBody::Map { since, from: None };
-        let patience = Duration::from_secs(60);
-        self.call(None, body, Instant::now() + patience)
+        let timeout = Duration::from_secs(60);
+        self.call(None, body, Instant::now() + timeout)
             .await
             .map(drop)
     }
@@ -190,7 +190,7 @@ impl MetaLink {
             }
             let leader = ours.current().server;
             let at = known.iter().position(|peer| peer.server == leader);
-            *ours = Known {
+            *ours = Metaservers {
                 servers: known,
                 leader: at.unwrap_or(0),
             };
@@ -204,7 +204,7 @@ impl MetaLink {
     /// As [`MetaLink::call_again`].
     pub async fn call<'a>(
         &self,
-        asking: impl Into<Asking<'a>>,
+        asking: impl Into<Credentials<'a>>,
         body: MetaBody,
         deadline: Instant,
     ) -> Result<MetaReply> {
@@ -222,7 +222,7 @@ impl MetaLink {
     /// `Overloaded` if no attempt was answered in any other way.
     pub async fn call_again(
         &self,
-        asking: Asking<'_>,
+        asking: Credentials<'_>,
         body: impl Fn() -> MetaBody,
         deadline: Instant,
     ) -> Result<MetaReply> {
@@ -237,7 +237,7 @@ impl MetaLink {
         // Whether the last attempt with each was answered: none that was is a leader.
         let mut answers: BTreeMap<ServerId, bool> = BTreeMap::new();
         let asked_at = Instant::now();
-        let mut change = self.watch.asked();
+        let mut change = self.cache.begin_request();
         loop {
             let request = MetaRequest {
                 shard: ShardId::FIRST,
@@ -250,7 +250,7 @@ impl MetaLink {
             let left = deadline.saturating_duration_since(Instant::now());
             let timeout = ATTEMPT.min(left.max(Duration::from_millis(100)));
             let attempted_at = Instant::now();
-            let asked = self.watch.point();
+            let asked = self.cache.generation();
             let was_sent = change.is_sent;
             change.handle_sent(&request.body);
             let answer = tokio::select! {
@@ -266,7 +266,7 @@ impl MetaLink {
                         Err(error) => !unanswered(error.code),
                     };
                     if is_answer {
-                        self.watch.handle_answer(asked, &request.body, &answer);
+                        self.cache.handle_reply(asked, &request.body, &answer);
                         change.is_sent = false;
                     }
                     match answer.result {
@@ -320,7 +320,7 @@ impl MetaLink {
                 true => deadline.min(asked_at + REFUSED_PATIENCE),
                 false => deadline,
             };
-            self.telling.tell(asked_at, until, || {
+            self.stall_warning.warn(asked_at, until, || {
                 let does = if none_leads { "leads" } else { "answers" };
                 format!("no metaserver {does} yet ({error})")
             });
@@ -339,7 +339,7 @@ impl MetaLink {
                 if none_leads {
                     let servers = self.known.borrow().servers.clone();
                     let waited = asked_at.elapsed().as_secs();
-                    let called = RollCall::over(Arc::clone(&self.transport), servers).await;
+                    let called = QuorumProbe::over(Arc::clone(&self.transport), servers).await;
                     let text =
                         format!("no metaserver has led for {waited} s: {}", called.verdict());
                     return Err(Error::new(code, text));
@@ -473,7 +473,7 @@ mod tests {
 
     #[test]
     fn the_first_of_many_calls_turns_to_the_leader_that_was_named() {
-        let mut known = Known {
+        let mut known = Metaservers {
             servers: vec![peer(1), peer(2), peer(3)],
             leader: 0,
         };

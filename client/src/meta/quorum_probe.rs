@@ -11,28 +11,28 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 /// Who is well answers within milliseconds.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What each metaserver says when it is asked by itself, by number.
 #[derive(Debug)]
-pub struct RollCall(pub Vec<Asked>);
+pub struct QuorumProbe(pub Vec<ProbeResult>);
 
 /// A metaserver that was asked.
 #[derive(Debug)]
-pub struct Asked {
+pub struct ProbeResult {
     /// Its number.
     pub server: ServerId,
     /// Where it was asked.
     pub address: String,
     /// What it says.
-    pub says: Says,
+    pub says: Role,
     /// It votes no more: so says who knows of the newest change of the metaservers, of those that answer.
     pub is_removed: bool,
 }
 
 /// What a metaserver says of itself.
 #[derive(Debug)]
-pub enum Says {
+pub enum Role {
     /// It leads.
     Leads,
     /// It does not; whom it takes for the leader.
@@ -42,90 +42,97 @@ pub enum Says {
 }
 
 /// What one says of itself and of others.
-struct Answer {
-    asked: Asked,
+struct ProbeReply {
+    result: ProbeResult,
     leader: Option<Peer>,
     members: Members,
 }
 
-impl Asked {
+impl ProbeResult {
     /// Whether it answered at all.
     pub fn answers(&self) -> bool {
-        !matches!(self.says, Says::Nothing(_))
+        !matches!(self.says, Role::Nothing(_))
     }
 }
 
-impl RollCall {
+impl QuorumProbe {
     /// Of those that a client file names, and of those whom they name.
     ///
     /// # Errors
     /// `Configuration` for an identity that can not be used.
-    pub async fn of(file: &ClientFile) -> Result<RollCall> {
+    pub async fn of(file: &ClientFile) -> Result<QuorumProbe> {
         let servers = file.metaservers.iter().map(|server| Peer {
             server: server.id,
             address: server.address.clone(),
         });
-        Ok(RollCall::over(Arc::new(Quic::new(file)?), servers.collect()).await)
+        Ok(QuorumProbe::over(Arc::new(Quic::new(file)?), servers.collect()).await)
     }
 
     /// The same over any transport.
-    pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> RollCall {
-        let mut asking = JoinSet::new();
+    pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> QuorumProbe {
+        let mut probes = JoinSet::new();
         let mut known: Vec<ServerId> = Vec::new();
-        let mut ask = |asking: &mut JoinSet<_>, peer: Peer| {
+        let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
             if !known.contains(&peer.server) {
                 known.push(peer.server);
                 let transport = Arc::clone(&transport);
-                asking.spawn(async move { ask(&*transport, peer).await });
+                probes.spawn(async move { ask(&*transport, peer).await });
             }
         };
-        servers.into_iter().for_each(|peer| ask(&mut asking, peer));
+        servers.into_iter().for_each(|peer| ask(&mut probes, peer));
         let mut found = Vec::new();
         let mut newest = Members::default();
-        while let Some(answer) = asking.join_next().await {
+        while let Some(answer) = probes.join_next().await {
             // A panic ends the process.
             let Ok(answer) = answer else { continue };
-            found.push(answer.asked);
+            found.push(answer.result);
             let members = answer.members.voters.iter();
             let members = members.map(|(server, address)| Peer {
                 server: *server,
                 address: address.clone(),
             });
             let named = members.chain(answer.leader);
-            named.for_each(|peer| ask(&mut asking, peer));
+            named.for_each(|peer| ask(&mut probes, peer));
             // Who was not told yet that it is in a group knows of nobody.
             if !answer.members.voters.is_empty() && answer.members.at >= newest.at {
                 newest = answer.members;
             }
         }
         let votes = |id| newest.voters.iter().any(|(voter, _)| *voter == id);
-        for asked in &mut found {
-            asked.is_removed = !newest.voters.is_empty() && !votes(asked.server);
+        for result in &mut found {
+            result.is_removed = !newest.voters.is_empty() && !votes(result.server);
         }
-        found.sort_by_key(|asked| asked.server);
-        RollCall(found)
+        found.sort_by_key(|result| result.server);
+        QuorumProbe(found)
     }
 
-    fn voters(&self) -> impl Iterator<Item = &Asked> {
-        self.0.iter().filter(|asked| !asked.is_removed)
+    fn voters(&self) -> impl Iterator<Item = &ProbeResult> {
+        self.0.iter().filter(|result| !result.is_removed)
     }
 
     /// Whether one leads, or as many answer as a leader needs.
     pub fn has_majority(&self) -> bool {
-        if self.0.iter().any(|asked| matches!(asked.says, Says::Leads)) {
+        if self
+            .0
+            .iter()
+            .any(|result| matches!(result.says, Role::Leads))
+        {
             return true;
         }
-        let answering = self.voters().filter(|asked| asked.answers());
+        let answering = self.voters().filter(|result| result.answers());
         answering.count() >= majority(self.voters().count())
     }
 
     /// How many answer, how many a leader needs, and what to do.
     pub fn verdict(&self) -> String {
-        verdict(self.voters().map(|asked| (asked.server, asked.answers())))
+        verdict(
+            self.voters()
+                .map(|result| (result.server, result.answers())),
+        )
     }
 }
 
-async fn ask(transport: &dyn Transport, peer: Peer) -> Answer {
+async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
     // What only a leader answers, and shortly.
     let leads = MetaBody::Map {
         since: Epoch(u64::MAX),
@@ -142,25 +149,25 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> Answer {
     };
     let mut leader = None;
     let says = match leads {
-        Err(error) => Says::Nothing(error),
-        Ok(Ok(_)) => Says::Leads,
+        Err(error) => Role::Nothing(error),
+        Ok(Ok(_)) => Role::Leads,
         Ok(Err(error)) => {
             leader = leader_named(&error).map(|(server, address)| Peer {
                 server,
                 address: address.to_owned(),
             });
-            Says::Follows(leader.as_ref().map(|leader| leader.server))
+            Role::Follows(leader.as_ref().map(|leader| leader.server))
         }
     };
     let Peer { server, address } = peer;
-    let asked = Asked {
+    let result = ProbeResult {
         server,
         address,
         says,
         is_removed: false,
     };
-    Answer {
-        asked,
+    ProbeReply {
+        result,
         leader,
         members,
     }
@@ -175,8 +182,8 @@ async fn call(transport: &dyn Transport, peer: &Peer, body: MetaBody) -> Result<
         opened: Vec::new(),
         body,
     };
-    let answer = transport.meta(peer, &request, ANSWERS_WITHIN);
-    let answer = tokio::time::timeout(ANSWERS_WITHIN, answer).await;
+    let answer = transport.meta(peer, &request, PROBE_TIMEOUT);
+    let answer = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
     let late = || Error::new(Code::Disconnected, "it does not answer");
     Ok(answer.unwrap_or_else(|_| Err(late()))?.result)
 }

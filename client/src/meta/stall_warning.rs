@@ -4,7 +4,7 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// After so long a person who waits is told why.
-const PATIENCE: Duration = Duration::from_secs(3);
+const WARN_AFTER: Duration = Duration::from_secs(3);
 
 /// And again after so long.
 const AGAIN_AFTER: Duration = Duration::from_secs(30);
@@ -14,12 +14,12 @@ const WITHOUT_END: Duration = Duration::from_secs(365 * 86_400);
 
 /// When something was told last.
 #[derive(Debug, Default)]
-pub struct Telling(Mutex<Option<Instant>>);
+pub struct StallWarning(Mutex<Option<Instant>>);
 
-impl Telling {
+impl StallWarning {
     /// Logs what `text` says and how long it will be tried until `deadline`, if it is waited since `since` for long enough
     /// and nothing was told lately.
-    pub fn tell(&self, since: Instant, deadline: Instant, text: impl FnOnce() -> String) {
+    pub fn warn(&self, since: Instant, deadline: Instant, text: impl FnOnce() -> String) {
         let now = Instant::now();
         if self.is_due(since, now) {
             match deadline.saturating_duration_since(now) {
@@ -30,13 +30,13 @@ impl Telling {
     }
 
     fn is_due(&self, since: Instant, now: Instant) -> bool {
-        if now.saturating_duration_since(since) < PATIENCE {
+        if now.saturating_duration_since(since) < WARN_AFTER {
             return false;
         }
-        let mut told_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = told_at.is_none_or(|at| now.saturating_duration_since(at) >= AGAIN_AFTER);
+        let mut warned_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = warned_at.is_none_or(|at| now.saturating_duration_since(at) >= AGAIN_AFTER);
         if is_due {
-            *told_at = Some(now);
+            *warned_at = Some(now);
         }
         is_due
     }
@@ -48,13 +48,16 @@ mod tests {
 
     #[test]
     fn of_many_that_wait_one_is_told_of_now_and_then() {
-        let telling = Telling::default();
+        let stall_warning = StallWarning::default();
         let since = Instant::now();
-        assert!(!telling.is_due(since, since + PATIENCE / 2), "it is soon");
-        let now = since + PATIENCE;
-        assert!(telling.is_due(since, now));
-        assert!(!telling.is_due(since, now), "another one that waits");
-        assert!(!telling.is_due(since, now + AGAIN_AFTER / 2));
-        assert!(telling.is_due(since, now + AGAIN_AFTER));
+        assert!(
+            !stall_warning.is_due(since, since + WARN_AFTER / 2),
+            "it is soon"
+        );
+        let now = since + WARN_AFTER;
+        assert!(stall_warning.is_due(since, now));
+        assert!(!stall_warning.is_due(since, now), "another one that waits");
+        assert!(!stall_warning.is_due(since, now + AGAIN_AFTER / 2));
+        assert!(stall_warning.is_due(since, now + AGAIN_AFTER));
     }
 }

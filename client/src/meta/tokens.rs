@@ -12,15 +12,15 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 /// Openings with less than half of their life left are renewed, which is looked for so often.
-const LOOK_EVERY: Duration = Duration::from_secs(3600);
+const RENEW_EVERY: Duration = Duration::from_secs(3600);
 
-const _: () = assert!(LOOK_EVERY.as_secs() * 4 < OPENING_LIFE.as_secs());
+const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPENING_LIFE.as_secs());
 
 /// The openings of one file, shared by all who have it open here.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Openings(Arc<Mutex<Vec<Opening>>>);
+pub(crate) struct OpenFileTokens(Arc<Mutex<Vec<Opening>>>);
 
-impl Openings {
+impl OpenFileTokens {
     fn lock(&self) -> MutexGuard<'_, Vec<Opening>> {
         self.0.lock().expect("nobody panics with this lock")
     }
@@ -43,9 +43,9 @@ impl Openings {
     }
 
     /// These and others: for what reads one file and writes another.
-    pub fn with(&self, others: &Openings) -> Openings {
+    pub fn with(&self, others: &OpenFileTokens) -> OpenFileTokens {
         let both = [self.all(), others.all()].concat();
-        Openings(Arc::new(Mutex::new(both)))
+        OpenFileTokens(Arc::new(Mutex::new(both)))
     }
 
     /// Those that are to be renewed at that time, in seconds since 1970.
@@ -57,16 +57,16 @@ impl Openings {
 
 /// On whose behalf something is asked: of an admin's requests, whom it acts for; and what that one has open.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Asking<'a> {
+pub struct Credentials<'a> {
     /// Whom an admin acts for.
     pub act_as: Option<&'a Caller>,
     /// Files that the request is about.
     pub opened: &'a [Opening],
 }
 
-impl<'a> From<Option<&'a Caller>> for Asking<'a> {
-    fn from(act_as: Option<&'a Caller>) -> Asking<'a> {
-        Asking {
+impl<'a> From<Option<&'a Caller>> for Credentials<'a> {
+    fn from(act_as: Option<&'a Caller>) -> Credentials<'a> {
+        Credentials {
             act_as,
             opened: &[],
         }
@@ -76,7 +76,7 @@ impl<'a> From<Option<&'a Caller>> for Asking<'a> {
 impl Client {
     /// Whether the caller may do all that with an inode (bits of a class of a mode, as access(2) has them); its attributes, and what lets it
     /// go on.
-    pub(crate) async fn opening(
+    pub(crate) async fn open_token(
         &self,
         inode: InodeId,
         want: u8,
@@ -93,26 +93,26 @@ impl Client {
     /// # Errors
     /// `AccessDenied`, `Stale`.
     pub async fn check_access(&self, inode: InodeId, want: u8) -> Result<Attr> {
-        Ok(self.opening(inode, want).await?.0)
+        Ok(self.open_token(inode, want).await?.0)
     }
 
     /// The same client, which has an inode open from now on: whatever becomes of its mode.
     ///
     /// # Errors
     /// `AccessDenied`, `Stale`.
-    pub async fn having_open(&self, inode: InodeId, want: u8) -> Result<(Client, Attr)> {
-        let (attr, opening) = self.opening(inode, want).await?;
+    pub async fn with_open_file(&self, inode: InodeId, want: u8) -> Result<(Client, Attr)> {
+        let (attr, opening) = self.open_token(inode, want).await?;
         let client = self.itself();
-        client.openings.add_all(opening);
+        client.tokens.add_all(opening);
         Ok((client, attr))
     }
 
     /// Renews what is open for long; one that can not be renewed counts until it ends.
-    async fn renew_openings(&self, openings: &Openings) {
+    async fn renew_tokens(&self, tokens: &OpenFileTokens) {
         let now = Nanos::now().parts().0.max(0).unsigned_abs();
-        for Opening { inode, may, .. } in openings.due(now) {
-            match self.opening(inode, may).await {
-                Ok((_, Some(new))) => openings.add(new),
+        for Opening { inode, may, .. } in tokens.due(now) {
+            match self.open_token(inode, may).await {
+                Ok((_, Some(new))) => tokens.add(new),
                 Ok((_, None)) => {}
                 Err(error) if error.code == Code::Stale => {}
                 Err(error) => tracing::warn!(%inode, %error, "what is open can not be renewed"),
@@ -125,13 +125,13 @@ impl Client {
 pub(crate) fn spawn_renewer(client: Weak<Shared>) {
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(RENEW_EVERY).await;
             let Some(shared) = client.upgrade() else {
                 return;
             };
             for file in shared.shared_files.all() {
                 let client = file.client();
-                client.renew_openings(&client.openings).await;
+                client.renew_tokens(&client.tokens).await;
             }
         }
     });
@@ -150,17 +150,17 @@ mod tests {
 
     #[test]
     fn a_file_has_one_opening_for_each_thing_and_renews_the_old_ones() {
-        let openings = Openings::default();
+        let tokens = OpenFileTokens::default();
         let life = OPENING_LIFE.as_secs();
-        openings.add(opening(4, life));
-        openings.add(opening(2, life + 100));
-        assert_eq!(openings.all().len(), 2);
-        assert_eq!(openings.due(life / 2 + 1), [opening(4, life)]);
-        openings.add(opening(4, 2 * life));
-        assert_eq!(openings.due(life / 2 + 1), []);
-        openings.add(opening(6, 3 * life));
-        assert_eq!(openings.all(), [opening(6, 3 * life)]);
-        openings.add(opening(4, 4 * life));
-        assert_eq!(openings.with(&openings).all().len(), 4);
+        tokens.add(opening(4, life));
+        tokens.add(opening(2, life + 100));
+        assert_eq!(tokens.all().len(), 2);
+        assert_eq!(tokens.due(life / 2 + 1), [opening(4, life)]);
+        tokens.add(opening(4, 2 * life));
+        assert_eq!(tokens.due(life / 2 + 1), []);
+        tokens.add(opening(6, 3 * life));
+        assert_eq!(tokens.all(), [opening(6, 3 * life)]);
+        tokens.add(opening(4, 4 * life));
+        assert_eq!(tokens.with(&tokens).all().len(), 4);
     }
 }

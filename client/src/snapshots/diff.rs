@@ -340,7 +340,7 @@ impl Client {
         }
         let then = match newer {
             Some(newer) => self.in_snapshot(newer, b"/"),
-            None => self.present(),
+            None => self.live(),
         };
         let side = |client| Side {
             client,

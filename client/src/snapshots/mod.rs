@@ -1,6 +1,6 @@
 //! Snapshots of directories: taking and changing them, seeing what they show, comparing them, and bringing it back.
 //!
-//! A client that sees a snapshot ([`Client::seeing`], [`Client::at`], [`Client::in_snapshot`]) reads the directory as it was, by the
+//! A client that sees a snapshot ([`Client::for_path`], [`Client::at`], [`Client::in_snapshot`]) reads the directory as it was, by the
 //! paths and inodes that it had, and changes nothing.
 
 mod diff;
@@ -25,7 +25,7 @@ pub const FOLDER: &[u8] = b".snapshot";
 
 /// What a client sees in the place of the present.
 #[derive(Debug)]
-pub(crate) struct Past {
+pub(crate) struct SnapshotView {
     dir: InodeId,
     at: Version,
     /// The path that leads to the directory as it was.
@@ -34,17 +34,17 @@ pub(crate) struct Past {
 
 /// How people say which snapshot they mean.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SnapshotWanted {
+pub struct SnapshotSelector {
     /// Its name.
     pub name: Vec<u8>,
     /// If none has that name: the newest that is not newer.
     pub not_after: Option<Nanos>,
 }
 
-impl SnapshotWanted {
+impl SnapshotSelector {
     /// The one of a name.
-    pub fn named(name: impl Into<Vec<u8>>) -> SnapshotWanted {
-        SnapshotWanted {
+    pub fn named(name: impl Into<Vec<u8>>) -> SnapshotSelector {
+        SnapshotSelector {
             name: name.into(),
             not_after: None,
         }
@@ -137,36 +137,36 @@ fn check_has_no_way_up(path: &[u8], part: &[u8]) -> Result<()> {
 impl Client {
     /// What this client reads from.
     pub fn view(&self) -> View {
-        match self.past.as_deref() {
+        match self.snapshot_view.as_deref() {
             None => View::Live,
-            Some(Past { dir, at, .. }) => View::Snapshot { dir: *dir, at: *at },
+            Some(SnapshotView { dir, at, .. }) => View::Snapshot { dir: *dir, at: *at },
         }
     }
 
     /// The same client, which sees everything as it is.
-    pub fn present(&self) -> Client {
+    pub fn live(&self) -> Client {
         Client {
-            past: None,
+            snapshot_view: None,
             ..self.clone()
         }
     }
 
     /// The same client, which sees the directory of a snapshot as it was; `path` leads to it from now on.
     pub fn in_snapshot(&self, snapshot: &Snapshot, path: &[u8]) -> Client {
-        let past = Past {
+        let snapshot_view = SnapshotView {
             dir: snapshot.dir,
             at: snapshot.at,
             path: path.to_vec(),
         };
         Client {
-            past: Some(Arc::new(past)),
+            snapshot_view: Some(Arc::new(snapshot_view)),
             ..self.clone()
         }
     }
 
     /// Refuses what a client can not do that sees a snapshot.
-    pub(crate) fn check_is_present(&self) -> Result<()> {
-        match self.past {
+    pub(crate) fn check_writable(&self) -> Result<()> {
+        match self.snapshot_view {
             None => Ok(()),
             Some(_) => Err(Error::new(Code::ReadOnly, "snapshots are never changed")),
         }
@@ -174,7 +174,7 @@ impl Client {
 
     /// Where a path is walked from, and what is walked.
     pub(crate) fn begin<'a>(&self, path: &'a [u8]) -> Result<(InodeId, &'a [u8])> {
-        match self.past.as_deref() {
+        match self.snapshot_view.as_deref() {
             None if folder_end(path).is_some() => {
                 let text = format!(
                     "{}: snapshots are never changed, and have no snapshots or settings of their own",
@@ -183,8 +183,8 @@ impl Client {
                 Err(Error::new(Code::ReadOnly, text))
             }
             None => Ok((InodeId::ROOT, path)),
-            Some(past) => match below(&past.path, path) {
-                Some(rest) => Ok((past.dir, rest)),
+            Some(snapshot_view) => match below(&snapshot_view.path, path) {
+                Some(rest) => Ok((snapshot_view.dir, rest)),
                 None => {
                     let text = format!("{}: is not in the snapshot", shown(path));
                     Err(Error::new(Code::NotFound, text))
@@ -198,8 +198,8 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`: there is no such directory or snapshot; `IsDirectory` for `.snapshot` itself.
-    pub async fn seeing(&self, path: &[u8]) -> Result<Client> {
-        let end = folder_end(path).filter(|_| self.past.is_none());
+    pub async fn for_path(&self, path: &[u8]) -> Result<Client> {
+        let end = folder_end(path).filter(|_| self.snapshot_view.is_none());
         let Some(end) = end else {
             return Ok(self.clone());
         };
@@ -237,7 +237,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`: none has; `Invalid` for a path with `..`.
-    pub async fn at(&self, path: &[u8], wanted: &SnapshotWanted) -> Result<Client> {
+    pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
         check_has_no_way_up(path, path)?;
         let (mut levels, mut dir) = (Vec::new(), Some(path));
         while let Some(at) = dir {
@@ -293,7 +293,7 @@ impl Client {
     ///
     /// # Errors
     /// `NotFound`; as [`Client::snapshots`].
-    pub async fn snapshot(&self, path: &[u8], wanted: &SnapshotWanted) -> Result<Snapshot> {
+    pub async fn snapshot(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Snapshot> {
         let all = self.snapshots(path).await?;
         wanted.find(&all).cloned().ok_or_else(|| {
             let text = format!(
@@ -408,7 +408,7 @@ mod tests {
         let wanted = |name: &str, not_after: Option<i64>| {
             let not_after = not_after.map(|micros| Nanos(micros * 1_000));
             let name = name.into();
-            let found = SnapshotWanted { name, not_after };
+            let found = SnapshotSelector { name, not_after };
             found.find(&all).map(|snapshot| snapshot.at.0)
         };
         assert_eq!(wanted("a", Some(30)), Some(10));
@@ -423,7 +423,7 @@ mod tests {
         let above = |name: &str, not_after: i64| {
             let not_after = Some(Nanos(not_after * 1_000));
             let name = name.into();
-            let found = SnapshotWanted { name, not_after }.find_above(&levels);
+            let found = SnapshotSelector { name, not_after }.find_above(&levels);
             found.map(|(dir, snapshot)| (dir, snapshot.at.0))
         };
         assert_eq!(

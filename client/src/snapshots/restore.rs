@@ -86,7 +86,7 @@ pub enum Replaced {
 
 /// What was not touched since stays where it is, with its number and whoever has it open. Of a file with several names the others may have to
 /// come back as copies: then all do.
-fn is_as_it_was(then: &DirEntry, there: &DirEntry) -> bool {
+fn is_unchanged(then: &DirEntry, there: &DirEntry) -> bool {
     let (Some(was), Some(is)) = (&then.attr, &there.attr) else {
         return false;
     };
@@ -152,7 +152,7 @@ impl Client {
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
         let attr = self.lstat(path).await?;
-        let present = self.present();
+        let present = self.live();
         let there = match present.lstat(to).await {
             Err(error) if error.code == Code::NotFound => None,
             there => Some(there?),
@@ -206,7 +206,7 @@ impl Client {
         if failed == 0 {
             return copied.map(drop);
         }
-        self.present().remove_tree(aside).await?;
+        self.live().remove_tree(aside).await?;
         let text = format!(
             "{}: {failed} things in it could not be copied, so that nothing was changed",
             shown(path)
@@ -232,7 +232,7 @@ impl Client {
         settled: &HashSet<InodeId>,
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
-        let present = self.present();
+        let present = self.live();
         let (aside, aside_name) = aside(to);
         self.copy_aside(path, attr.clone(), &aside, transfer)
             .await?;
@@ -352,7 +352,7 @@ impl Client {
             };
             for (name, copied) in present.entries(copy).await? {
                 match (is.remove(&name), then.remove(&name)) {
-                    (Some(there), Some(then)) if is_as_it_was(&then, &there) => {
+                    (Some(there), Some(then)) if is_unchanged(&then, &there) => {
                         plan.spare.push((copy, name));
                     }
                     (
@@ -403,7 +403,7 @@ impl Client {
 
     /// Gives a directory the owner, mode, extended attributes and time that it had.
     async fn restore_attributes(&self, was: &Attr, dir: InodeId) -> Result<()> {
-        let present = self.present();
+        let present = self.live();
         let owners = SetAttr {
             uid: Some(was.uid),
             gid: Some(was.gid),

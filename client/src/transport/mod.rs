@@ -1,8 +1,8 @@
 //! What the library needs of the network, as a small trait: QUIC in programs ([`quic`]), an
 //! in-memory cluster with faults in tests.
 
-pub mod patience;
 pub mod quic;
+pub mod stall_timeout;
 mod unix;
 
 use bytes::Bytes;
@@ -38,7 +38,7 @@ pub trait Transport: Send + Sync + 'static {
     fn meta(&self, to: &Peer, request: &MetaRequest, timeout: Duration) -> Pending<'_, MetaAnswer>;
 
     /// Opens a watch at a metaserver, on the connection of the requests to it.
-    fn watch(&self, to: &Peer) -> Pending<'_, WatchStream>;
+    fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream>;
 
     /// Asks a dataserver; its own refusals come as errors too.
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply>;
@@ -60,15 +60,15 @@ pub trait Transport: Send + Sync + 'static {
 }
 
 /// Both directions of a watch.
-pub struct WatchStream {
+pub struct InvalidationStream {
     /// Towards the metaserver.
-    pub sink: Box<dyn WatchSink>,
+    pub sink: Box<dyn InvalidationSink>,
     /// From it.
     pub source: Box<dyn PushSource>,
 }
 
 /// The sending half of a watch. Dropping it ends the watch.
-pub trait WatchSink: Send {
+pub trait InvalidationSink: Send {
     /// Says something. Not cancel-safe.
     fn send(&mut self, reply: PushReply) -> Pending<'_, ()>;
 }
@@ -155,4 +155,17 @@ pub trait ReplySource: Send {
 pub trait FrameSource: Send {
     /// The next frame, not yet checked; `None` after the last.
     fn next(&mut self) -> Pending<'_, Option<DataFrame>>;
+}
+
+/// Deprecated name of [`InvalidationStream`].
+#[deprecated(note = "renamed to `InvalidationStream`")]
+pub type WatchStream = InvalidationStream;
+
+#[doc(hidden)]
+pub use InvalidationSink as WatchSink;
+
+/// Deprecated name of [`stall_timeout`].
+#[deprecated(note = "renamed to `stall_timeout`")]
+pub mod patience {
+    pub use super::stall_timeout::with_stall_timeout as in_time;
 }

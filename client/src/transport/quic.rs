@@ -1,8 +1,8 @@
 //! The transport over QUIC, and over the Unix sockets of dataservers on this host.
 
 use super::{
-    DataFrame, FrameSink, FrameSource, Peer, Pending, PushSource, ReadStream, ReplySource,
-    Transport, WatchSink, WatchStream, WriteFrame, WriteStream, unix,
+    DataFrame, FrameSink, FrameSource, InvalidationSink, InvalidationStream, Peer, Pending,
+    PushSource, ReadStream, ReplySource, Transport, WriteFrame, WriteStream, unix,
 };
 use crate::config::client_file::ClientFile;
 use bytes::Bytes;
@@ -155,13 +155,13 @@ impl Transport for Quic {
         Box::pin(self.ask(Role::Metaserver, to.clone(), request, timeout))
     }
 
-    fn watch(&self, to: &Peer) -> Pending<'_, WatchStream> {
+    fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream> {
         let to = to.clone();
         Box::pin(async move {
             let peer = self.peer(Role::Metaserver, &to).await?;
             let (send, recv) = peer.connection.open(StreamType::Push).await?;
-            Ok(WatchStream {
-                sink: Box::new(Says(BulkWriter::new(send))),
+            Ok(InvalidationStream {
+                sink: Box::new(Acks(BulkWriter::new(send))),
                 source: Box::new(Pushes {
                     reader: BulkReader::new(recv),
                     peer,
@@ -235,9 +235,9 @@ impl Transport for Quic {
     }
 }
 
-struct Says(BulkWriter);
+struct Acks(BulkWriter);
 
-impl WatchSink for Says {
+impl InvalidationSink for Acks {
     fn send(&mut self, reply: PushReply) -> Pending<'_, ()> {
         Box::pin(async move { self.0.write_message(&reply).await })
     }

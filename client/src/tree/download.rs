@@ -6,7 +6,7 @@ use super::{Copied, Transfer, TreeReport};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
-use crate::file::reader::{Reader, Sequence};
+use crate::file::reader::{Reader, SequentialReader};
 use crate::file::source::Piece;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -75,7 +75,7 @@ async fn get_one(client: &Client, remote: &[u8], local: &Path, transfer: &Transf
             client.note_read_of(&attr);
             let reader = Arc::new(Reader::new(client.clone(), attr.inode, name.clone())?);
             let (size, version) = reader.size_and_version().await?;
-            let sequence = Sequence::new(reader.clone(), 0..size);
+            let sequence = SequentialReader::new(reader.clone(), 0..size);
             let written = sequence.write_to(&mut stream, Some(progress)).await;
             let written = written.map_err(|mut error| {
                 // It is the device that is full.
@@ -139,7 +139,7 @@ async fn fetch(
     let is_last = fetches >= FETCHES_MAX;
     // The times are to be those of the bytes.
     let is_good = || is_last || (version == attr.data_version && reader.is_all_of(version));
-    let mut sequence = Sequence::new(reader.clone(), 0..size);
+    let mut sequence = SequentialReader::new(reader.clone(), 0..size);
     let mut file = NewFile::new(local);
     let mut read = 0;
     while is_good()

@@ -339,7 +339,7 @@ mod tests {
             for (to, failed) in [(len as u64, false), (len as u64, true), (9 << 20, true)] {
                 let mut file = LocalFile::open(&path, false, None).await.unwrap().file;
                 // A short one has been read by now.
-                let told = failed && len > 1_000;
+                let event = failed && len > 1_000;
                 if failed {
                     touched.set_len(to).unwrap();
                     touched.set_modified(std::time::UNIX_EPOCH).unwrap();
@@ -347,7 +347,7 @@ mod tests {
                 let mut source = &mut file;
                 while source.next().await.unwrap().is_some() {}
                 let finished = file.finish();
-                assert_eq!(finished.is_err(), told, "{len} to {to}");
+                assert_eq!(finished.is_err(), event, "{len} to {to}");
                 if let Err(error) = finished {
                     assert!(error.text.contains("file: changed while"), "{error}");
                 }

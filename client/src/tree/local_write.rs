@@ -619,9 +619,9 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let target = folder.path().join("file");
         std::fs::write(&target, "old").unwrap();
-        for (has_room, there) in [(false, "old"), (true, "new")] {
+        for (has_space, there) in [(false, "old"), (true, "new")] {
             let mut new = NewFile::new(&target);
-            if !has_room {
+            if !has_space {
                 new.close_twin = |_| Err(rustix::io::Errno::NOSPC.into());
             }
             let new = new.write(Piece::Data("new".into())).await.unwrap();
@@ -630,7 +630,7 @@ mod tests {
                 ..Attr::default()
             };
             let finished = new.finish(attr, Xattrs::default(), false, true);
-            assert_eq!(finished.await.is_ok(), has_room);
+            assert_eq!(finished.await.is_ok(), has_space);
             assert_eq!(std::fs::read_to_string(&target).unwrap(), there);
             let names = std::fs::read_dir(folder.path()).unwrap();
             assert_eq!(names.count(), 1, "nothing unfinished is left");

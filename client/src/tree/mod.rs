@@ -12,7 +12,7 @@ mod xattrs;
 
 pub use copy::{Keep, copy_file, copy_tree};
 pub use download::{get_file, get_tree};
-pub use transfer::{Told, Transfer};
+pub use transfer::{Transfer, TransferEvent};
 pub use upload::{put_file, put_tree};
 
 use quarry_common::error::{Code, Error};

@@ -24,7 +24,7 @@ const _: () = assert!(UPLOAD_LEN_MAX * 4 <= HELD_LEN_MAX && HELD_LEN_MAX / HELD_
 
 /// What is told of a tree at once. Paths are those of the source, but for warnings.
 #[derive(Debug)]
-pub enum Told<'a> {
+pub enum TransferEvent<'a> {
     /// It was not copied.
     Failed(&'a Path, &'a Error),
     /// It can not be copied, and why.
@@ -34,7 +34,7 @@ pub enum Told<'a> {
 }
 
 /// Hears what is told.
-type Listener = Box<dyn Fn(Told<'_>) + Send + Sync>;
+type Listener = Box<dyn Fn(TransferEvent<'_>) + Send + Sync>;
 
 /// One command that copies any number of files and trees.
 pub struct Transfer {
@@ -76,7 +76,10 @@ impl Transfer {
     }
 
     /// The same; `listener` is told at once of what does not go as it should in trees.
-    pub fn telling(mut self, listener: impl Fn(Told<'_>) + Send + Sync + 'static) -> Transfer {
+    pub fn with_listener(
+        mut self,
+        listener: impl Fn(TransferEvent<'_>) + Send + Sync + 'static,
+    ) -> Transfer {
         self.listener = Some(Box::new(listener));
         self
     }
@@ -109,13 +112,13 @@ impl Transfer {
     pub(super) fn handle_without_xattrs(&self, path: &Path) {
         if !self.without_xattrs.swap(true, Ordering::Relaxed) {
             let text = "the file system takes no extended attributes: they are left out";
-            self.tell(Told::Warning(path, text));
+            self.notify(TransferEvent::Warning(path, text));
         }
     }
 
-    fn tell(&self, told: Told<'_>) {
+    fn notify(&self, event: TransferEvent<'_>) {
         if let Some(listener) = &self.listener {
-            listener(told);
+            listener(event);
         }
     }
 
@@ -164,11 +167,11 @@ impl Transfer {
             }
             Ok(Copied::Link) => report.links += 1,
             Ok(Copied::Skipped(why)) => {
-                self.tell(Told::Skipped(&path, &why));
+                self.notify(TransferEvent::Skipped(&path, &why));
                 report.skipped.push((path, why));
             }
             Err(error) => {
-                self.tell(Told::Failed(&path, &error));
+                self.notify(TransferEvent::Failed(&path, &error));
                 report.failed.push((path, error));
             }
         }
@@ -182,7 +185,7 @@ impl Transfer {
     /// Tells that the rest of a tree was not tried, if it was not.
     pub(super) fn end(&self, report: &mut TreeReport, top: &Path, given_up: Option<Error>) {
         if let Some(error) = given_up {
-            self.tell(Told::Failed(top, &error));
+            self.notify(TransferEvent::Failed(top, &error));
             report.failed.push((top.to_path_buf(), error));
         }
     }

@@ -7,7 +7,7 @@ use super::xattrs::{self, Xattrs};
 use super::{Copied, Transfer, TreeReport, local_error};
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::client::publish::{PublishOptions, REPEATS, worth_repeating};
+use crate::client::publish::{PublishOptions, RETRIES_MAX, is_upload_retryable};
 use crate::file::progress::Progress;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
@@ -97,7 +97,7 @@ async fn publish_local(
                 }
                 return finished.map(|()| (attr, key_of(&meta)));
             }
-            Err(error) if worth_repeating(&error) && repeats < REPEATS => {
+            Err(error) if is_upload_retryable(&error) && repeats < RETRIES_MAX => {
                 tracing::info!(path = %local.display(), %error, "the upload is begun again");
                 repeats += 1;
             }

@@ -5,7 +5,9 @@
 mod data;
 mod meta;
 
-use quarry_client::transport::{Peer, Pending, ReadStream, Transport, WatchStream, WriteStream};
+use quarry_client::transport::{
+    InvalidationStream, Peer, Pending, ReadStream, Transport, WriteStream,
+};
 use quarry_client::{Client, ClientFile, MetaAddress, Options};
 use quarry_common::Error;
 use quarry_common::error::Code;
@@ -293,7 +295,7 @@ impl Transport for Fake {
         })
     }
 
-    fn watch(&self, _: &Peer) -> Pending<'_, WatchStream> {
+    fn watch(&self, _: &Peer) -> Pending<'_, InvalidationStream> {
         Box::pin(async { Err(unreachable()) })
     }
 

@@ -2,7 +2,7 @@
 
 use super::*;
 use quarry_client::transport::Peer;
-use quarry_client::{RollCall, Says};
+use quarry_client::{QuorumProbe, Role};
 use quarry_common::ids::Epoch;
 use quarry_common::wire::meta::Members;
 
@@ -89,16 +89,16 @@ async fn each_metaserver_is_asked_by_itself() {
     let peers: Vec<Peer> = peers.collect();
     fake.state().faults.followers = [ServerId(3)].into();
     fake.state().faults.meta_refused = [ServerId(1), ServerId(2)].into();
-    let called = RollCall::over(Arc::new(fake.clone()), peers.clone()).await;
+    let called = QuorumProbe::over(Arc::new(fake.clone()), peers.clone()).await;
     assert!(!called.has_majority(), "{called:?}");
     assert!(called.verdict().contains("1 of 3 metaservers answers"));
     assert!(called.verdict().contains("start metaserver 1 or 2"));
     fake.state().faults.meta_refused = [ServerId(1)].into();
-    let called = RollCall::over(Arc::new(fake.clone()), peers).await;
+    let called = QuorumProbe::over(Arc::new(fake.clone()), peers).await;
     assert!(called.has_majority(), "{called:?}");
-    assert!(matches!(called.0[1].says, Says::Leads), "{called:?}");
+    assert!(matches!(called.0[1].says, Role::Leads), "{called:?}");
     assert!(
-        matches!(called.0[2].says, Says::Follows(None)),
+        matches!(called.0[2].says, Role::Follows(None)),
         "{called:?}"
     );
 }
@@ -124,7 +124,7 @@ async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
         (ServerId(3), of(20, [3, 6, 7])),
     ];
     fake.state().faults.members = members.into();
-    let called = RollCall::over(Arc::new(fake.clone()), peers.clone()).await;
+    let called = QuorumProbe::over(Arc::new(fake.clone()), peers.clone()).await;
     let removed = called.0.iter().filter(|asked| asked.is_removed);
     let removed: Vec<ServerId> = removed.map(|asked| asked.server).collect();
     assert_eq!(removed, [ServerId(1), ServerId(2)]);
@@ -135,7 +135,7 @@ async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
     );
     fake.state().faults.meta_refused = [ServerId(1), ServerId(6)].into();
     fake.state().faults.followers.insert(ServerId(7));
-    let called = RollCall::over(Arc::new(fake.clone()), peers).await;
+    let called = QuorumProbe::over(Arc::new(fake.clone()), peers).await;
     assert!(called.has_majority(), "{called:?}");
 }
 

@@ -363,7 +363,7 @@ async fn random_operations_give_what_they_give_on_a_vector() {
                     let end = model.len();
                     put(&mut model, end, &bytes);
                     match random.random() {
-                        true => file.append_soon(bytes.into()).await.unwrap(),
+                        true => file.append_deferred(bytes.into()).await.unwrap(),
                         false => {
                             assert_eq!(file.append(bytes.into()).await.unwrap(), end as u64);
                         }
@@ -404,7 +404,7 @@ async fn who_writes_a_log_does_not_wait_for_each_line() {
     let (_, file) = made(&client, b"/log").await;
     let line = |number: usize| format!("line {number}\n").into_bytes();
     for number in 0..2_000 {
-        file.append_soon(line(number).into()).await.unwrap();
+        file.append_deferred(line(number).into()).await.unwrap();
     }
     let all: Vec<u8> = (0..2_000).flat_map(line).collect();
     assert_eq!(file.attr().await.unwrap().size, all.len() as u64);
@@ -412,7 +412,7 @@ async fn who_writes_a_log_does_not_wait_for_each_line() {
     let commands = fake.state().meta.appends;
     assert!((1..1_000).contains(&commands), "{commands} for 2,000 lines");
     // Others see it without a sync.
-    file.append_soon(line(2_000).into()).await.unwrap();
+    file.append_deferred(line(2_000).into()).await.unwrap();
     let begun = Instant::now();
     while read(&client, b"/log").await.unwrap().len() == all.len() {
         assert!(begun.elapsed() < Duration::from_secs(10), "they do not");
@@ -428,7 +428,7 @@ async fn a_lost_line_is_told_once_to_each_writer_and_the_log_goes_on() {
     fake.state().faults.refuses = Some(Box::new(|op| {
         matches!(op, Op::Append { .. }).then_some(Code::ClusterFull)
     }));
-    file.append_soon((&b"lost"[..]).into()).await.unwrap();
+    file.append_deferred((&b"lost"[..]).into()).await.unwrap();
     // Who only looks does not take the error from whoever wrote.
     assert_eq!(file.attr().await.unwrap().size, 0);
     fake.state().faults.refuses = None;
@@ -441,7 +441,7 @@ async fn a_lost_line_is_told_once_to_each_writer_and_the_log_goes_on() {
     }
     let later = AtomicU64::new(file.appended_losses());
     file.check_appended(&later).unwrap();
-    file.append_soon((&b"kept"[..]).into()).await.unwrap();
+    file.append_deferred((&b"kept"[..]).into()).await.unwrap();
     file.sync().await.unwrap();
     assert_eq!(read(&client, b"/log").await.unwrap(), b"kept");
 }

@@ -1,7 +1,7 @@
 //! When the rest of a tree is given up, and when not.
 
 use super::*;
-use quarry_client::{Options, Told};
+use quarry_client::{Options, TransferEvent};
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::Op;
 use std::sync::Mutex;
@@ -20,8 +20,8 @@ async fn impatient(fake: &Fake, jobs: usize) -> (Client, Arc<Transfer>, Arc<Mute
         ..TreeOptions::default()
     };
     let ears = heard.clone();
-    let transfer = Transfer::new(options, Arc::default()).telling(move |told| match told {
-        Told::Failed(_, error) => ears.lock().unwrap().push(error.code),
+    let transfer = Transfer::new(options, Arc::default()).with_listener(move |told| match told {
+        TransferEvent::Failed(_, error) => ears.lock().unwrap().push(error.code),
         other => panic!("{other:?}"),
     });
     (client.await, Arc::new(transfer), heard)

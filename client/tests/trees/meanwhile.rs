@@ -1,7 +1,9 @@
 //! Files that somebody writes to while they are fetched, stored or copied.
 
 use super::*;
-use quarry_client::transport::{Peer, Pending, ReadStream, Transport, WatchStream, WriteStream};
+use quarry_client::transport::{
+    InvalidationStream, Peer, Pending, ReadStream, Transport, WriteStream,
+};
 use quarry_client::{ClientFile, Keep, MetaAddress, Options, copy_file, copy_tree};
 use quarry_common::ids::{ClusterId, FileOffset, InodeId, RequestNumber, ServerId, SessionId};
 use quarry_common::ids::{ShardId, Version};
@@ -60,7 +62,7 @@ impl Transport for Meanwhile {
         self.fake.meta(to, &request, wait)
     }
 
-    fn watch(&self, to: &Peer) -> Pending<'_, WatchStream> {
+    fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream> {
         self.fake.watch(to)
     }
 

@@ -7,11 +7,11 @@
 pub mod core;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
-use crate::data::health::Doing;
+use crate::data::health::IoKind;
 use crate::data::{DataLink, Target};
 use crate::meta::backoff::Backoff;
 use crate::meta::session::ranges::OpenChunk;
-use crate::transport::patience::in_time;
+use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, WriteStream};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
@@ -25,7 +25,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// A stream that neither takes nor acknowledges anything for so long is given up, over a slow link later ([`in_time`]).
+/// A stream that neither takes nor acknowledges anything for so long is given up, over a slow link later ([`with_stall_timeout`]).
 /// Longer than a dataserver needs for a flush of everything in flight on a slow disk.
 const STALL: Duration = Duration::from_secs(10);
 
@@ -201,7 +201,7 @@ impl From<Error> for Failure {
 
 impl Runner {
     async fn run(mut self) -> Result<Vec<WrittenPart>> {
-        let mut trouble = Trouble::new(self.link.clone());
+        let mut trouble = RetryPolicy::new(self.link.clone());
         loop {
             let plan = self.shared.core().plan();
             let before = self.shared.core().acknowledged();
@@ -217,7 +217,7 @@ impl Runner {
             };
             let worked = done.as_ref().is_err_and(|failure| !failure.idle.is_zero());
             if worked || self.shared.core().acknowledged() > before {
-                trouble = Trouble::new(self.link.clone());
+                trouble = RetryPolicy::new(self.link.clone());
             }
             if let Err(failure) = done {
                 trouble.handle(failure).await?;
@@ -317,7 +317,7 @@ impl Runner {
                 let frame = self.shared.core().next_frame();
                 match frame {
                     Some(frame) => {
-                        let sent = in_time(STALL, moved, sink.send(frame)).await;
+                        let sent = with_stall_timeout(STALL, moved, sink.send(frame)).await;
                         sent.unwrap_or_else(|| Err(stalled("takes no more data")))?;
                     }
                     None => self.shared.fed.notified().await,
@@ -340,7 +340,7 @@ impl Runner {
                 let awaited = self.shared.core().awaits_reply();
                 let next = replies.next();
                 let reply = match awaited {
-                    true => in_time(STALL, moved, next).await,
+                    true => with_stall_timeout(STALL, moved, next).await,
                     false => tokio::time::timeout(IDLE_LOOK, next).await.ok(),
                 };
                 let reply = match reply {
@@ -413,7 +413,7 @@ fn stalled(what: &str) -> Error {
 }
 
 /// Decides after each failure whether and when to go on.
-struct Trouble {
+struct RetryPolicy {
     link: Arc<DataLink>,
     /// Since when it fails, and until when it is tried; from the first failure of a row on, since a range may take its time.
     since_and_deadline: Option<(Instant, Instant)>,
@@ -423,9 +423,9 @@ struct Trouble {
     count: u32,
 }
 
-impl Trouble {
-    fn new(link: Arc<DataLink>) -> Trouble {
-        Trouble {
+impl RetryPolicy {
+    fn new(link: Arc<DataLink>) -> RetryPolicy {
+        RetryPolicy {
             since_and_deadline: None,
             backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
             nonsense: 0,
@@ -456,7 +456,7 @@ impl Trouble {
         let (since, deadline) = *self
             .since_and_deadline
             .get_or_insert((now, now + self.link.deadline));
-        self.link.telling.tell(since, deadline, || {
+        self.link.stall_warning.warn(since, deadline, || {
             format!("the dataservers do not take the bytes yet ({error})")
         });
         match error.kind() {
@@ -487,19 +487,19 @@ impl Trouble {
             }
             // A server whose certificate is refused is out of order; others may be in order.
             Kind::Posix(_) if error.code == Code::Configuration && disk.is_some() => {
-                disk.inspect(|disk| self.link.handle_failure(*disk, Doing::Write, &error));
+                disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
                 self.nonsense += 1;
             }
             Kind::Malformed | Kind::Bug => {
-                disk.inspect(|disk| self.link.handle_failure(*disk, Doing::Write, &error));
+                disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
                 self.nonsense += 1;
             }
             Kind::Posix(_) => return Err(error),
             Kind::Retry | Kind::Refresh | Kind::Fenced | Kind::Corrupt | Kind::Unavailable => {
                 if error.code != Code::OldMap {
-                    disk.inspect(|disk| self.link.handle_failure(*disk, Doing::Write, &error));
+                    disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
                     teller.inspect(|disk| {
-                        self.link.health.handle_failure(*disk, Doing::Write, now);
+                        self.link.health.handle_failure(*disk, IoKind::Write, now);
                     });
                 }
                 self.link.refresh().await;

@@ -15,7 +15,7 @@ const WAITING_MAX: u64 = 4 << 20;
 pub(super) struct Appended {
     waiting: BytesMut,
     /// Bytes that are being committed.
-    leaving: u64,
+    write_back: u64,
     /// How often some were lost, and why the last were: each who writes is told. All others are there, and the file is as good as
     /// before.
     losses: u64,
@@ -25,7 +25,7 @@ pub(super) struct Appended {
 impl Appended {
     /// Bytes that are held.
     pub(super) fn len(&self) -> u64 {
-        self.waiting.len() as u64 + self.leaving
+        self.waiting.len() as u64 + self.write_back
     }
 
     /// Whether everything is committed.
@@ -40,12 +40,12 @@ impl SharedFile {
     ///
     /// # Errors
     /// Why earlier bytes were lost.
-    pub async fn append_soon(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
-        let has_room = self.budget.has_room();
+    pub async fn append_deferred(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
+        let has_space = self.budget.has_space();
         let is_taken = self.change(|state| {
             let waits = match state.appended.len() {
                 0 => !state.is_settled(),
-                len => !has_room || len >= WAITING_MAX,
+                len => !has_space || len >= WAITING_MAX,
             };
             if waits || state.failed.is_some() {
                 return false;
@@ -56,12 +56,12 @@ impl SharedFile {
         if !is_taken {
             return self.append(bytes).await.map(drop);
         }
-        self.look_after();
+        self.start_write_back();
         self.due.notify_one();
         Ok(())
     }
 
-    /// How often bytes were lost that [`SharedFile::append_soon`] took: what [`SharedFile::check_appended`] has told to who begins now.
+    /// How often bytes were lost that [`SharedFile::append_deferred`] took: what [`SharedFile::check_appended`] has told to who begins now.
     pub fn appended_losses(&self) -> u64 {
         self.state().appended.losses
     }
@@ -85,7 +85,7 @@ impl SharedFile {
     /// Gives what was appended its place, before somebody looks at the file.
     pub(super) async fn place_appended(self: &Arc<Self>) {
         if !self.state().appended.is_empty()
-            && let Err(error) = self.alone(async |_| Ok(())).await
+            && let Err(error) = self.exclusively(async |_| Ok(())).await
         {
             // Whoever writes is told.
             tracing::debug!("{error}");
@@ -96,7 +96,7 @@ impl SharedFile {
     pub(super) async fn commit_appended(&self) {
         let bytes = self.change(|state| {
             let bytes = std::mem::take(&mut state.appended.waiting).freeze();
-            state.appended.leaving = bytes.len() as u64;
+            state.appended.write_back = bytes.len() as u64;
             bytes
         });
         if bytes.is_empty() {
@@ -107,7 +107,7 @@ impl SharedFile {
             tracing::warn!("{}: what was appended is lost: {error}", self.name);
         }
         self.change(|state| {
-            state.appended.leaving = 0;
+            state.appended.write_back = 0;
             if lost.is_some() {
                 state.appended.losses += 1;
                 state.appended.lost = lost;

@@ -3,7 +3,7 @@
 use super::SharedFile;
 use super::write_back::is_outdated;
 use crate::client::Client;
-use crate::client::publish::REPEATS;
+use crate::client::publish::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch};
 use crate::file::extents::{Segment, Window};
 use crate::meta::unexpected;
@@ -27,13 +27,13 @@ impl SharedFile {
             let text = format!("{}: one append is at most {most} MiB", self.name);
             return Err(Error::new(Code::TooBig, text));
         }
-        self.alone(async move |file| file.append_now(bytes).await)
+        self.exclusively(async move |file| file.append_now(bytes).await)
             .await
     }
 
     /// The same while nothing else leaves.
     pub(super) async fn append_now(&self, bytes: Bytes) -> Result<u64> {
-        for _ in 0..REPEATS {
+        for _ in 0..RETRIES_MAX {
             match self.append_once(bytes.clone()).await {
                 // Refused, so nothing was appended: the bytes go into new chunks.
                 Err(error) if is_outdated(&error) => {
@@ -70,7 +70,7 @@ impl SharedFile {
     /// # Errors
     /// `FileTooBig`, `NotPermitted`; why bytes were lost.
     pub async fn set_attr(self: &Arc<Self>, set: SetAttr) -> Result<Attr> {
-        self.alone(async move |file| {
+        self.exclusively(async move |file| {
             let done = file.client.set_attr_inode(file.inode, set).await;
             file.reader.forget();
             let attr = done?;
@@ -89,14 +89,14 @@ impl SharedFile {
         let file = Arc::clone(self);
         let (with, wanted) = (client.clone(), set.clone());
         let task = tokio::spawn(async move {
-            let mut leaving = file.leaving.lock().await;
+            let mut write_back = file.write_back.lock().await;
             // What was set before is done first.
-            let done = match file.commit_later(&mut leaving).await {
-                Ok(()) => file.commit_with(&mut leaving, &with, &[wanted]).await,
+            let done = match file.commit_deferred(&mut write_back).await {
+                Ok(()) => file.commit_with(&mut write_back, &with, &[wanted]).await,
                 Err(error) => Err(error),
             };
             done.unwrap_or_else(|error| {
-                file.lose(&mut leaving, error);
+                file.lose(&mut write_back, error);
                 None
             })
         });
@@ -106,7 +106,7 @@ impl SharedFile {
         if let Some(attr) = done? {
             return Ok(attr);
         }
-        self.alone(async move |file| client.set_attr_inode(file.inode, set).await)
+        self.exclusively(async move |file| client.set_attr_inode(file.inode, set).await)
             .await
     }
 
@@ -128,7 +128,7 @@ impl SharedFile {
     /// `FileTooBig`; why bytes were lost.
     pub async fn extend(self: &Arc<Self>, len: u64) -> Result<Attr> {
         self.check_len(len, 0)?;
-        self.alone(async move |file| file.commit_holes(Vec::new(), Some(len)).await)
+        self.exclusively(async move |file| file.commit_holes(Vec::new(), Some(len)).await)
             .await
     }
 
@@ -139,7 +139,7 @@ impl SharedFile {
     /// As [`SharedFile::extend`].
     pub async fn punch(self: &Arc<Self>, range: Range<u64>, keep_size: bool) -> Result<()> {
         self.check_len(range.end, 0)?;
-        self.alone(async move |file| {
+        self.exclusively(async move |file| {
             let source = match keep_size {
                 true => Source::Punch,
                 false => Source::Hole,
@@ -202,9 +202,9 @@ impl SharedFile {
     ) -> Result<u64> {
         from.sync().await?;
         // It may see a snapshot.
-        let client = from.client.with_openings_of(&self.client);
+        let client = from.client.with_tokens_of(&self.client);
         let from = (from.inode, from_offset);
-        self.alone(async move |file| {
+        self.exclusively(async move |file| {
             let cloned = client.clone_range(from, (file.inode, offset), len).await;
             file.reader.forget();
             let (len, attr) = cloned?;
@@ -242,7 +242,7 @@ impl SharedFile {
         mut offset: u64,
         is_one: fn(&Segment) -> bool,
     ) -> Result<Option<u64>> {
-        self.alone(async move |file| {
+        self.exclusively(async move |file| {
             loop {
                 // To the end: there may be very long holes.
                 let window = Window::fetch_to(&file.client, file.inode, offset, u64::MAX).await?;

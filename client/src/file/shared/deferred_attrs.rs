@@ -1,7 +1,7 @@
 //! Attributes that are set while bytes are under way, and go with them in one command: who unpacks an archive sets three for each
 //! file, and would wait for each.
 
-use super::write_back::Leaving;
+use super::write_back::WriteBack;
 use super::{SharedFile, State};
 use quarry_common::error::Result;
 use quarry_common::time::Nanos;
@@ -9,7 +9,7 @@ use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime};
 use std::sync::Arc;
 
 /// So many wait at most.
-const LATER_MAX: usize = 8;
+const DEFERRED_MAX: usize = 8;
 
 /// Bits that others take away by writing, and that go when a file gets another owner.
 const SET_ID: u16 = 0o6000;
@@ -19,19 +19,19 @@ const OF_OTHERS: u16 = 0o077;
 
 /// Attributes that are not set yet, in their order.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Later {
+pub(super) struct DeferredAttrs {
     sets: Vec<SetAttr>,
     /// When the last was asked for.
     at: Nanos,
 }
 
-impl Later {
+impl DeferredAttrs {
     pub(super) fn is_empty(&self) -> bool {
         self.sets.is_empty()
     }
 
     /// What a look at the file shows.
-    pub(super) fn lay_over(&self, attr: &mut Attr) {
+    pub(super) fn apply_to(&self, attr: &mut Attr) {
         for set in &self.sets {
             attr.mode = set.mode.unwrap_or(attr.mode);
             attr.uid = set.uid.unwrap_or(attr.uid);
@@ -48,7 +48,7 @@ impl Later {
 }
 
 /// Whether nobody but a superuser may do anything with a file: then nobody loses a right if another owner or mode comes later.
-fn is_a_superusers(attr: &Attr) -> bool {
+fn is_superuser_only(attr: &Attr) -> bool {
     attr.kind == FileKind::File && attr.uid.0 == 0 && attr.mode & OF_OTHERS == 0 && !attr.has_acl
 }
 
@@ -62,7 +62,7 @@ fn can_wait(set: &SetAttr, shown: &Attr) -> bool {
 impl State {
     /// Whether all that was done to the file is committed.
     pub(super) fn is_settled(&self) -> bool {
-        self.dirty.is_empty() && self.appended.is_empty() && self.later.is_empty()
+        self.dirty.is_empty() && self.appended.is_empty() && self.deferred.is_empty()
     }
 }
 
@@ -72,27 +72,27 @@ impl SharedFile {
     ///
     /// # Errors
     /// As [`SharedFile::attr`].
-    pub async fn set_attr_later(self: &Arc<Self>, set: &SetAttr) -> Result<Option<Attr>> {
-        let known = self.client.shared.meta.watch.attr(self.inode);
-        let Some(mut shown) = known.filter(is_a_superusers) else {
+    pub async fn set_attr_deferred(self: &Arc<Self>, set: &SetAttr) -> Result<Option<Attr>> {
+        let known = self.client.shared.meta.cache.attr(self.inode);
+        let Some(mut shown) = known.filter(is_superuser_only) else {
             return Ok(None);
         };
         {
             let mut state = self.state();
-            state.later.lay_over(&mut shown);
-            let has_room = state.later.sets.len() < LATER_MAX && state.failed.is_none();
+            state.deferred.apply_to(&mut shown);
+            let has_space = state.deferred.sets.len() < DEFERRED_MAX && state.failed.is_none();
             if state.dirty.is_empty()
                 || !state.appended.is_empty()
-                || !has_room
+                || !has_space
                 || !can_wait(set, &shown)
             {
                 return Ok(None);
             }
-            state.later.sets.push(set.clone());
-            state.later.at = Nanos::now();
+            state.deferred.sets.push(set.clone());
+            state.deferred.at = Nanos::now();
         }
         if set.atime.is_some() {
-            self.client.shared.reads.forget(self.inode);
+            self.client.shared.access_times.forget(self.inode);
         }
         self.attr().await.map(Some)
     }
@@ -101,10 +101,10 @@ impl SharedFile {
     ///
     /// # Errors
     /// As [`SharedFile::sync`].
-    pub async fn settle(self: &Arc<Self>) -> Result<()> {
+    pub async fn flush_deferred(self: &Arc<Self>) -> Result<()> {
         let waits = {
             let state = self.state();
-            !state.later.is_empty() || !state.appended.is_empty()
+            !state.deferred.is_empty() || !state.appended.is_empty()
         };
         match waits {
             true => self.sync().await,
@@ -112,23 +112,23 @@ impl SharedFile {
         }
     }
 
-    /// Sets what waits, with what was written before if that is possible. After an error as [`SharedFile::hand_on`].
-    pub(super) async fn commit_later(&self, leaving: &mut Leaving) -> Result<()> {
-        let sets = self.state().later.sets.clone();
+    /// Sets what waits, with what was written before if that is possible. After an error as [`SharedFile::send`].
+    pub(super) async fn commit_deferred(&self, write_back: &mut WriteBack) -> Result<()> {
+        let sets = self.state().deferred.sets.clone();
         if sets.is_empty() {
             return Ok(());
         }
         if self
-            .commit_with(leaving, &self.client, &sets)
+            .commit_with(write_back, &self.client, &sets)
             .await?
             .is_none()
         {
-            self.commit_leaving(leaving).await?;
+            self.commit_in_flight(write_back).await?;
             for set in &sets {
                 self.client.set_attr_inode(self.inode, set.clone()).await?;
             }
         }
-        self.state().later.sets.drain(..sets.len());
+        self.state().deferred.sets.drain(..sets.len());
         Ok(())
     }
 }
@@ -164,14 +164,14 @@ mod tests {
     #[test]
     fn only_what_takes_a_right_from_nobody_waits() {
         let file = private();
-        assert!(is_a_superusers(&file));
+        assert!(is_superuser_only(&file));
         for mode in [0o640, 0o604, 0o601] {
-            assert!(!is_a_superusers(&Attr { mode, ..private() }), "{mode:o}");
+            assert!(!is_superuser_only(&Attr { mode, ..private() }), "{mode:o}");
         }
         let uid = Uid(5);
-        assert!(!is_a_superusers(&Attr { uid, ..private() }));
+        assert!(!is_superuser_only(&Attr { uid, ..private() }));
         let has_acl = true;
-        assert!(!is_a_superusers(&Attr {
+        assert!(!is_superuser_only(&Attr {
             has_acl,
             ..private()
         }));

@@ -18,13 +18,13 @@ pub struct Dirty {
     gathered: BytesMut,
     gathered_at: u64,
     fresh: Overlay,
-    leaving: Overlay,
+    in_flight: Overlay,
 }
 
 impl Dirty {
     /// Bytes that are held.
     pub fn len(&self) -> u64 {
-        self.fresh_len() + self.leaving.len()
+        self.fresh_len() + self.in_flight.len()
     }
 
     /// Whether everything is committed.
@@ -38,8 +38,8 @@ impl Dirty {
     }
 
     /// Bytes that are handed on.
-    pub fn leaving_len(&self) -> u64 {
-        self.leaving.len()
+    pub fn in_flight_len(&self) -> u64 {
+        self.in_flight.len()
     }
 
     /// Where the last of the bytes ends.
@@ -48,7 +48,7 @@ impl Dirty {
             0 => 0,
             len => self.gathered_at + len,
         };
-        gathered.max(self.fresh.end()).max(self.leaving.end())
+        gathered.max(self.fresh.end()).max(self.in_flight.end())
     }
 
     /// Takes bytes over.
@@ -58,10 +58,10 @@ impl Dirty {
         }
         let follows = self.gathered_at + self.gathered.len() as u64 == offset;
         if !follows || self.gathered.len() + bytes.len() > GATHER_LEN {
-            self.settle();
+            self.flush_deferred();
         }
         if bytes.len() >= GATHER_LEN / 2 {
-            self.settle();
+            self.flush_deferred();
             self.fresh.put(offset, bytes);
             return;
         }
@@ -72,7 +72,7 @@ impl Dirty {
     }
 
     /// What is gathered becomes a piece as any other.
-    fn settle(&mut self) {
+    fn flush_deferred(&mut self) {
         if !self.gathered.is_empty() {
             // Not `split`: an open file would hold on to all the room that was ever taken for it.
             let bytes = std::mem::take(&mut self.gathered).freeze();
@@ -82,13 +82,13 @@ impl Dirty {
 
     /// The newest bytes of a range, as far as there are some, in order.
     pub fn read(&mut self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
-        self.settle();
-        if !self.leaving.overlaps(range) {
+        self.flush_deferred();
+        if !self.in_flight.overlaps(range) {
             return self.fresh.range(range);
         }
         let mut newest = Overlay::default();
-        let leaving = self.leaving.range(range).into_iter();
-        for (offset, bytes) in leaving.chain(self.fresh.range(range)) {
+        let in_flight = self.in_flight.range(range).into_iter();
+        for (offset, bytes) in in_flight.chain(self.fresh.range(range)) {
             newest.put(offset, bytes);
         }
         newest.range(range)
@@ -96,44 +96,44 @@ impl Dirty {
 
     /// Where there are fresh bytes, of at least `least` without a gap.
     pub fn runs(&mut self, least: u64) -> Vec<Range<u64>> {
-        self.settle();
+        self.flush_deferred();
         let mut runs = self.fresh.runs();
         runs.retain(|run| run.end - run.start >= least);
         runs
     }
 
     /// Whether bytes of a range are leaving: then fresh ones there have to wait.
-    pub fn is_leaving(&self, range: &Range<u64>) -> bool {
-        self.leaving.overlaps(range)
+    pub fn is_in_flight(&self, range: &Range<u64>) -> bool {
+        self.in_flight.overlaps(range)
     }
 
     /// Takes fresh bytes that are handed on now; none there is leaving.
-    pub fn hand_on(&mut self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
+    pub fn send(&mut self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         let pieces = self.fresh.range(range);
         self.fresh.remove(range);
         for (offset, bytes) in &pieces {
-            self.leaving.put(*offset, bytes.clone());
+            self.in_flight.put(*offset, bytes.clone());
         }
         pieces
     }
 
     /// What is leaving of a range, in order: to be written again if its session was lost.
-    pub fn leaving(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
-        self.leaving.range(range)
+    pub fn in_flight(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
+        self.in_flight.range(range)
     }
 
     /// Where there are bytes: those that are leaving, and the others.
     pub fn places(&mut self) -> (Vec<Range<u64>>, Vec<Range<u64>>) {
-        self.settle();
-        let leaving = self.leaving.runs();
+        self.flush_deferred();
+        let in_flight = self.in_flight.runs();
         let mut others = self.fresh.clone();
-        leaving.iter().for_each(|run| others.remove(run));
-        (leaving, others.runs())
+        in_flight.iter().for_each(|run| others.remove(run));
+        (in_flight, others.runs())
     }
 
     /// What was leaving there is committed.
     pub fn handle_committed(&mut self, range: &Range<u64>) {
-        self.leaving.remove(range);
+        self.in_flight.remove(range);
     }
 
     /// Nothing of it can be committed.
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    type HandedOn = (Range<u64>, Vec<(u64, Bytes)>);
+    type Sent = (Range<u64>, Vec<(u64, Bytes)>);
 
     /// What a file of bytes would hold.
     #[derive(Debug, Default)]
@@ -156,7 +156,7 @@ mod tests {
         newest: Vec<Option<u8>>,
         committed: Vec<Option<u8>>,
         /// What was handed on, in the order of its commits.
-        on_the_way: Vec<HandedOn>,
+        on_the_way: Vec<Sent>,
     }
 
     fn lay(over: &mut Vec<Option<u8>>, offset: u64, bytes: &[u8]) {
@@ -201,8 +201,8 @@ mod tests {
                     }
                     Step::HandOn(least) => {
                         for run in dirty.runs(least) {
-                            if !dirty.is_leaving(&run) {
-                                let pieces = dirty.hand_on(&run);
+                            if !dirty.is_in_flight(&run) {
+                                let pieces = dirty.send(&run);
                                 model.on_the_way.push((run, pieces));
                             }
                         }
@@ -241,8 +241,8 @@ mod tests {
                     dirty.handle_committed(&run);
                 }
                 for run in dirty.runs(1) {
-                    prop_assert!(!dirty.is_leaving(&run));
-                    let pieces = dirty.hand_on(&run);
+                    prop_assert!(!dirty.is_in_flight(&run));
+                    let pieces = dirty.send(&run);
                     model.on_the_way.push((run, pieces));
                 }
             }

@@ -6,7 +6,7 @@
 
 use super::SharedFile;
 use crate::client::Client;
-use crate::context::locks::{PAUSE, is_of_the_past};
+use crate::context::locks::{PAUSE, is_session_gone};
 use crate::meta::locks::InUse;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
@@ -50,7 +50,7 @@ impl SharedFile {
             tokio::select! {
                 biased;
                 () = &mut given_up => {
-                    self.leave_line(lock);
+                    self.leave_lock_queue(lock);
                     return Ok(None);
                 }
                 turn = self.wait_for_turn(lock) => turn?,
@@ -68,7 +68,7 @@ impl SharedFile {
             locked.none_closes().await;
             // As it is before the lock, so is it for those who had it before.
             file.sync().await?;
-            let got = file.client().lock_now(&locked, lock, waits).await;
+            let got = file.client().acquire_lock(&locked, lock, waits).await;
             let attr = match got {
                 Ok(attr) => attr,
                 Err(error) if error.code == Code::Locked => {
@@ -76,7 +76,7 @@ impl SharedFile {
                     // As flock(2) does it, of two who share a lock and both want it alone one gets it.
                     if lock.kind == LockKind::Whole {
                         file.client()
-                            .give_back(&locked, lock.kind, lock.owner, 0..END)
+                            .release_lock(&locked, lock.kind, lock.owner, 0..END)
                             .await?;
                     }
                     return Ok(None);
@@ -87,7 +87,7 @@ impl SharedFile {
             file.handle_changed_here(&attr);
             if locked.was_closed() {
                 file.client()
-                    .give_back(&locked, lock.kind, lock.owner, 0..END)
+                    .release_lock(&locked, lock.kind, lock.owner, 0..END)
                     .await?;
             }
             Ok(Some(attr))
@@ -126,7 +126,7 @@ impl SharedFile {
         }
     }
 
-    fn leave_line(self: &Arc<Self>, lock: Lock) {
+    fn leave_lock_queue(self: &Arc<Self>, lock: Lock) {
         let file = Arc::clone(self);
         tokio::spawn(async move {
             let shared = &file.client().shared;
@@ -165,7 +165,7 @@ impl SharedFile {
                 let client = self.client().clone();
                 let task =
                     tokio::spawn(
-                        async move { client.give_back(&locked, kind, owner, range).await },
+                        async move { client.release_lock(&locked, kind, owner, range).await },
                     );
                 let ended = task.await;
                 ended.map_err(|error| {
@@ -221,7 +221,7 @@ impl SharedFile {
     ///
     /// # Errors
     /// As any read.
-    pub async fn blocker(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
+    pub async fn conflicting_lock(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
         let own = self.client().shared.sessions.current().unwrap_or_default();
         let read = Read::Blocker {
             view: View::Live,
@@ -240,11 +240,11 @@ impl SharedFile {
 
 impl Client {
     /// Locks, in the session that has the other locks of the file.
-    async fn lock_now(&self, locked: &InUse, lock: Lock, waits: bool) -> Result<Attr> {
+    async fn acquire_lock(&self, locked: &InUse, lock: Lock, waits: bool) -> Result<Attr> {
         let deadline = self.meta_deadline();
         let _turn = locked.turn().await;
         loop {
-            let only = self.standing_in_turn(locked, deadline).await?;
+            let only = self.lock_session_in_turn(locked, deadline).await?;
             let inode = locked.inode();
             let op = Op::Lock { inode, lock, waits };
             let done = self.shared.sessions.mutate_in(only, None, op, deadline);
@@ -254,7 +254,7 @@ impl Client {
                     return Ok(attr);
                 }
                 Ok(_) => return Err(unexpected("attributes")),
-                Err(error) if !is_of_the_past(&error) || Instant::now() >= deadline => {
+                Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
                     if let (Code::UnknownOutcome, Some(session)) =
                         (error.code, self.shared.sessions.current())
                     {
@@ -270,7 +270,7 @@ impl Client {
     }
 
     /// Gives back, if the session that has the locks is still there.
-    async fn give_back(
+    async fn release_lock(
         &self,
         locked: &InUse,
         kind: LockKind,
@@ -296,7 +296,7 @@ impl Client {
         match done.await {
             Ok(_) => {}
             // It ended with the session.
-            Err(error) if is_of_the_past(&error) => {}
+            Err(error) if is_session_gone(&error) => {}
             Err(error) => return Err(error),
         }
         locked.handle_unlocked(kind, owner, &range);

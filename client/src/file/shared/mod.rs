@@ -17,14 +17,14 @@ mod write_back;
 pub(crate) use table::SharedFiles;
 
 use self::appended::Appended;
-use self::deferred_attrs::Later;
+use self::deferred_attrs::DeferredAttrs;
 use self::dirty::Dirty;
 use self::origin::Origin;
-use self::write_back::Leaving;
+use self::write_back::WriteBack;
 use super::reader::Reader;
 use crate::client::Client;
 use crate::data::assembler::Assembler;
-use crate::data::budget::Budget;
+use crate::data::budget::MemoryBudget;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
@@ -48,7 +48,7 @@ const DIRTY_FOR: Duration = Duration::from_secs(5);
 const PLACED_WITHIN: Duration = Duration::from_secs(1);
 
 /// How often it is looked whether that is so.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// An open file.
 pub struct SharedFile {
@@ -59,8 +59,8 @@ pub struct SharedFile {
     reader: Arc<Reader>,
     state: Mutex<State>,
     /// Who hands on and commits, one at a time.
-    leaving: tokio::sync::Mutex<Leaving>,
-    budget: Arc<Budget>,
+    write_back: tokio::sync::Mutex<WriteBack>,
+    budget: Arc<MemoryBudget>,
     /// Some bytes are to leave now.
     due: Notify,
     /// There are fewer fresh bytes than before.
@@ -79,11 +79,11 @@ struct State {
     /// The session in which it was written.
     origin: Option<Origin>,
     /// Attributes that are set with the bytes.
-    later: Later,
+    deferred: DeferredAttrs,
     /// The latest time of the last change that the metaserver has shown.
     mtime_seen: Nanos,
     /// Whether a task sees to it that it is committed.
-    is_looked_after: bool,
+    has_write_back_task: bool,
     /// Why bytes were lost that were taken: all who have the file open are told, whenever they ask. Who opens it from then on
     /// gets another one.
     failed: Option<Error>,
@@ -116,7 +116,7 @@ impl SharedFile {
             name,
             reader,
             state: Mutex::default(),
-            leaving: tokio::sync::Mutex::new(Leaving::new(assembler)),
+            write_back: tokio::sync::Mutex::new(WriteBack::new(assembler)),
             budget,
             due: Notify::new(),
             fewer: Notify::new(),
@@ -167,8 +167,8 @@ impl SharedFile {
             self.name
         );
         self.state().over.get_or_insert_with(|| why.clone());
-        let mut leaving = self.leaving.lock().await;
-        self.lose(&mut leaving, why);
+        let mut write_back = self.write_back.lock().await;
+        self.lose(&mut write_back, why);
     }
 
     /// The metaserver has shown the file as it is now.
@@ -252,7 +252,7 @@ impl SharedFile {
             return Ok(());
         }
         // Else these bytes would be older than a time that was set before them, or than what is appended.
-        self.settle().await?;
+        self.flush_deferred().await?;
         let shared = &self.client.shared;
         loop {
             let session = shared.sessions.session(self.client.meta_deadline()).await?;
@@ -264,12 +264,12 @@ impl SharedFile {
             let fewer = self.fewer.notified();
             tokio::pin!(fewer);
             fewer.as_mut().enable();
-            let has_room = self.budget.has_room();
+            let has_space = self.budget.has_space();
             let taken = self.change(|state| {
                 if let Some(error) = &state.failed {
                     return Err(error.clone());
                 }
-                if !has_room || state.dirty.fresh_len() >= FRESH_MAX {
+                if !has_space || state.dirty.fresh_len() >= FRESH_MAX {
                     return Ok(None);
                 }
                 state.dirty.write(offset, bytes.clone());
@@ -280,7 +280,7 @@ impl SharedFile {
                 state.origin.get_or_insert(Origin { session, seen });
                 Ok(Some(state.dirty.fresh_len()))
             });
-            self.look_after();
+            self.start_write_back();
             match taken? {
                 Some(fresh) if fresh < FRESH_DUE => return Ok(()),
                 Some(_) => {
@@ -293,7 +293,7 @@ impl SharedFile {
                     tokio::select! {
                         () = fewer => {}
                         () = self.budget.wait() => {}
-                        () = tokio::time::sleep(LOOK_EVERY) => {}
+                        () = tokio::time::sleep(POLL_EVERY) => {}
                     }
                 }
             }
@@ -301,45 +301,45 @@ impl SharedFile {
     }
 
     /// A task sees to it that what is written leaves and is committed, as long as there is some.
-    fn look_after(self: &Arc<Self>) {
+    fn start_write_back(self: &Arc<Self>) {
         {
             let mut state = self.state();
-            if state.is_looked_after || state.is_settled() {
+            if state.has_write_back_task || state.is_settled() {
                 return;
             }
-            state.is_looked_after = true;
+            state.has_write_back_task = true;
         }
         let file = Arc::clone(self);
         tokio::spawn(async move {
             loop {
-                let _elapsed = tokio::time::timeout(LOOK_EVERY, file.due.notified()).await;
+                let _elapsed = tokio::time::timeout(POLL_EVERY, file.due.notified()).await;
                 let (is_due, fresh) = {
                     let mut state = file.state();
                     if state.is_settled() {
-                        state.is_looked_after = false;
+                        state.has_write_back_task = false;
                         return;
                     }
                     (state.is_due(Instant::now()), state.dirty.fresh_len())
                 };
-                let is_due = is_due || !file.budget.has_room();
+                let is_due = is_due || !file.budget.has_space();
                 if !is_due && fresh < FRESH_DUE {
                     continue;
                 }
-                let mut leaving = file.leaving.lock().await;
+                let mut write_back = file.write_back.lock().await;
                 let done = match is_due {
-                    true => file.commit_all(&mut leaving).await,
-                    false => file.hand_on_many(&mut leaving).await,
+                    true => file.commit_all(&mut write_back).await,
+                    false => file.send_bulk(&mut write_back).await,
                 };
                 if let Err(error) = done {
                     tracing::warn!("{}: what was written is lost: {error}", file.name);
-                    file.lose(&mut leaving, error);
+                    file.lose(&mut write_back, error);
                 }
             }
         });
     }
 
     /// Does something in a task of its own, with everything committed that was written before, while nothing else leaves.
-    async fn alone<T, F>(
+    async fn exclusively<T, F>(
         self: &Arc<Self>,
         work: impl FnOnce(Arc<SharedFile>) -> F + Send + 'static,
     ) -> Result<T>
@@ -349,9 +349,9 @@ impl SharedFile {
     {
         let file = Arc::clone(self);
         let task = tokio::spawn(async move {
-            let mut leaving = file.leaving.lock().await;
-            if let Err(error) = file.commit_all(&mut leaving).await {
-                file.lose(&mut leaving, error);
+            let mut write_back = file.write_back.lock().await;
+            if let Err(error) = file.commit_all(&mut write_back).await {
+                file.lose(&mut write_back, error);
             }
             if let Some(error) = file.state().failed.clone() {
                 return Err(file.named(error));
@@ -363,7 +363,7 @@ impl SharedFile {
         ended.map_err(|error| Error::bug("the task of an open file failed").with_source(error))?
     }
 
-    /// Makes everything written so far durable and visible to all. Whether all is there that [`SharedFile::append_soon`] took
+    /// Makes everything written so far durable and visible to all. Whether all is there that [`SharedFile::append_deferred`] took
     /// [`SharedFile::check_appended`] tells.
     ///
     /// # Errors
@@ -375,7 +375,7 @@ impl SharedFile {
                 return Ok(());
             }
         }
-        self.alone(async |_| Ok(())).await
+        self.exclusively(async |_| Ok(())).await
     }
 
     /// When it was changed last, as far as it is known here.
@@ -414,9 +414,9 @@ impl SharedFile {
     pub async fn attr_placed(&self) -> Result<Attr> {
         self.check()?;
         // First: what is committed meanwhile the metaserver has.
-        let (end, written, later) = {
+        let (end, written, deferred) = {
             let state = self.state();
-            (state.dirty.end(), state.written, state.later.clone())
+            (state.dirty.end(), state.written, state.deferred.clone())
         };
         let attr = self.client.stat_inode(self.inode).await;
         let mut attr = attr.map_err(|error| self.named(error))?;
@@ -427,7 +427,7 @@ impl SharedFile {
             attr.mtime = attr.mtime.max(at);
             attr.ctime = attr.ctime.max(at);
         }
-        later.lay_over(&mut attr);
+        deferred.apply_to(&mut attr);
         Ok(attr)
     }
 }

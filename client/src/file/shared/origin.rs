@@ -52,7 +52,7 @@ impl SharedFile {
     ///
     /// # Errors
     /// `Io`: somebody has. As any call to the metaservers.
-    pub(super) async fn standing(&self) -> Result<(SessionId, Option<Version>)> {
+    pub(super) async fn commit_session(&self) -> Result<(SessionId, Option<Version>)> {
         let (shared, deadline) = (&self.client.shared, self.client.meta_deadline());
         let session = shared.sessions.session(deadline).await?;
         let origin = self.state().origin;
@@ -61,7 +61,7 @@ impl SharedFile {
         };
         if let Some(locked) = shared.locks.find(self.inode) {
             // Whoever had locks is told that they are lost.
-            self.client.standing(&locked, deadline).await?;
+            self.client.lock_session(&locked, deadline).await?;
         }
         let now = self.client.stat_inode(self.inode).await?.data_version;
         if now > origin.seen {
@@ -70,17 +70,17 @@ impl SharedFile {
         Ok((session, Some(now.max(origin.seen))))
     }
 
-    /// Commits ranges as they [stand](SharedFile::standing).
+    /// Commits ranges as they [stand](SharedFile::commit_session).
     ///
     /// # Errors
     /// `Changed`: others have written there just now. `SessionLost`: the session was lost just now. In both cases it was not done. As any
     /// commit.
-    pub(super) async fn commit_standing(
+    pub(super) async fn commit_checked(
         &self,
         some: &[Written],
         mtime: Option<Nanos>,
     ) -> Result<()> {
-        let (session, since) = self.standing().await?;
+        let (session, since) = self.commit_session().await?;
         let Batch { extents, receipts } = Batch::of(some);
         let mut op = Op::CommitExtents {
             inode: self.inode,
@@ -92,8 +92,13 @@ impl SharedFile {
         // What is not committed with these comes later, and is as old.
         let mut places: Vec<Range<u64>> = Vec::new();
         if let Some(since) = since {
-            let (leaving, others) = self.state().dirty.places();
-            places.extend(some.iter().map(Written::range).chain(leaving).chain(others));
+            let (in_flight, others) = self.state().dirty.places();
+            places.extend(
+                some.iter()
+                    .map(Written::range)
+                    .chain(in_flight)
+                    .chain(others),
+            );
             let expected = places.iter().take(LIST_OPS_MAX);
             op = Op::List {
                 expectations: expected.map(|place| self.untouched(place, since)).collect(),
@@ -135,10 +140,10 @@ impl SharedFile {
 
     /// Refuses with `Io` if others have written since a version where there are bytes that are not committed.
     async fn check_untouched(&self, since: Version) -> Result<()> {
-        let (leaving, others) = self.state().dirty.places();
+        let (in_flight, others) = self.state().dirty.places();
         let mut touched = self.touched(&others, since).await?;
         if touched.is_empty() {
-            for place in self.touched(&leaving, since).await? {
+            for place in self.touched(&in_flight, since).await? {
                 // It may be our own commit, whose answer was lost with the session.
                 let differing = self.differing(place).await?;
                 touched.extend(self.touched(&differing, since).await?);
@@ -190,8 +195,8 @@ impl SharedFile {
     async fn differing(&self, place: Range<u64>) -> Result<Vec<Range<u64>>> {
         self.reader.forget();
         let mut differing = Vec::new();
-        let leaving = self.state().dirty.leaving(&place);
-        for (offset, bytes) in leaving {
+        let in_flight = self.state().dirty.in_flight(&place);
+        for (offset, bytes) in in_flight {
             let found = self.reader.read_at(offset, bytes.len()).await?;
             let is_other = |at: &usize| found.get(*at) != bytes.get(*at);
             if let Some(first) = (0..bytes.len()).find(is_other) {

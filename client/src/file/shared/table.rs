@@ -66,9 +66,9 @@ impl Client {
         inode: InodeId,
         want: u8,
     ) -> Result<(Arc<SharedFile>, Attr)> {
-        let (attr, opening) = self.itself().opening(inode, want).await?;
+        let (attr, opening) = self.itself().open_token(inode, want).await?;
         let file = self.shared_file(&attr)?;
-        file.client.openings.add_all(opening);
+        file.client.tokens.add_all(opening);
         Ok((file, attr))
     }
 
@@ -96,7 +96,7 @@ impl Client {
             other => (attr_of(other)?, None),
         };
         let file = self.shared_file(&attr)?;
-        file.client.openings.add_all(opening);
+        file.client.tokens.add_all(opening);
         Ok((file, attr))
     }
 
@@ -134,14 +134,13 @@ impl Client {
     }
 
     /// Syncs all open files, each for at most so long; returns those of which bytes are lost, and why.
-    pub async fn sync_shared(&self, patience: Duration) -> Vec<(InodeId, Error)> {
+    pub async fn sync_shared(&self, timeout: Duration) -> Vec<(InodeId, Error)> {
         let mut syncing = JoinSet::new();
         for file in self.all_shared() {
             syncing.spawn(async move {
-                let synced = tokio::time::timeout(patience, file.sync()).await;
+                let synced = tokio::time::timeout(timeout, file.sync()).await;
                 let late = || {
-                    let text =
-                        format!("the cluster did not answer within {} s", patience.as_secs());
+                    let text = format!("the cluster did not answer within {} s", timeout.as_secs());
                     Err(Error::new(Code::Unreachable, text))
                 };
                 (file.inode, synced.unwrap_or_else(|_| late()))

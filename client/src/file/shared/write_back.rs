@@ -1,10 +1,10 @@
 //! How what was written leaves: it is handed on to the dataservers, is durable there, and is committed.
 
 use super::appended::Appended;
-use super::deferred_attrs::Later;
+use super::deferred_attrs::DeferredAttrs;
 use super::{FRESH_DUE, SharedFile};
 use crate::client::Client;
-use crate::client::publish::REPEATS;
+use crate::client::publish::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch, Written};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
@@ -20,7 +20,7 @@ const RUN_LEN: u64 = 1 << 20;
 
 /// Bytes that have left are held until they are committed, since those of a session that is lost are written again. With
 /// more, the oldest are committed first.
-const LEAVING_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
+const IN_FLIGHT_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
 
 /// Ranges that are durable and not committed: more are committed at once.
 const UNCOMMITTED_MAX: usize = 128;
@@ -29,15 +29,15 @@ const UNCOMMITTED_MAX: usize = 128;
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// What has left and is not committed.
-pub(super) struct Leaving {
+pub(super) struct WriteBack {
     assembler: Assembler,
     /// Durable, in the order of the writes, none overlapping another.
     uncommitted: Vec<Written>,
 }
 
-impl Leaving {
-    pub(super) fn new(assembler: Assembler) -> Leaving {
-        Leaving {
+impl WriteBack {
+    pub(super) fn new(assembler: Assembler) -> WriteBack {
+        WriteBack {
             assembler,
             uncommitted: Vec::new(),
         }
@@ -46,11 +46,11 @@ impl Leaving {
 
 impl SharedFile {
     /// What is not committed is lost.
-    pub(super) fn lose(&self, leaving: &mut Leaving, why: Error) {
-        *leaving = Leaving::new(Assembler::new(self.client.shared.data.clone()));
+    pub(super) fn lose(&self, write_back: &mut WriteBack, why: Error) {
+        *write_back = WriteBack::new(Assembler::new(self.client.shared.data.clone()));
         self.change(|state| {
             state.dirty.discard();
-            state.later = Later::default();
+            state.deferred = DeferredAttrs::default();
             state.appended = Appended::default();
             state.failed.get_or_insert(why);
         });
@@ -58,44 +58,48 @@ impl SharedFile {
         self.fewer.notify_waiters();
     }
 
-    /// Hands on much of what is fresh: long runs, and if there are few of them all. After an error as [`SharedFile::hand_on`].
-    pub(super) async fn hand_on_many(&self, leaving: &mut Leaving) -> Result<()> {
-        self.hand_on(leaving, RUN_LEN).await?;
+    /// Hands on much of what is fresh: long runs, and if there are few of them all. After an error as [`SharedFile::send`].
+    pub(super) async fn send_bulk(&self, write_back: &mut WriteBack) -> Result<()> {
+        self.send(write_back, RUN_LEN).await?;
         let are_few = self.state().dirty.fresh_len() < FRESH_DUE;
         match are_few {
             true => Ok(()),
-            false => self.hand_on(leaving, 1).await,
+            false => self.send(write_back, 1).await,
         }
     }
 
     /// Hands on what is fresh now, of runs of at least `least`. After an error all is to be given up: [`SharedFile::lose`].
-    pub(super) async fn hand_on(&self, leaving: &mut Leaving, least: u64) -> Result<()> {
+    pub(super) async fn send(&self, write_back: &mut WriteBack, least: u64) -> Result<()> {
         let runs = self.state().dirty.runs(least);
         for run in runs {
-            if self.state().dirty.is_leaving(&run) {
+            if self.state().dirty.is_in_flight(&run) {
                 // Older bytes of the same place first.
-                self.commit_leaving(leaving).await?;
+                self.commit_in_flight(write_back).await?;
             }
-            let pieces = self.change(|state| state.dirty.hand_on(&run));
+            let pieces = self.change(|state| state.dirty.send(&run));
             self.fewer.notify_waiters();
             for (offset, bytes) in pieces {
-                leaving.assembler.write(offset, bytes).await?;
+                write_back.assembler.write(offset, bytes).await?;
             }
-            self.keep_few(leaving).await?;
+            self.limit_uncommitted(write_back).await?;
         }
         Ok(())
     }
 
     /// Commits what is durable while there is much of it.
-    async fn keep_few(&self, leaving: &mut Leaving) -> Result<()> {
-        leaving.uncommitted.extend(leaving.assembler.take_done());
-        if leaving.uncommitted.len() >= UNCOMMITTED_MAX {
-            self.commit_durable(leaving).await?;
+    async fn limit_uncommitted(&self, write_back: &mut WriteBack) -> Result<()> {
+        write_back
+            .uncommitted
+            .extend(write_back.assembler.take_done());
+        if write_back.uncommitted.len() >= UNCOMMITTED_MAX {
+            self.commit_durable(write_back).await?;
         }
-        while self.state().dirty.leaving_len() > LEAVING_MAX {
-            let waited = leaving.assembler.settle_oldest().await?;
-            leaving.uncommitted.extend(leaving.assembler.take_done());
-            self.commit_durable(leaving).await?;
+        while self.state().dirty.in_flight_len() > IN_FLIGHT_MAX {
+            let waited = write_back.assembler.settle_oldest().await?;
+            write_back
+                .uncommitted
+                .extend(write_back.assembler.take_done());
+            self.commit_durable(write_back).await?;
             if !waited {
                 break;
             }
@@ -104,10 +108,10 @@ impl SharedFile {
     }
 
     /// Commits what has left.
-    pub(super) async fn commit_leaving(&self, leaving: &mut Leaving) -> Result<()> {
-        let rest = leaving.assembler.take().await?;
-        leaving.uncommitted.extend(rest);
-        self.commit_durable(leaving).await
+    pub(super) async fn commit_in_flight(&self, write_back: &mut WriteBack) -> Result<()> {
+        let rest = write_back.assembler.take().await?;
+        write_back.uncommitted.extend(rest);
+        self.commit_durable(write_back).await
     }
 
     /// The time of the last write, as a look at the file showed it before. Whose clock is late gets the metaserver's time.
@@ -124,30 +128,30 @@ impl SharedFile {
         written_at.map(|at| if is_all { at } else { Nanos(at.0 - 1) })
     }
 
-    async fn commit_durable(&self, leaving: &mut Leaving) -> Result<()> {
-        let (begun, patience) = (Instant::now(), self.client.shared.options.data_deadline);
+    async fn commit_durable(&self, write_back: &mut WriteBack) -> Result<()> {
+        let (begun, timeout) = (Instant::now(), self.client.shared.options.data_deadline);
         let written_at = self.written_at();
-        let mut rest = std::mem::take(&mut leaving.uncommitted);
+        let mut rest = std::mem::take(&mut write_back.uncommitted);
         while !rest.is_empty() {
             let after = rest.split_off(rest.len().min(UNCOMMITTED_MAX));
             let mut some = std::mem::replace(&mut rest, after);
             let mut repeats = 0;
             loop {
                 let mtime = self.time_of(&some, written_at);
-                match self.commit_standing(&some, mtime).await {
+                match self.commit_checked(&some, mtime).await {
                     // Not done, and perhaps done the next time.
-                    Err(error) if is_of_the_moment(&error) && begun.elapsed() < patience => {
+                    Err(error) if is_transient(&error) && begun.elapsed() < timeout => {
                         tokio::time::sleep(PAUSE).await;
                     }
                     // Refused: the session that wrote them was lost, or the members of their groups have changed.
-                    Err(error) if is_outdated(&error) && repeats < REPEATS => {
+                    Err(error) if is_outdated(&error) && repeats < RETRIES_MAX => {
                         tracing::info!(name = self.name, %error, "what was not committed is written again");
                         repeats += 1;
                         some = self.write_again(&ranges(&some)).await?;
                     }
                     // The session ended before the answer came. The same bytes at the same place once more do no harm.
                     Err(error)
-                        if error.code == Code::UnknownOutcome && begun.elapsed() < patience =>
+                        if error.code == Code::UnknownOutcome && begun.elapsed() < timeout =>
                     {
                         tracing::info!(name = self.name, %error, "what may be committed is written again");
                         self.handle_unknown_outcome();
@@ -186,14 +190,14 @@ impl SharedFile {
     /// harm when it is done again.
     pub(super) async fn commit_with(
         &self,
-        leaving: &mut Leaving,
+        write_back: &mut WriteBack,
         client: &Client,
         sets: &[SetAttr],
     ) -> Result<Option<Attr>> {
-        self.hand_on(leaving, 1).await?;
-        let rest = leaving.assembler.take().await?;
-        leaving.uncommitted.extend(rest);
-        let some = &leaving.uncommitted;
+        self.send(write_back, 1).await?;
+        let rest = write_back.assembler.take().await?;
+        write_back.uncommitted.extend(rest);
+        let some = &write_back.uncommitted;
         let has_size = sets.iter().any(|set| set.size.is_some());
         if some.is_empty() || some.len() > UNCOMMITTED_MAX || has_size {
             return Ok(None);
@@ -214,7 +218,7 @@ impl SharedFile {
             expectations: Vec::new(),
             ops: iter::once(bytes).chain(sets).collect(),
         };
-        let Ok((session, None)) = self.standing().await else {
+        let Ok((session, None)) = self.commit_session().await else {
             return Ok(None);
         };
         let replies = match client.mutate_in(Some(session), all).await {
@@ -228,7 +232,7 @@ impl SharedFile {
                 return Ok(None);
             }
         };
-        let some = std::mem::take(&mut leaving.uncommitted);
+        let some = std::mem::take(&mut write_back.uncommitted);
         self.handle_committed(&some);
         self.fewer.notify_waiters();
         match replies.into_iter().last() {
@@ -245,7 +249,7 @@ impl SharedFile {
         let mut assembler = Assembler::new(self.client.shared.data.clone());
         for range in ranges {
             assembler.end_range().await?;
-            let pieces = self.state().dirty.leaving(range);
+            let pieces = self.state().dirty.in_flight(range);
             let len: usize = pieces.iter().map(|(_, bytes)| bytes.len()).sum();
             if len as u64 != range.end - range.start {
                 let text = format!("{}: bytes that are not committed were not kept", self.name);
@@ -258,17 +262,17 @@ impl SharedFile {
         assembler.take().await
     }
 
-    /// Commits everything that was written before. After an error as [`SharedFile::hand_on`].
-    pub(super) async fn commit_all(&self, leaving: &mut Leaving) -> Result<()> {
+    /// Commits everything that was written before. After an error as [`SharedFile::send`].
+    pub(super) async fn commit_all(&self, write_back: &mut WriteBack) -> Result<()> {
         self.change(|state| {
             if let Some((first, ..)) = &mut state.written {
                 // What comes from now on counts from now on.
                 *first = Instant::now();
             }
         });
-        self.hand_on(leaving, 1).await?;
-        self.commit_later(leaving).await?;
-        self.commit_leaving(leaving).await?;
+        self.send(write_back, 1).await?;
+        self.commit_deferred(write_back).await?;
+        self.commit_in_flight(write_back).await?;
         self.commit_appended().await;
         Ok(())
     }
@@ -292,7 +296,7 @@ fn len_of(written: &[Written]) -> u64 {
 }
 
 /// Whether a commit was not done, since the session has just been lost, others were faster, or nobody leads.
-fn is_of_the_moment(error: &Error) -> bool {
+fn is_transient(error: &Error) -> bool {
     matches!(
         error.code,
         Code::SessionLost | Code::Changed | Code::Unreachable

@@ -27,8 +27,8 @@ const RECENT_MAX: usize = 1 << 13;
 
 /// When something was asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Point {
-    watch: u64,
+pub struct CacheGeneration {
+    stream: u64,
     changed: u64,
 }
 
@@ -70,12 +70,12 @@ pub struct OwnChange {
 
 /// What is known.
 #[derive(Debug, Default)]
-pub struct Known {
+pub struct MetadataCache {
     /// Watches so far; the last one lives while `until` is not over.
-    watch: u64,
+    stream: u64,
     until: Option<Instant>,
     /// This client has changed something, and nobody has said what of this it was: nothing counts until there is another watch.
-    is_doubted: bool,
+    is_in_doubt: bool,
     /// Changes so far, and the number of the last change of each thing that changed lately.
     changed: u64,
     recent: HashMap<u64, u64>,
@@ -86,36 +86,36 @@ pub struct Known {
     names: [HashMap<InodeId, Dir>; 2],
     young_names: usize,
     /// Directories from which this client takes names, by requests that are not answered yet.
-    leaving: HashMap<InodeId, u32>,
+    removing: HashMap<InodeId, u32>,
 }
 
-impl Known {
+impl MetadataCache {
     /// A watch lives, until then at least.
     pub fn handle_opened(&mut self, until: Instant) {
-        self.watch += 1;
+        self.stream += 1;
         self.until = Some(until);
-        self.is_doubted = false;
+        self.is_in_doubt = false;
     }
 
     /// What this client has changed is not known: nothing else is either, as long as there is no other watch.
-    pub fn handle_doubted(&mut self) {
-        self.is_doubted = true;
+    pub fn handle_in_doubt(&mut self) {
+        self.is_in_doubt = true;
     }
 
     /// Names are about to be taken from directories.
-    pub fn handle_leaving(&mut self, dirs: &[InodeId]) {
+    pub fn begin_removal(&mut self, dirs: &[InodeId]) {
         for dir in dirs {
-            *self.leaving.entry(*dir).or_default() += 1;
+            *self.removing.entry(*dir).or_default() += 1;
         }
     }
 
     /// That was answered, or nobody waits for it any more.
-    pub fn handle_left(&mut self, dirs: &[InodeId]) {
+    pub fn end_removal(&mut self, dirs: &[InodeId]) {
         for dir in dirs {
-            if let Some(requests) = self.leaving.get_mut(dir) {
+            if let Some(requests) = self.removing.get_mut(dir) {
                 *requests -= 1;
                 if *requests == 0 {
-                    self.leaving.remove(dir);
+                    self.removing.remove(dir);
                 }
             }
         }
@@ -145,23 +145,23 @@ impl Known {
     }
 
     /// Now, if what is asked for from now on can be kept.
-    pub fn point(&self, now: Instant) -> Option<Point> {
+    pub fn generation(&self, now: Instant) -> Option<CacheGeneration> {
         self.until
-            .filter(|until| now < *until && !self.is_doubted)?;
-        Some(Point {
-            watch: self.watch,
+            .filter(|until| now < *until && !self.is_in_doubt)?;
+        Some(CacheGeneration {
+            stream: self.stream,
             changed: self.changed,
         })
     }
 
     /// The number of the watch, if there is one.
-    pub fn watch(&self, now: Instant) -> Option<u64> {
-        self.point(now).map(|point| point.watch)
+    pub fn stream_id(&self, now: Instant) -> Option<u64> {
+        self.generation(now).map(|generation| generation.stream)
     }
 
     /// Whether a point is of the watch that there is now.
-    pub fn is_of_this_watch(&self, point: Point) -> bool {
-        self.until.is_some() && point.watch == self.watch
+    pub fn is_current_stream(&self, generation: CacheGeneration) -> bool {
+        self.until.is_some() && generation.stream == self.stream
     }
 
     fn key(&self, inode: InodeId, name: Option<&[u8]>) -> u64 {
@@ -169,8 +169,8 @@ impl Known {
     }
 
     /// Whether something has not changed since a point.
-    fn is_fresh(&self, since: Point, key: u64) -> bool {
-        since.watch == self.watch
+    fn is_fresh(&self, since: CacheGeneration, key: u64) -> bool {
+        since.stream == self.stream
             && since.changed >= self.forgotten
             && self
                 .recent
@@ -179,21 +179,26 @@ impl Known {
     }
 
     /// Whether an inode is as it was at a point; `None` if nobody would have told.
-    pub fn is_unchanged(&self, since: Point, inode: InodeId, now: Instant) -> Option<bool> {
-        self.point(now)
-            .filter(|now| now.watch == since.watch)
+    pub fn is_unchanged(
+        &self,
+        since: CacheGeneration,
+        inode: InodeId,
+        now: Instant,
+    ) -> Option<bool> {
+        self.generation(now)
+            .filter(|now| now.stream == since.stream)
             .map(|_| self.is_fresh(since, self.key(inode, None)))
     }
 
     /// The attributes of an inode.
     pub fn attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
-        self.point(now)?;
+        self.generation(now)?;
         self.attrs.iter().find_map(|attrs| attrs.get(&inode))
     }
 
     /// What a name leads to: `Some(None)` if it is known that there is nothing.
     pub fn name(&self, parent: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
-        self.point(now)?;
+        self.generation(now)?;
         self.names
             .iter()
             .find_map(|dirs| dirs.get(&parent)?.names.get(name).copied())
@@ -206,8 +211,8 @@ impl Known {
     }
 
     /// Whether all names in a directory are known: one that is not is not there.
-    pub fn is_whole(&self, dir: InodeId, now: Instant) -> bool {
-        if self.leaving.contains_key(&dir) {
+    pub fn is_complete(&self, dir: InodeId, now: Instant) -> bool {
+        if self.removing.contains_key(&dir) {
             return false;
         }
         let known = self.names.iter().filter_map(|dirs| dirs.get(&dir));
@@ -219,7 +224,7 @@ impl Known {
     /// What is in a directory, in the order of the names, if all of it is known with its attributes and it is at most so much.
     pub fn entries(&self, dir: InodeId, at_most: usize, now: Instant) -> Option<Vec<DirEntry>> {
         let is_short = self.attr(dir, now)?.size <= at_most as u64;
-        if !is_short || !self.is_whole(dir, now) {
+        if !is_short || !self.is_complete(dir, now) {
             return None;
         }
         let known = self.names.iter().filter_map(|dirs| dirs.get(&dir));
@@ -313,13 +318,13 @@ impl Known {
 
     /// An answer shows these things, to a question that was asked at a point, if there was a watch then. Returns what this client itself has changed
     /// with it, and the names that are not known any more since there are too many.
-    pub fn handle_answer(
+    pub fn handle_reply(
         &mut self,
-        asked: Option<Point>,
+        sent_at: Option<CacheGeneration>,
         shown: &[Shown<'_>],
         watched: &Watched,
     ) -> (Vec<OwnChange>, Names) {
-        let Some(asked) = asked.filter(|asked| self.is_of_this_watch(*asked)) else {
+        let Some(sent_at) = sent_at.filter(|sent_at| self.is_current_stream(*sent_at)) else {
             self.handle_changed(&watched.here);
             let inodes = watched.here.inodes.iter();
             let own = inodes.map(|inode| OwnChange {
@@ -343,7 +348,7 @@ impl Known {
         let is_changed_here = |name: (InodeId, &[u8])| names_have(&watched.here, name);
         // What is kept, by what was known when it was asked for.
         let (mut attrs, mut names) = (Vec::new(), Vec::new());
-        let is_as_asked = |parent, name| self.is_fresh(asked, self.key(parent, Some(name)));
+        let is_as_asked = |parent, name| self.is_fresh(sent_at, self.key(parent, Some(name)));
         for thing in shown {
             match *thing {
                 Shown::Inode(_, Some(attr)) => attrs.push(attr),
@@ -381,7 +386,7 @@ impl Known {
             .into_iter()
             .map(|(inode, before)| (inode, before, first(inode)))
             .collect();
-        attrs.retain(|attr| self.is_fresh(asked, self.key(attr.inode, None)));
+        attrs.retain(|attr| self.is_fresh(sent_at, self.key(attr.inode, None)));
         self.handle_changed(&watched.here);
         let mut gone = Names::new();
         for attr in attrs {

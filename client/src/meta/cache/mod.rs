@@ -3,10 +3,10 @@
 
 mod entries;
 
-pub use entries::{Known, Names, OwnChange, Point};
+pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
 
 use crate::meta::MetaLink;
-use crate::transport::{Peer, WatchStream};
+use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{WATCH_LEASE, WATCH_PING_EVERY};
@@ -24,21 +24,21 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
 /// A leader that does not take a watch within this is asked again, or another one.
-const OPENED_WITHIN: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Pause before a watch is opened again.
-const AGAIN_AFTER: Duration = Duration::from_millis(50);
+const REOPEN_AFTER: Duration = Duration::from_millis(50);
 
 /// Changes that are being handed on at a time.
-const HANDED_ON_MAX: usize = 1_024;
+const IN_FLIGHT_MAX: usize = 1_024;
 
-/// What a [`Watcher`] does.
-pub type Doing<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
+/// What a [`InvalidationHandler`] does.
+pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
 /// Who lets others believe what this client was told, as a mount does the kernel, and takes it back.
-pub trait Watcher: Send + Sync + 'static {
+pub trait InvalidationHandler: Send + Sync + 'static {
     /// Others have changed this. They are answered when this has ended.
-    fn changed(&self, changes: Changes) -> Doing<'_>;
+    fn changed(&self, changes: Changes) -> BoxFuture<'_>;
 
     /// This client has changed these inodes, by whatever request; to be done before that is answered, and short.
     fn changed_here(&self, inodes: &[OwnChange]);
@@ -47,111 +47,116 @@ pub trait Watcher: Send + Sync + 'static {
     fn forgotten(&self, names: Names);
 
     /// Anything may have changed: there is no watch any more. These are the names that were known.
-    fn all_changed(&self, names: Names) -> Doing<'_>;
+    fn all_changed(&self, names: Names) -> BoxFuture<'_>;
 }
 
 /// The watch of a client.
 #[derive(Default)]
-pub struct Watch {
-    known: RwLock<Known>,
-    watcher: OnceLock<Arc<dyn Watcher>>,
+pub struct SharedCache {
+    entries: RwLock<MetadataCache>,
+    handler: OnceLock<Arc<dyn InvalidationHandler>>,
     /// Whether there is one: most clients have none.
-    is_wanted: AtomicBool,
+    is_enabled: AtomicBool,
     /// Wakes the keeper when an answer shows that the leader does not know the watch, or did not come.
     unknown: Notify,
 }
 
 /// A change that this client has asked for. What it changed here its answer says alone: if that is not taken up before this is
 /// dropped, nothing that is known counts any more.
-pub(crate) struct Asked<'a> {
-    watch: &'a Watch,
+pub(crate) struct PendingRequest<'a> {
+    cache: &'a SharedCache,
     /// It may have been carried out.
     pub is_sent: bool,
     /// The directories that it takes names from.
     left: Vec<InodeId>,
 }
 
-impl Asked<'_> {
+impl PendingRequest<'_> {
     /// It is about to be sent, perhaps again.
     pub fn handle_sent(&mut self, body: &MetaBody) {
         let MetaBody::Mutate { op, .. } = body else {
             return;
         };
         self.is_sent = true;
-        if self.left.is_empty() && self.watch.is_wanted.load(Ordering::Relaxed) {
+        if self.left.is_empty() && self.cache.is_enabled.load(Ordering::Relaxed) {
             self.left = left_by_op(op);
             if !self.left.is_empty() {
-                self.watch.change().handle_leaving(&self.left);
+                self.cache.entries_mut().begin_removal(&self.left);
             }
         }
     }
 }
 
-impl Drop for Asked<'_> {
+impl Drop for PendingRequest<'_> {
     fn drop(&mut self) {
         if !self.left.is_empty() {
-            self.watch.change().handle_left(&self.left);
+            self.cache.entries_mut().end_removal(&self.left);
         }
-        if self.is_sent && self.watch.point().is_some() {
-            self.watch.doubt();
+        if self.is_sent && self.cache.generation().is_some() {
+            self.cache.mark_in_doubt();
         }
     }
 }
 
-impl Watch {
+impl SharedCache {
     /// What is known, as long as this is held: what others change meanwhile is taken note of afterwards. Not to be held for
     /// long, or across an await.
-    pub fn known(&self) -> RwLockReadGuard<'_, Known> {
-        self.known.read().expect("nobody panics with this lock")
+    pub fn entries(&self) -> RwLockReadGuard<'_, MetadataCache> {
+        self.entries.read().expect("nobody panics with this lock")
     }
 
-    fn change(&self) -> RwLockWriteGuard<'_, Known> {
-        self.known.write().expect("nobody panics with this lock")
+    fn entries_mut(&self) -> RwLockWriteGuard<'_, MetadataCache> {
+        self.entries.write().expect("nobody panics with this lock")
     }
 
     /// To be asked before something is asked for: whether the answer can be kept.
-    pub fn point(&self) -> Option<Point> {
-        match self.is_wanted.load(Ordering::Relaxed) {
-            true => self.known().point(Instant::now()),
+    pub fn generation(&self) -> Option<CacheGeneration> {
+        match self.is_enabled.load(Ordering::Relaxed) {
+            true => self.entries().generation(Instant::now()),
             false => None,
         }
     }
 
     /// Something is about to be asked for, perhaps several times.
-    pub(crate) fn asked(&self) -> Asked<'_> {
-        Asked {
-            watch: self,
+    pub(crate) fn begin_request(&self) -> PendingRequest<'_> {
+        PendingRequest {
+            cache: self,
             is_sent: false,
             left: Vec::new(),
         }
     }
 
     /// It is not known what this client has changed: nothing counts until there is another watch.
-    fn doubt(&self) {
-        self.change().handle_doubted();
+    fn mark_in_doubt(&self) {
+        self.entries_mut().handle_in_doubt();
         self.unknown.notify_one();
     }
 
     /// The attributes of an inode, if they are known.
     pub fn attr(&self, inode: InodeId) -> Option<Attr> {
-        self.point()?;
-        self.known().attr(inode, Instant::now()).cloned()
+        self.generation()?;
+        self.entries().attr(inode, Instant::now()).cloned()
     }
 
     /// Whether an inode is as it was at a point; `None` if nobody would have told.
-    pub fn is_unchanged(&self, since: Option<Point>, inode: InodeId) -> Option<bool> {
-        self.known().is_unchanged(since?, inode, Instant::now())
+    pub fn is_unchanged(&self, since: Option<CacheGeneration>, inode: InodeId) -> Option<bool> {
+        self.entries().is_unchanged(since?, inode, Instant::now())
     }
 
     /// Keeps what an answer shows, if it was asked for while there was a watch; what it changed is to be known in any case: the
     /// metaserver may have known of the watch before we did.
-    pub(crate) fn handle_answer(&self, asked: Option<Point>, body: &MetaBody, answer: &MetaAnswer) {
-        if !self.is_wanted.load(Ordering::Relaxed) {
+    pub(crate) fn handle_reply(
+        &self,
+        sent_at: Option<CacheGeneration>,
+        body: &MetaBody,
+        answer: &MetaAnswer,
+    ) {
+        if !self.is_enabled.load(Ordering::Relaxed) {
             return;
         }
         let Some(watched) = &answer.watched else {
-            if asked.is_some_and(|asked| self.known().is_of_this_watch(asked)) {
-                self.doubt();
+            if sent_at.is_some_and(|sent_at| self.entries().is_current_stream(sent_at)) {
+                self.mark_in_doubt();
             }
             return;
         };
@@ -164,45 +169,45 @@ impl Watch {
         if shown.is_empty() && *watched == Watched::default() {
             return;
         }
-        let (own, gone) = self.change().handle_answer(asked, &shown, watched);
-        let Some(watcher) = self.watcher.get() else {
+        let (own, gone) = self.entries_mut().handle_reply(sent_at, &shown, watched);
+        let Some(handler) = self.handler.get() else {
             return;
         };
         if !own.is_empty() {
-            watcher.changed_here(&own);
+            handler.changed_here(&own);
         }
         if !gone.is_empty() {
-            watcher.forgotten(gone);
+            handler.forgotten(gone);
         }
     }
 }
 
 /// Keeps a watch for as long as it runs. Cancel-safe.
-pub(crate) async fn keep(meta: Arc<MetaLink>, watcher: Arc<dyn Watcher>) {
-    let watch = &meta.watch;
-    if watch.watcher.set(watcher.clone()).is_err() {
+pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
+    let cache = &meta.cache;
+    if cache.handler.set(handler.clone()).is_err() {
         tracing::warn!("a client is watched by one alone: the second one hears nothing");
         return;
     }
-    watch.is_wanted.store(true, Ordering::Relaxed);
+    cache.is_enabled.store(true, Ordering::Relaxed);
     loop {
         let peer = meta.leader();
         let ended = tokio::select! {
-            ended = follow(&meta, &watcher, &peer) => ended,
+            ended = follow(&meta, &handler, &peer) => ended,
             () = meta.turned_from(&peer) => Ok(()),
-            () = watch.unknown.notified() => Ok(()),
+            () = cache.unknown.notified() => Ok(()),
         };
         if let Err(error) = ended {
             tracing::debug!(server = %peer.server, %error, "nobody tells of changes");
         }
         let names = {
-            let mut known = watch.change();
-            known.until().map(|_| known.handle_lost())
+            let mut entries = cache.entries_mut();
+            entries.until().map(|_| entries.handle_lost())
         };
         if let Some(names) = names {
-            watcher.all_changed(names).await;
+            handler.all_changed(names).await;
         }
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(REOPEN_AFTER).await;
         // Whoever leads now is found by whoever asks something: nobody else may do so for long.
         if let Err(error) = meta.find_leader().await {
             tracing::debug!(%error, "nobody leads");
@@ -215,9 +220,13 @@ fn lost(why: &str) -> Error {
 }
 
 /// Watches at one metaserver until that ends.
-async fn follow(meta: &MetaLink, watcher: &Arc<dyn Watcher>, peer: &Peer) -> Result<()> {
+async fn follow(
+    meta: &MetaLink,
+    handler: &Arc<dyn InvalidationHandler>,
+    peer: &Peer,
+) -> Result<()> {
     let opened = async {
-        let mut stream = meta.open_watch(peer).await?;
+        let mut stream = meta.open_invalidation_stream(peer).await?;
         let asked_at = Instant::now();
         stream.sink.send(PushReply::Ping(0)).await?;
         match stream.source.next().await? {
@@ -225,17 +234,19 @@ async fn follow(meta: &MetaLink, watcher: &Arc<dyn Watcher>, peer: &Peer) -> Res
             _ => Err(Error::malformed("a watch began with something else")),
         }
     };
-    let opened = tokio::time::timeout(OPENED_WITHIN, opened).await;
+    let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
     let (stream, asked_at) = opened.map_err(|_| lost("the watch was not opened in time"))??;
-    let WatchStream {
+    let InvalidationStream {
         mut sink,
         mut source,
     } = stream;
-    meta.watch.change().handle_opened(asked_at + WATCH_LEASE);
+    meta.cache
+        .entries_mut()
+        .handle_opened(asked_at + WATCH_LEASE);
     tracing::debug!(server = %peer.server, "the metaserver tells of changes");
 
-    let (hand_on, mut handed_on) = mpsc::channel::<(u64, JoinHandle<()>)>(HANDED_ON_MAX);
-    let (say, mut said) = mpsc::channel(HANDED_ON_MAX);
+    let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
+    let (ack, mut acks) = mpsc::channel(IN_FLIGHT_MAX);
     let pings = std::sync::Mutex::new(VecDeque::from([(0, asked_at)]));
     let pings = || pings.lock().expect("nobody panics with this lock");
     let reading = async {
@@ -247,26 +258,28 @@ async fn follow(meta: &MetaLink, watcher: &Arc<dyn Watcher>, peer: &Peer) -> Res
                         pings.pop_front();
                     }
                     if let Some((_, asked_at)) = pings.front().filter(|(ping, _)| *ping == number) {
-                        meta.watch.change().handle_alive(*asked_at + WATCH_LEASE);
+                        meta.cache
+                            .entries_mut()
+                            .handle_alive(*asked_at + WATCH_LEASE);
                     }
                 }
                 Push::Changed { number, changes } => {
                     // First here: whatever is answered from now on does not say that it was told.
-                    meta.watch.change().handle_changed(&changes);
-                    let watcher = Arc::clone(watcher);
-                    let told = tokio::spawn(async move { watcher.changed(changes).await });
-                    let handed_on = hand_on.send((number, told)).await;
-                    handed_on.map_err(|_| lost("nobody waits for changes"))?;
+                    meta.cache.entries_mut().handle_changed(&changes);
+                    let handler = Arc::clone(handler);
+                    let task = tokio::spawn(async move { handler.changed(changes).await });
+                    let dispatched = dispatch.send((number, task)).await;
+                    dispatched.map_err(|_| lost("nobody waits for changes"))?;
                 }
             }
         }
     };
     let acknowledging = async {
-        while let Some((number, told)) = handed_on.recv().await {
-            told.await
+        while let Some((number, task)) = dispatched.recv().await {
+            task.await
                 .map_err(|error| Error::bug("a change was not handed on").with_source(error))?;
-            let said = say.send(PushReply::Told(number)).await;
-            said.map_err(|_| lost("the watch is not written to"))?;
+            let acks = ack.send(PushReply::Told(number)).await;
+            acks.map_err(|_| lost("the watch is not written to"))?;
         }
         Ok(())
     };
@@ -277,7 +290,7 @@ async fn follow(meta: &MetaLink, watcher: &Arc<dyn Watcher>, peer: &Peer) -> Res
             loop {
                 tokio::select! {
                     biased;
-                    Some(reply) = said.recv() => sink.send(reply).await?,
+                    Some(reply) = acks.recv() => sink.send(reply).await?,
                     _ = due.tick() => break,
                 }
             }
@@ -288,7 +301,7 @@ async fn follow(meta: &MetaLink, watcher: &Arc<dyn Watcher>, peer: &Peer) -> Res
     };
     let leased = async {
         loop {
-            let until = meta.watch.known().until();
+            let until = meta.cache.entries().until();
             match until {
                 Some(until) if until > Instant::now() => {
                     tokio::time::sleep_until(until.into()).await
@@ -311,17 +324,17 @@ mod tests {
 
     #[test]
     fn nothing_counts_after_a_change_whose_answer_did_not_come() {
-        let watch = Watch::default();
-        watch.is_wanted.store(true, Ordering::Relaxed);
+        let cache = SharedCache::default();
+        cache.is_enabled.store(true, Ordering::Relaxed);
         let until = Instant::now() + Duration::from_secs(60);
-        watch.change().handle_opened(until);
-        let mut asked = watch.asked();
-        asked.is_sent = true;
+        cache.entries_mut().handle_opened(until);
+        let mut sent_at = cache.begin_request();
+        sent_at.is_sent = true;
         // Its answer came.
-        asked.is_sent = false;
-        drop(asked);
-        assert!(watch.point().is_some());
-        watch.asked().is_sent = true;
-        assert_eq!(watch.point(), None);
+        sent_at.is_sent = false;
+        drop(sent_at);
+        assert!(cache.generation().is_some());
+        cache.begin_request().is_sent = true;
+        assert_eq!(cache.generation(), None);
     }
 }

@@ -6,7 +6,7 @@ pub mod ranges;
 
 use self::core::{Core, Full, Ticket};
 use self::ranges::{OpenChunk, Ranges};
-use crate::meta::tokens::Asking;
+use crate::meta::tokens::Credentials;
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId};
@@ -287,7 +287,7 @@ impl Sessions {
     /// before there was an answer, and it may have been done.
     pub async fn mutate<'a>(
         &self,
-        asking: impl Into<Asking<'a>>,
+        asking: impl Into<Credentials<'a>>,
         op: Op,
         deadline: Instant,
     ) -> Result<OpReply> {
@@ -302,7 +302,7 @@ impl Sessions {
     pub async fn mutate_in<'a>(
         &self,
         only: Option<SessionId>,
-        asking: impl Into<Asking<'a>>,
+        asking: impl Into<Credentials<'a>>,
         op: Op,
         deadline: Instant,
     ) -> Result<(SessionId, OpReply)> {

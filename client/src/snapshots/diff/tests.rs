@@ -3,7 +3,7 @@
 use super::*;
 use crate::client::Options;
 use crate::config::client_file::{ClientFile, MetaAddress};
-use crate::transport::{Peer, Pending, ReadStream, Transport, WatchStream, WriteStream};
+use crate::transport::{InvalidationStream, Peer, Pending, ReadStream, Transport, WriteStream};
 use quarry_common::ids::{ClusterId, ServerId, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::time::Nanos;
@@ -139,7 +139,7 @@ impl Transport for Fake {
         Box::pin(async { Ok(answer) })
     }
 
-    fn watch(&self, _: &Peer) -> Pending<'_, WatchStream> {
+    fn watch(&self, _: &Peer) -> Pending<'_, InvalidationStream> {
         unreachable()
     }
 

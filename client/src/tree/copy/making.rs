@@ -112,7 +112,7 @@ impl Context {
         }
         if is_new && self.keep == Keep::All {
             // What is made in it would have them as well.
-            self.client.disinherit(&there).await?;
+            self.client.remove_inherited_acls(&there).await?;
         }
         let (lists, xattrs) = without_lists(self.xattrs(attr).await?);
         let set = set_xattrs(&self.client, there.inode, xattrs).await;
@@ -520,7 +520,7 @@ impl Context {
     async fn keep_as(&self, copy: &Attr, attr: &Attr, xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
         let inherits = copy.has_acl && !attr.has_acl;
         if inherits {
-            self.client.disinherit(copy).await?;
+            self.client.remove_inherited_acls(copy).await?;
         }
         let is_other = owner_of(copy) != owner_of(attr);
         let is_given =

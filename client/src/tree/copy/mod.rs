@@ -60,7 +60,7 @@ pub async fn copy_file(
             true => transfer.copy_of(client.view(), attr.inode),
             false => None,
         };
-        let present = client.present();
+        let present = client.live();
         let place = match attr.kind {
             FileKind::File => present.resolve_through(to).await?,
             _ => present.resolve_parent(to).await?,
@@ -110,7 +110,7 @@ pub async fn copy_tree(
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
     let context = Arc::new(Context {
-        client: client.present(),
+        client: client.live(),
         source: client.clone(),
         transfer: transfer.clone(),
         keep,

@@ -39,20 +39,20 @@ fn here(here: Changes) -> Watched {
 }
 
 struct World {
-    known: Known,
+    known: MetadataCache,
     now: Instant,
 }
 
 impl World {
     fn new() -> World {
-        let (mut known, now) = (Known::default(), Instant::now());
-        assert_eq!(known.point(now), None, "there is no watch");
+        let (mut known, now) = (MetadataCache::default(), Instant::now());
+        assert_eq!(known.generation(now), None, "there is no watch");
         known.handle_opened(now + Duration::from_secs(1));
         World { known, now }
     }
 
-    fn point(&self) -> Point {
-        self.known.point(self.now).unwrap()
+    fn generation(&self) -> CacheGeneration {
+        self.known.generation(self.now).unwrap()
     }
 
     fn version(&self) -> Option<u64> {
@@ -65,8 +65,13 @@ impl World {
         found.map(|inode| inode.map(|inode| inode.0))
     }
 
-    fn answer(&mut self, asked: Point, shown: &[Shown<'_>], watched: &Watched) -> Vec<OwnChange> {
-        self.known.handle_answer(Some(asked), shown, watched).0
+    fn answer(
+        &mut self,
+        sent_at: CacheGeneration,
+        shown: &[Shown<'_>],
+        watched: &Watched,
+    ) -> Vec<OwnChange> {
+        self.known.handle_reply(Some(sent_at), shown, watched).0
     }
 }
 
@@ -79,20 +84,23 @@ fn an_answer_that_was_on_its_way_when_others_changed_something_is_not_kept() {
         Shown::Name(DIR, b"a", Some(FILE)),
         Shown::Name(DIR, b"b", None),
     ];
-    let asked = world.point();
+    let sent_at = world.generation();
     world.known.handle_changed(&inode());
-    world.answer(asked, &shown, &Watched::default());
+    world.answer(sent_at, &shown, &Watched::default());
     assert_eq!(world.version(), None);
     assert_eq!(world.leads_to("a"), Some(Some(7)));
     assert_eq!(world.leads_to("b"), Some(None), "there is none");
     assert_eq!(world.leads_to("c"), None);
-    let asked = world.point();
-    assert_eq!(world.known.is_unchanged(asked, FILE, world.now), Some(true));
+    let sent_at = world.generation();
+    assert_eq!(
+        world.known.is_unchanged(sent_at, FILE, world.now),
+        Some(true)
+    );
     let since = Watched {
         since: names(&["a"]),
         ..Watched::default()
     };
-    world.answer(asked, &shown, &since);
+    world.answer(sent_at, &shown, &since);
     assert_eq!(world.version(), Some(1));
     assert_eq!(world.leads_to("a"), None);
     world.known.handle_changed(&names(&["b"]));
@@ -107,8 +115,8 @@ fn nothing_is_known_after_the_lease_or_without_a_watch() {
         Shown::Inode(FILE, Some(&attr)),
         Shown::Name(DIR, b"a", Some(FILE)),
     ];
-    let asked = world.point();
-    world.answer(asked, &shown, &Watched::default());
+    let sent_at = world.generation();
+    world.answer(sent_at, &shown, &Watched::default());
     world.now += Duration::from_secs(1);
     assert_eq!((world.version(), world.leads_to("a")), (None, None));
     world.known.handle_alive(world.now + Duration::from_secs(1));
@@ -116,14 +124,14 @@ fn nothing_is_known_after_the_lease_or_without_a_watch() {
     let names = world.known.handle_lost();
     assert_eq!(names, [(DIR, vec![b"a"[..].into()])]);
     world.known.handle_alive(world.now + Duration::from_secs(9));
-    assert_eq!(world.known.point(world.now), None, "an old word");
+    assert_eq!(world.known.generation(world.now), None, "an old word");
     world
         .known
         .handle_opened(world.now + Duration::from_secs(1));
     // Asked while the first one lived.
-    world.answer(asked, &shown, &Watched::default());
+    world.answer(sent_at, &shown, &Watched::default());
     assert_eq!((world.version(), world.leads_to("a")), (None, None));
-    assert_eq!(world.known.is_unchanged(asked, FILE, world.now), None);
+    assert_eq!(world.known.is_unchanged(sent_at, FILE, world.now), None);
 }
 
 #[test]
@@ -131,17 +139,17 @@ fn nothing_is_known_while_it_is_not_known_what_was_changed_here() {
     let mut world = World::new();
     let attr = attr(1);
     let shown = [Shown::Inode(FILE, Some(&attr))];
-    world.answer(world.point(), &shown, &Watched::default());
-    world.known.handle_doubted();
+    world.answer(world.generation(), &shown, &Watched::default());
+    world.known.handle_in_doubt();
     world.known.handle_alive(world.now + Duration::from_secs(1));
     assert_eq!(
-        (world.version(), world.known.point(world.now)),
+        (world.version(), world.known.generation(world.now)),
         (None, None)
     );
     world.known.handle_lost();
     let until = world.now + Duration::from_secs(1);
     world.known.handle_opened(until);
-    world.answer(world.point(), &shown, &Watched::default());
+    world.answer(world.generation(), &shown, &Watched::default());
     assert_eq!(world.version(), Some(1));
 }
 
@@ -149,15 +157,15 @@ fn nothing_is_known_while_it_is_not_known_what_was_changed_here() {
 fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
     let mut world = World::new();
     let (first, second, third) = (attr(1), attr(2), attr(3));
-    let asked = world.point();
+    let sent_at = world.generation();
     world.answer(
-        asked,
+        sent_at,
         &[Shown::Inode(FILE, Some(&first))],
         &Watched::default(),
     );
     let shown = [Shown::Inode(FILE, Some(&second))];
-    let asked = world.point();
-    let own = world.answer(asked, &shown, &here(inode()));
+    let sent_at = world.generation();
+    let own = world.answer(sent_at, &shown, &here(inode()));
     let contents = Some((Version(1), Version(2)));
     let change = OwnChange {
         inode: FILE,
@@ -165,10 +173,10 @@ fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
     };
     assert_eq!((own, world.version()), (vec![change], Some(2)));
     // Somebody else was faster.
-    let asked = world.point();
+    let sent_at = world.generation();
     world.known.handle_changed(&inode());
     let shown = [Shown::Inode(FILE, Some(&third))];
-    assert_eq!(world.answer(asked, &shown, &Watched::default()), []);
+    assert_eq!(world.answer(sent_at, &shown, &Watched::default()), []);
     assert_eq!(world.version(), None);
 }
 
@@ -176,13 +184,13 @@ fn what_a_client_changes_by_itself_stays_known_from_version_to_version() {
 fn what_was_changed_before_the_watch_was_known_is_forgotten_as_well() {
     let mut world = World::new();
     let attr = attr(1);
-    let asked = world.point();
+    let sent_at = world.generation();
     world.answer(
-        asked,
+        sent_at,
         &[Shown::Inode(FILE, Some(&attr))],
         &Watched::default(),
     );
-    let (own, _) = world.known.handle_answer(None, &[], &here(inode()));
+    let (own, _) = world.known.handle_reply(None, &[], &here(inode()));
     assert_eq!((own.len(), world.version()), (1, None));
 }
 
@@ -193,23 +201,23 @@ fn a_name_that_is_moved_leads_where_it_led() {
         Shown::Name(DIR, b"a", Some(InodeId(1))),
         Shown::Name(DIR, b"b", Some(InodeId(2))),
     ];
-    let asked = world.point();
-    world.answer(asked, &led, &Watched::default());
+    let sent_at = world.generation();
+    world.answer(sent_at, &led, &Watched::default());
     let [a, b, c] = [b"a", b"b", b"c"].map(|name| (DIR, &name[..]));
     let moved = |from, to| Shown::Moved { from, to };
     let exchanged = [moved(a, b), moved(b, a)];
-    world.answer(world.point(), &exchanged, &here(names(&["a", "b"])));
+    world.answer(world.generation(), &exchanged, &here(names(&["a", "b"])));
     assert_eq!(world.leads_to("a"), Some(Some(2)));
     assert_eq!(world.leads_to("b"), Some(Some(1)));
-    world.answer(world.point(), &[moved(a, c)], &here(names(&["a"])));
+    world.answer(world.generation(), &[moved(a, c)], &here(names(&["a"])));
     assert_eq!(world.leads_to("a"), None);
     assert_eq!(world.leads_to("c"), Some(Some(2)));
     // Others have put something else there before, of which the word is on its way.
-    let asked = world.point();
-    world.answer(asked, &[moved(c, a)], &here(names(&["a"])));
+    let sent_at = world.generation();
+    world.answer(sent_at, &[moved(c, a)], &here(names(&["a"])));
     assert_eq!(world.leads_to("a"), None);
     // Of what was not known nothing is known afterwards.
-    world.answer(world.point(), &[moved(a, b)], &here(names(&["b"])));
+    world.answer(world.generation(), &[moved(a, b)], &here(names(&["b"])));
     assert_eq!(world.leads_to("b"), None);
 }
 
@@ -219,10 +227,10 @@ fn names_that_are_not_kept_any_more_are_named() {
     let mut gone = 0;
     for number in 0..3 * NAMES_MAX as u32 {
         let name = number.to_be_bytes();
-        let (asked, shown) = (world.point(), [Shown::Name(DIR, &name, None)]);
+        let (sent_at, shown) = (world.generation(), [Shown::Name(DIR, &name, None)]);
         let (_, names) = world
             .known
-            .handle_answer(Some(asked), &shown, &Watched::default());
+            .handle_reply(Some(sent_at), &shown, &Watched::default());
         gone += names.iter().map(|(_, names)| names.len()).sum::<usize>();
     }
     assert_eq!(gone, NAMES_MAX);
@@ -257,22 +265,22 @@ fn changed(changed: &[&str], size: u64) -> Watched {
 #[test]
 fn a_directory_is_known_as_a_whole_while_all_its_names_are() {
     let mut world = World::new();
-    let is_whole = |world: &World| world.known.is_whole(DIR, world.now);
-    assert!(!is_whole(&world));
+    let is_complete = |world: &World| world.known.is_complete(DIR, world.now);
+    assert!(!is_complete(&world));
     let (empty, file) = (dir(0), attr(1));
     let shown = [Shown::Inode(DIR, Some(&empty))];
-    world.answer(world.point(), &shown, &Watched::default());
-    assert!(is_whole(&world));
+    world.answer(world.generation(), &shown, &Watched::default());
+    assert!(is_complete(&world));
     let made = [
         Shown::Name(DIR, b"a", Some(FILE)),
         Shown::Inode(FILE, Some(&file)),
     ];
-    world.answer(world.point(), &made, &changed(&[], 1));
-    assert!(is_whole(&world));
+    world.answer(world.generation(), &made, &changed(&[], 1));
+    assert!(is_complete(&world));
     let [a, b] = [b"a", b"b"].map(|name| (DIR, &name[..]));
     let moved = [Shown::Moved { from: a, to: b }, Shown::Left(a.0, a.1)];
-    world.answer(world.point(), &moved, &changed(&["a"], 1));
-    assert!(is_whole(&world));
+    world.answer(world.generation(), &moved, &changed(&["a"], 1));
+    assert!(is_complete(&world));
     assert_eq!(world.leads_to("a"), Some(None));
     let entries = world.known.entries(DIR, 1, world.now).unwrap();
     assert_eq!(entries.len(), 1);
@@ -280,18 +288,18 @@ fn a_directory_is_known_as_a_whole_while_all_its_names_are() {
     assert_eq!(world.known.entries(DIR, 0, world.now), None, "too many");
     // Others have made something there, of which the word is on its way.
     let removed = [Shown::Name(DIR, b"b", None)];
-    world.answer(world.point(), &removed, &changed(&["b"], 1));
-    assert!(!is_whole(&world));
-    world.answer(world.point(), &made, &Watched::default());
-    assert!(is_whole(&world), "that was all");
+    world.answer(world.generation(), &removed, &changed(&["b"], 1));
+    assert!(!is_complete(&world));
+    world.answer(world.generation(), &made, &Watched::default());
+    assert!(is_complete(&world), "that was all");
     // Its attributes are changed, and the answer does not show them: nobody would tell of new names.
     let inodes = vec![DIR];
     let itself = Changes {
         inodes,
         ..names(&[])
     };
-    world.answer(world.point(), &[], &here(itself));
-    assert!(!is_whole(&world));
+    world.answer(world.generation(), &[], &here(itself));
+    assert!(!is_complete(&world));
 }
 
 #[test]
@@ -299,9 +307,9 @@ fn what_this_client_moved_is_not_believed_where_it_was_though_others_were_faster
     let mut world = World::new();
     let [a, b] = [b"a", b"b"].map(|name| (DIR, &name[..]));
     let led = [Shown::Name(DIR, b"a", Some(FILE))];
-    world.answer(world.point(), &led, &Watched::default());
+    world.answer(world.generation(), &led, &Watched::default());
     let moved = [Shown::Moved { from: a, to: b }, Shown::Left(a.0, a.1)];
-    world.answer(world.point(), &moved, &Watched::default());
+    world.answer(world.generation(), &moved, &Watched::default());
     assert_eq!((world.leads_to("a"), world.leads_to("b")), (None, None));
 }
 
@@ -313,14 +321,14 @@ fn what_others_put_in_the_place_of_what_was_moved_did_not_move() {
     for is_told in [true, false] {
         let mut world = World::new();
         let led = [Shown::Name(a.0, a.1, Some(old))];
-        world.answer(world.point(), &led, &Watched::default());
+        world.answer(world.generation(), &led, &Watched::default());
         // It is moved, others make another one in its place, and that is looked up before the answer comes.
-        let asked = world.point();
+        let sent_at = world.generation();
         if is_told {
             world.known.handle_changed(&names(&["a"]));
         }
         let found = [Shown::Name(a.0, a.1, Some(new))];
-        world.answer(world.point(), &found, &Watched::default());
+        world.answer(world.generation(), &found, &Watched::default());
         let watched = Watched {
             here: names(&["a"]),
             since: match is_told {
@@ -329,7 +337,7 @@ fn what_others_put_in_the_place_of_what_was_moved_did_not_move() {
             },
             ..Watched::default()
         };
-        world.answer(asked, &moved, &watched);
+        world.answer(sent_at, &moved, &watched);
         assert_eq!(world.leads_to("b"), None, "{is_told}");
     }
 }
@@ -343,19 +351,19 @@ fn a_directory_from_which_a_name_is_being_taken_is_not_whole() {
         size,
         ..Attr::default()
     };
-    let (here, asked) = (dir(1), world.point());
+    let (here, sent_at) = (dir(1), world.generation());
     let shown = [
         Shown::Inode(DIR, Some(&here)),
         Shown::Name(DIR, b"old", Some(FILE)),
     ];
     let nothing = Watched::default();
-    world.known.handle_answer(Some(asked), &shown, &nothing);
-    assert!(world.known.is_whole(DIR, world.now));
+    world.known.handle_reply(Some(sent_at), &shown, &nothing);
+    assert!(world.known.is_complete(DIR, world.now));
     // It is gone, which nobody has said yet, and another one is there, of which only the directory tells.
-    world.known.handle_leaving(&[DIR, DIR]);
-    assert!(!world.known.is_whole(DIR, world.now));
-    world.known.handle_left(&[DIR]);
-    assert!(!world.known.is_whole(DIR, world.now));
-    world.known.handle_left(&[DIR]);
-    assert!(world.known.is_whole(DIR, world.now));
+    world.known.begin_removal(&[DIR, DIR]);
+    assert!(!world.known.is_complete(DIR, world.now));
+    world.known.end_removal(&[DIR]);
+    assert!(!world.known.is_complete(DIR, world.now));
+    world.known.end_removal(&[DIR]);
+    assert!(world.known.is_complete(DIR, world.now));
 }

@@ -16,12 +16,12 @@ const AHEAD_LEN_MAX: u64 = 32 << 20;
 /// A link that moved less since the last look does not move: acknowledgements, signs of life, what is sent again.
 const MOVED_LEN_MIN: u64 = 64 << 10;
 
-/// What is awaited, if it comes within `patience`, or later over a link that is slow but moves. `moved` counts the bytes
+/// What is awaited, if it comes within `stall_timeout`, or later over a link that is slow but moves. `moved` counts the bytes
 /// that went over the link.
 ///
 /// What is awaited is dropped when it is too late.
-pub async fn in_time<T>(
-    patience: Duration,
+pub async fn with_stall_timeout<T>(
+    stall_timeout: Duration,
     moved: impl Fn() -> u64,
     awaited: impl Future<Output = T>,
 ) -> Option<T> {
@@ -29,13 +29,13 @@ pub async fn in_time<T>(
     let (begun, first) = (Instant::now(), moved());
     let mut last = first;
     loop {
-        if let Ok(done) = timeout(patience, &mut awaited).await {
+        if let Ok(done) = timeout(stall_timeout, &mut awaited).await {
             return Some(done);
         }
         let now = moved();
         let stands_still = now.saturating_sub(last) < MOVED_LEN_MIN;
         let had_its_turn = now.saturating_sub(first) >= AHEAD_LEN_MAX;
-        if stands_still || had_its_turn || begun.elapsed() + patience > SLOW_MAX {
+        if stands_still || had_its_turn || begun.elapsed() + stall_timeout > SLOW_MAX {
             return None;
         }
         last = now;
@@ -51,7 +51,10 @@ mod tests {
         let begun = Instant::now();
         let moved = || begun.elapsed().as_millis() as u64 * rate / 1_000;
         let never = std::future::pending::<()>();
-        assert_eq!(in_time(Duration::from_secs(10), moved, never).await, None);
+        assert_eq!(
+            with_stall_timeout(Duration::from_secs(10), moved, never).await,
+            None
+        );
         begun.elapsed()
     }
 
@@ -77,7 +80,7 @@ mod tests {
             tokio::time::sleep(Duration::from_secs(45)).await;
             7
         };
-        let came = in_time(Duration::from_secs(4), moved, late).await;
+        let came = with_stall_timeout(Duration::from_secs(4), moved, late).await;
         assert_eq!((came, begun.elapsed().as_secs()), (Some(7), 45));
     }
 }
