@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::client::publish::is_upload_retryable;
+use crate::client::snapshots::SnapshotSelector;
 use crate::data::budget::MemoryPermit;
 use crate::file::{SequentialReader, SharedFile};
 use crate::meta::atime::ReadTimes;
@@ -9,7 +10,6 @@ use crate::meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
 use crate::meta::quorum_probe::{ProbeResult, Role};
-use crate::snapshots::SnapshotSelector;
 use crate::tree::{Transfer, TransferEvent};
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};

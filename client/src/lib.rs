@@ -15,14 +15,16 @@ mod snapshots;
 pub mod transport;
 mod tree;
 
+pub use client::Client;
 pub use client::dir::Dir;
 pub use client::escape::escaped;
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::publish::{PublishOptions, is_upload_retryable};
+pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::undelete::Undeleted;
 pub use client::usage::Usage;
-pub use client::{Client, Options};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
+pub use config::options::Options;
 pub use data::budget::MemoryPermit;
 pub use deprecated::*;
 pub use file::progress::Progress;
@@ -32,7 +34,7 @@ pub use meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
 pub use meta::quorum_probe::{ProbeResult, QuorumProbe, Role};
-pub use snapshots::{Change, Difference, FOLDER as SNAPSHOT_FOLDER, Replaced, SnapshotSelector};
+pub use snapshots::{Change, Difference, Replaced};
 pub use tree::{
     Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree, get_file,
     get_tree, local, put_file, put_tree,

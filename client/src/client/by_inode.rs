@@ -1,13 +1,13 @@
 //! The namespace by inode and name, for who walks it step by step, as a mount does: no path is resolved here.
 
 use crate::client::Client;
-use crate::client::namespace::attr_of;
+use crate::context::attr_of;
 use crate::meta::unexpected;
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Result};
-use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{
-    Attr, CloneRange, FileKind, NewMode, NodeKind, Op, Page, Read, ReadReply, RenameMode, XattrMode,
+    Attr, FileKind, NewMode, NodeKind, Op, Page, Read, ReadReply, RenameMode, SetAttr, XattrMode,
 };
 
 impl Client {
@@ -16,13 +16,23 @@ impl Client {
     /// # Errors
     /// `Stale` if it is gone.
     pub async fn stat_inode(&self, inode: InodeId) -> Result<Attr> {
-        if self.snapshot_view.is_none()
-            && let Some(attr) = self.shared.meta.cache.attr(inode)
-        {
-            return Ok(attr);
-        }
-        let mut attrs = self.stat_inodes(&[inode]).await?;
-        attrs.pop().unwrap_or_else(|| Err(unexpected("attributes")))
+        self.context.stat_inode(inode).await
+    }
+
+    /// Attributes of up to 4,096 inodes, all from one state.
+    ///
+    /// # Errors
+    /// Of the whole request; each inode has a result of its own.
+    pub async fn stat_inodes(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
+        self.context.stat_inodes(inodes).await
+    }
+
+    /// Sets attributes of an inode.
+    ///
+    /// # Errors
+    /// `NotPermitted`, `AccessDenied`, `Stale`.
+    pub async fn set_attr_inode(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
+        self.context.set_attr_inode(inode, set).await
     }
 
     /// Makes an empty file; without `exclusive`, an existing one is returned as it is.
@@ -273,28 +283,10 @@ impl Client {
     /// `Invalid` for ranges of one file that overlap, `AccessDenied`, `FileTooBig`.
     pub async fn clone_range(
         &self,
-        (from, from_offset): (InodeId, u64),
-        (to, to_offset): (InodeId, u64),
+        from: (InodeId, u64),
+        to: (InodeId, u64),
         len: u64,
     ) -> Result<(u64, Option<Attr>)> {
-        let size = self.stat_inode(from).await?.size;
-        let mut len = len.min(size.saturating_sub(from_offset));
-        while len > 0 {
-            let range = CloneRange {
-                view: self.view(),
-                from,
-                from_offset: FileOffset(from_offset),
-                len,
-                to,
-                to_offset: FileOffset(to_offset),
-            };
-            match self.live().mutate(Op::Clone(range)).await {
-                Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
-                // More extents than one command may have.
-                Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok((0, None))
+        self.context.clone_range(from, to, len).await
     }
 }

@@ -86,7 +86,7 @@ impl Client {
         let mut found = Vec::new();
         let mut at = 0;
         while at < attr.size {
-            let window = Window::fetch_to(self, attr.inode, at, attr.size).await?;
+            let window = Window::fetch_to(&self.context, attr.inode, at, attr.size).await?;
             for extent in window.extents() {
                 let from = extent.offset.0.max(at);
                 let to = extent.offset.0.saturating_add(extent.len).min(window.size);
@@ -148,7 +148,7 @@ impl Client {
             let client = self.clone();
             let request = stat_of(disk, *pool, *chunk, capability);
             requests.spawn(async move {
-                let transport = &client.shared.data.transport;
+                let transport = &client.context.shared.data.transport;
                 let reply = transport.data(&peer, &request, STAT_TIMEOUT).await;
                 replica.info = reply.and_then(|reply| match reply {
                     DataReply::Chunk(info) => Ok(info),

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::client::dir::Dir;
 use crate::client::escape::escaped;
+use crate::context::attr_of;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -15,14 +16,6 @@ use std::borrow::Cow;
 /// A path for a message.
 pub(crate) fn shown(path: &[u8]) -> Cow<'_, str> {
     Cow::Owned(escaped(path))
-}
-
-/// The attributes that an operation replies.
-pub(crate) fn attr_of(reply: OpReply) -> Result<Attr> {
-    match reply {
-        OpReply::Attr(attr) | OpReply::Made { attr, .. } => Ok(attr),
-        _ => Err(unexpected("attributes")),
-    }
 }
 
 /// Whether a path ends in a name of its own, not in `/`, `.` or `..`.
@@ -117,21 +110,6 @@ impl Client {
     /// `NotFound`, `AccessDenied`.
     pub async fn lstat(&self, path: &[u8]) -> Result<Attr> {
         self.inode(path, false).await
-    }
-
-    /// Attributes of up to 4,096 inodes, all from one state.
-    ///
-    /// # Errors
-    /// Of the whole request; each inode has a result of its own.
-    pub async fn stat_inodes(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
-        let read = Read::Stat {
-            view: self.view(),
-            inodes: inodes.to_vec(),
-        };
-        match self.read(read).await? {
-            ReadReply::Attrs(attrs) if attrs.len() == inodes.len() => Ok(attrs),
-            _ => Err(unexpected("attributes")),
-        }
     }
 
     /// One name in a directory; a symbolic link is not followed.
@@ -370,19 +348,6 @@ impl Client {
         let inode = self.inode(path, follow).await?.inode;
         let done = self.set_attr_inode(inode, set).await;
         done.map_err(|error| error.context(shown(path)))
-    }
-
-    /// Sets attributes of an inode.
-    ///
-    /// # Errors
-    /// `NotPermitted`, `AccessDenied`, `Stale`.
-    pub async fn set_attr_inode(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
-        let sets_atime = set.atime.is_some();
-        let done = attr_of(self.mutate(Op::SetAttr { inode, set }).await?);
-        if sets_atime {
-            self.shared.access_times.forget(inode);
-        }
-        done
     }
 
     /// The value of an extended attribute.

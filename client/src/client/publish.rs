@@ -1,7 +1,8 @@
 //! The upload path: a file appears with all its contents in one step, or not at all.
 
 use crate::client::Client;
-use crate::client::namespace::{attr_of, shown};
+use crate::client::namespace::shown;
+use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written, any_lost};
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, ReaderSource, Source};
@@ -19,10 +20,6 @@ use tokio::io::AsyncRead;
 const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
-
-/// What lost its session or the members of its chunks is begun again so often, by those who still have
-/// the bytes.
-pub(crate) const RETRIES_MAX: u32 = 3;
 
 /// What a published file is like.
 #[derive(Clone, Debug)]
@@ -112,7 +109,7 @@ impl Client {
         mut source: impl Source,
         options: &PublishOptions,
     ) -> Result<(Contents, Vec<Written>)> {
-        let mut assembler = Assembler::new(self.shared.data.clone());
+        let mut assembler = Assembler::new(self.context.shared.data.clone());
         let mut size = 0;
         let mut unnamed = None;
         while let Some(piece) = source.next().await? {
@@ -172,7 +169,7 @@ impl Client {
             xattrs: options.xattrs.clone(),
             contents: contents.clone(),
         });
-        match self.commit(op).await? {
+        match self.context.commit(op).await? {
             OpReply::Attr(attr) => Ok(attr),
             _ => Err(unexpected("attributes")),
         }
@@ -181,7 +178,7 @@ impl Client {
     /// An error of what nobody sees before it is published: if it may have been done, that makes no difference.
     fn unseen(&self, mut error: Error, begun: Instant) -> Error {
         if error.code == Code::UnknownOutcome {
-            error.code = match begun.elapsed() < self.shared.options.meta_deadline {
+            error.code = match begun.elapsed() < self.context.shared.options.meta_deadline {
                 true => Code::SessionLost,
                 false => Code::Unreachable,
             };
@@ -232,7 +229,7 @@ impl Client {
             size,
             mtime,
         };
-        match self.commit(op).await? {
+        match self.context.commit(op).await? {
             OpReply::Attr(attr) => Ok(attr),
             _ => Err(unexpected("attributes")),
         }

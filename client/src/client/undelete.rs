@@ -1,7 +1,8 @@
 //! Having back what was removed, and for how long that is possible.
 
 use crate::client::Client;
-use crate::client::namespace::{attr_of, shown};
+use crate::client::namespace::shown;
+use crate::context::attr_of;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};

@@ -1,3 +1,4 @@
 //! Client configuration: the client file, which names a cluster and a user, and the connection options.
 
 pub mod client_file;
+pub mod options;

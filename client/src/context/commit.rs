@@ -3,14 +3,17 @@
 //! (DESIGN §4.2.7); a receipt that it says is too old for that fails at once: no waiting makes it count, and only who
 //! has the bytes can write them again.
 
-use crate::client::Client;
+use super::RequestContext;
 use crate::meta::backoff::Backoff;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::SessionId;
 use quarry_common::wire::meta::{Op, OpReply};
 use std::time::{Duration, Instant};
 
-impl Client {
+/// How often a writer that still has the data starts again after its session was lost or the members of its chunks changed.
+pub(crate) const RETRIES_MAX: u32 = 3;
+
+impl RequestContext {
     /// A mutation that hands in receipts, asked again while their groups are not ready for it.
     ///
     /// # Errors
@@ -22,7 +25,7 @@ impl Client {
     /// The same, if one is given in that session alone.
     ///
     /// # Errors
-    /// As [`Client::commit`]; `SessionLost` if the session that was given has ended: it was not done.
+    /// As [`RequestContext::commit`]; `SessionLost` if the session that was given has ended: it was not done.
     pub(crate) async fn commit_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
         let begun = Instant::now();
         let deadline = begun + self.shared.options.data_deadline;

@@ -1,21 +1,21 @@
 //! What was open and locked in a session that was lost: it goes on in another one where nothing has happened meanwhile, and
 //! fails where something has.
 
-use crate::client::Client;
+use super::RequestContext;
+use crate::meta::cache::BoxFuture;
 use crate::meta::locks::InUse;
 use crate::meta::tokens::Credentials;
+use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
-use quarry_common::ids::{InodeId, SessionId};
-use quarry_common::wire::meta::{Expectation, Op, OpReply};
-use std::sync::Arc;
+use quarry_common::ids::{InodeId, LockOwner, SessionId};
+use quarry_common::locks::LockKind;
+use quarry_common::wire::meta::{Attr, Expectation, Lock, Op, OpReply};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// Between attempts of what has to be done some time.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
-
-/// How long one attempt to open another session may take.
-const ATTEMPT: Duration = Duration::from_secs(60);
 
 /// What was sent in a session that was lost is answered so soon after there is another one.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
@@ -23,58 +23,80 @@ const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 /// Locks that are taken again in one step.
 const AT_ONCE: usize = 500;
 
-/// Files that are looked at in one request.
-const LOOKED_AT: usize = 1_000;
+/// Lets the file layer fail an open file whose locks could not be reacquired.
+pub(crate) trait LockLossHandler: Send + Sync {
+    /// Looks up the file that is open for `inode` at the time of the call, and returns a future that fails it with `why`.
+    fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static>;
+}
 
-impl Client {
-    /// After each session that was lost, opens another one for what is open and locked; ends with the client.
-    pub(crate) fn spawn_reestablishing(&self) {
-        let mut lost = self.shared.sessions.lost();
-        let shared = Arc::downgrade(&self.shared);
-        tokio::spawn(async move {
-            while lost.changed().await.is_ok() {
-                let Some(shared) = shared.upgrade() else {
-                    return;
-                };
-                Client::over(shared).reestablish().await;
+impl RequestContext {
+    /// Locks, in the session that has the other locks of the file.
+    pub(crate) async fn acquire_lock(
+        &self,
+        locked: &InUse,
+        lock: Lock,
+        waits: bool,
+    ) -> Result<Attr> {
+        let deadline = self.meta_deadline();
+        let _turn = locked.turn().await;
+        loop {
+            let only = self.lock_session_in_turn(locked, deadline).await?;
+            let inode = locked.inode();
+            let op = Op::Lock { inode, lock, waits };
+            let done = self.shared.sessions.mutate_in(only, None, op, deadline);
+            match done.await {
+                Ok((session, OpReply::Attr(attr))) => {
+                    locked.handle_locked(session, lock, attr.data_version);
+                    return Ok(attr);
+                }
+                Ok(_) => return Err(unexpected("attributes")),
+                Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
+                    if let (Code::UnknownOutcome, Some(session)) =
+                        (error.code, self.shared.sessions.current())
+                    {
+                        // It may have it: then it is given back with the next close.
+                        locked.handle_doubted(session, lock);
+                    }
+                    return Err(error);
+                }
+                // What it had or not went with the session.
+                Err(_) => {}
             }
-        });
+        }
     }
 
-    async fn reestablish(&self) {
-        let (files, locked) = (self.all_shared(), self.shared.locks.all());
-        if files.is_empty() && locked.is_empty() {
-            return;
+    /// Gives back, if the session that has the locks is still there.
+    pub(crate) async fn release_lock(
+        &self,
+        locked: &InUse,
+        kind: LockKind,
+        owner: LockOwner,
+        range: Range<u64>,
+    ) -> Result<()> {
+        let _turn = locked.turn().await;
+        let Some(session) = locked.holds(kind, owner) else {
+            return Ok(());
+        };
+        let op = Op::Unlock {
+            inode: locked.inode(),
+            kind,
+            owner,
+            start: range.start,
+            end: range.end,
+        };
+        let deadline = self.meta_deadline();
+        let done = self
+            .shared
+            .sessions
+            .mutate_in(Some(session), None, op, deadline);
+        match done.await {
+            Ok(_) => {}
+            // It ended with the session.
+            Err(error) if is_session_gone(&error) => {}
+            Err(error) => return Err(error),
         }
-        // First: what has no name any more is purged soon unless somebody says that it is open.
-        let sessions = &self.shared.sessions;
-        while let Err(error) = sessions.announce(Instant::now() + ATTEMPT).await {
-            tracing::warn!(%error, "no new session yet");
-            tokio::time::sleep(PAUSE).await;
-        }
-        for some in files.chunks(LOOKED_AT) {
-            let inodes: Vec<InodeId> = some.iter().map(|file| file.inode()).collect();
-            let attrs = match self.stat_inodes(&inodes).await {
-                Ok(attrs) => attrs,
-                Err(error) => {
-                    // Whoever uses them finds out.
-                    tracing::warn!(%error, "it is not known which open files are still there");
-                    break;
-                }
-            };
-            for (file, attr) in some.iter().zip(attrs) {
-                if attr.is_err_and(|error| error.code == Code::Stale) {
-                    let text =
-                        "it was removed, and is gone since the session was lost that had it open";
-                    file.give_up(Error::new(Code::Io, text)).await;
-                }
-            }
-        }
-        for locked in locked {
-            if let Err(error) = self.lock_session(&locked, self.meta_deadline()).await {
-                tracing::debug!(inode = %locked.inode(), %error, "its locks are not there");
-            }
-        }
+        locked.handle_unlocked(kind, owner, &range);
+        Ok(())
     }
 
     /// The session that has the locks of a file, after they were taken again if it was lost; `None` if there are none.
@@ -155,12 +177,11 @@ impl Client {
         let lost = Error::new(Code::Io, text);
         locked.handle_lost(lost.clone());
         // The one that is shared now, not one that is opened later.
-        let file = self.shared_if_open(locked.inode());
-        let (again, why) = (self.shared.locks.find(locked.inode()), lost.clone());
+        let handler = &self.shared.lock_loss_handler;
+        let fail_file = handler.fail_open_file(locked.inode(), lost.clone());
+        let again = self.shared.locks.find(locked.inode());
         tokio::spawn(async move {
-            if let Some(file) = file {
-                file.give_up(why).await;
-            }
+            fail_file.await;
             if let Some(locked) = again {
                 locked.forget();
             }

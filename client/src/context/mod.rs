@@ -1,4 +1,171 @@
-//! The request context.
+//! The request context: the state that all clones of a client share, plus the identity, view and open-file tokens with
+//! which a request is sent. The file layer issues its requests through this type.
 
 pub mod commit;
+mod inodes;
 pub mod locks;
+
+pub(crate) use inodes::attr_of;
+
+use self::locks::LockLossHandler;
+use crate::config::client_file::ClientFile;
+use crate::config::options::Options;
+use crate::data::DataLink;
+use crate::data::budget::MemoryBudget;
+use crate::meta::atime::AccessTimes;
+use crate::meta::locks::{Locks, written_by};
+use crate::meta::session::Sessions;
+use crate::meta::tokens::{Credentials, OpenFileTokens};
+use crate::meta::{MetaLink, unexpected};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{InodeId, SessionId, Version};
+use quarry_common::token::Opening;
+use quarry_common::wire::meta::{Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, View};
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The state of one connection to a cluster, shared by all clones of a client and all of its open files.
+pub(crate) struct Shared {
+    pub file: ClientFile,
+    pub options: Options,
+    pub meta: Arc<MetaLink>,
+    pub sessions: Arc<Sessions>,
+    pub data: Arc<DataLink>,
+    pub budget: Arc<MemoryBudget>,
+    pub access_times: AccessTimes,
+    pub locks: Locks,
+    pub lock_loss_handler: Arc<dyn LockLossHandler>,
+    /// The task that maintains the invalidation stream, if there is one. It ends with the connection.
+    pub invalidation_task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+/// The snapshot that a context reads instead of the live file system.
+#[derive(Debug)]
+pub(crate) struct SnapshotView {
+    /// The directory of which the snapshot was taken.
+    pub dir: InodeId,
+    /// The version at which it was taken.
+    pub at: Version,
+    /// The path under which callers address `dir`.
+    pub path: Vec<u8>,
+}
+
+/// Everything needed to send a request. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct RequestContext {
+    pub shared: Arc<Shared>,
+    /// The user that an administrator acts as.
+    pub act_as: Option<Arc<Caller>>,
+    pub snapshot_view: Option<Arc<SnapshotView>>,
+    /// The tokens of the open file that this context belongs to.
+    pub tokens: OpenFileTokens,
+}
+
+impl RequestContext {
+    /// Creates a context for the connection's own user and the live file system.
+    pub fn new(shared: Arc<Shared>) -> RequestContext {
+        RequestContext {
+            shared,
+            act_as: None,
+            snapshot_view: None,
+            tokens: OpenFileTokens::default(),
+        }
+    }
+
+    /// Returns a context with the same view and no tokens, for the connection's own user.
+    pub fn as_own_user(&self) -> RequestContext {
+        RequestContext {
+            snapshot_view: self.snapshot_view.clone(),
+            ..RequestContext::new(self.shared.clone())
+        }
+    }
+
+    /// Returns a context with the same view and no tokens, which acts as `caller`.
+    pub fn acting_as(&self, caller: Caller) -> RequestContext {
+        RequestContext {
+            act_as: Some(Arc::new(caller)),
+            ..self.as_own_user()
+        }
+    }
+
+    /// Returns a context that reads the given snapshot, or the live file system for `None`.
+    pub fn with_view(&self, view: Option<SnapshotView>) -> RequestContext {
+        RequestContext {
+            snapshot_view: view.map(Arc::new),
+            ..self.clone()
+        }
+    }
+
+    /// Returns a context that also presents the tokens of `other`, for requests that involve two open files.
+    pub fn with_tokens_of(&self, other: &RequestContext) -> RequestContext {
+        RequestContext {
+            tokens: self.tokens.with(&other.tokens),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the state that reads are served from.
+    pub fn view(&self) -> View {
+        match self.snapshot_view.as_deref() {
+            None => View::Live,
+            Some(SnapshotView { dir, at, .. }) => View::Snapshot { dir: *dir, at: *at },
+        }
+    }
+
+    /// Fails with `ReadOnly` if this context reads a snapshot.
+    pub fn check_writable(&self) -> Result<()> {
+        match self.snapshot_view {
+            None => Ok(()),
+            Some(_) => Err(Error::new(Code::ReadOnly, "snapshots are never changed")),
+        }
+    }
+
+    /// Returns the deadline for a metadata request that starts now.
+    pub fn meta_deadline(&self) -> Instant {
+        Instant::now() + self.shared.options.meta_deadline
+    }
+
+    fn credentials<'a>(&'a self, opened: &'a [Opening]) -> Credentials<'a> {
+        Credentials {
+            act_as: self.act_as.as_deref(),
+            opened,
+        }
+    }
+
+    /// Sends a read request to the leader.
+    pub async fn read(&self, read: Read) -> Result<ReadReply> {
+        let body = MetaBody::Read(read);
+        let opened = self.tokens.all();
+        let caller = self.credentials(&opened);
+        match self
+            .shared
+            .meta
+            .call(caller, body, self.meta_deadline())
+            .await?
+        {
+            MetaReply::Read(reply) => Ok(reply),
+            _ => Err(unexpected("what was read")),
+        }
+    }
+
+    /// Applies a mutation exactly once.
+    pub async fn mutate(&self, op: Op) -> Result<OpReply> {
+        self.mutate_in(None, op).await
+    }
+
+    /// Applies a mutation exactly once, and only in session `only` if that is given. `SessionLost` means that the given
+    /// session has ended and the mutation was not applied.
+    pub async fn mutate_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
+        self.check_writable()?;
+        let opened = self.tokens.all();
+        let caller = self.credentials(&opened);
+        let written = written_by(&op);
+        if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
+            return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
+        }
+        let sessions = &self.shared.sessions;
+        let done = sessions.mutate_in(only, caller, op, self.meta_deadline());
+        Ok(done.await?.1)
+    }
+}

@@ -14,7 +14,7 @@
 //!
 //! Nothing is synced: what a crash has left half written does not match its CRC, and is as if it were not there.
 
-use crate::file::extents::ChunkRange;
+use crate::data::chunk_range::ChunkRange;
 use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};

@@ -3,9 +3,9 @@
 
 use super::disk_cache::whole_blocks;
 use super::same_host::ChunkFile;
+use crate::data::chunk_range::ChunkRange;
 use crate::data::health::IoKind;
 use crate::data::{DataLink, peer_of};
-use crate::file::extents::ChunkRange;
 use crate::meta::backoff::Backoff;
 use crate::transport::stall_timeout::with_stall_timeout;
 use crate::transport::{Peer, ReadStream};

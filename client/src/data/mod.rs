@@ -2,6 +2,7 @@
 
 pub mod assembler;
 pub mod budget;
+pub mod chunk_range;
 pub mod disk_cache;
 mod fetch;
 mod health;

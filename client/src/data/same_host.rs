@@ -4,7 +4,7 @@
 //! A replica that can not be read so is read over the network; nothing fails that would not fail
 //! there. Only a wrong checksum counts against it, as it does on the network.
 
-use crate::file::extents::ChunkRange;
+use crate::data::chunk_range::ChunkRange;
 use crate::transport::{Peer, Transport};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;

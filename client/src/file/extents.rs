@@ -1,14 +1,13 @@
 //! Where the bytes of a file are, asked of the metaserver a window at a time.
 
-use crate::client::Client;
+use crate::context::RequestContext;
+use crate::data::chunk_range::ChunkRange;
 use crate::meta::cache::CacheGeneration;
 use crate::meta::unexpected;
 use bytes::Bytes;
-use quarry_common::checksum::Crc;
 use quarry_common::error::Result;
-use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId, Version};
+use quarry_common::ids::{FileOffset, InodeId, Version};
 use quarry_common::limits::DOOM_GRACE;
-use quarry_common::token::Capability;
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, Read, ReadReply};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -33,25 +32,6 @@ pub enum Segment {
     Inline(Bytes),
     /// Bytes of a chunk.
     Chunk(ChunkRange),
-}
-
-/// A range of a chunk and the right to read it.
-#[derive(Clone, Debug)]
-pub struct ChunkRange {
-    /// The pool.
-    pub pool: PoolId,
-    /// The chunk.
-    pub chunk: ChunkId,
-    /// The first byte's place in the chunk.
-    pub offset: u32,
-    /// Bytes.
-    pub len: u32,
-    /// The committed length of the chunk: a replica that is shorter is damaged.
-    pub chunk_len: u32,
-    /// The committed CRC of those bytes.
-    pub chunk_crc: Crc,
-    /// The right.
-    pub capability: Arc<Capability>,
 }
 
 impl Segment {
@@ -84,23 +64,28 @@ impl Window {
     ///
     /// # Errors
     /// As any read.
-    pub async fn fetch(client: &Client, inode: InodeId, offset: u64) -> Result<Window> {
-        Window::fetch_to(client, inode, offset, offset.saturating_add(AHEAD)).await
+    pub async fn fetch(context: &RequestContext, inode: InodeId, offset: u64) -> Result<Window> {
+        Window::fetch_to(context, inode, offset, offset.saturating_add(AHEAD)).await
     }
 
     /// As [`Window::fetch`], up to `to` or to where one answer has no room for more.
-    pub async fn fetch_to(client: &Client, inode: InodeId, offset: u64, to: u64) -> Result<Window> {
+    pub async fn fetch_to(
+        context: &RequestContext,
+        inode: InodeId,
+        offset: u64,
+        to: u64,
+    ) -> Result<Window> {
         let read = Read::Extents {
-            view: client.view(),
+            view: context.view(),
             inode,
             offset: FileOffset(offset),
             len: to.saturating_sub(offset),
         };
-        let generation = match client.snapshot_view {
-            None => client.shared.meta.cache.generation(),
+        let generation = match context.snapshot_view {
+            None => context.shared.meta.cache.generation(),
             Some(_) => None,
         };
-        match client.read(read).await? {
+        match context.read(read).await? {
             ReadReply::Extents(page) => Ok(Window {
                 generation,
                 ..Window::of(page, offset, to)
@@ -126,8 +111,8 @@ impl Window {
     }
 
     /// Whether it can answer for an offset of its inode now.
-    pub fn covers(&self, client: &Client, inode: InodeId, offset: u64) -> bool {
-        let ttl = || match client
+    pub fn covers(&self, context: &RequestContext, inode: InodeId, offset: u64) -> bool {
+        let ttl = || match context
             .shared
             .meta
             .cache
@@ -141,8 +126,8 @@ impl Window {
     }
 
     /// Whether others would have told if they had changed the contents since it was asked for.
-    pub fn is_unchanged(&self, client: &Client, inode: InodeId) -> bool {
-        client
+    pub fn is_unchanged(&self, context: &RequestContext, inode: InodeId) -> bool {
+        context
             .shared
             .meta
             .cache

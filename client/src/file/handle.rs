@@ -4,12 +4,10 @@
 //! handle sees what it wrote.
 
 use super::shared::SharedFile;
-use crate::client::Client;
-use crate::client::namespace::shown;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode};
+use quarry_common::wire::meta::{Attr, NewMode};
 use std::future::Future;
 use std::io::SeekFrom;
 use std::pin::Pin;
@@ -65,7 +63,7 @@ impl OpenOptions {
         }
     }
 
-    fn writes(&self) -> bool {
+    pub(crate) fn writes(&self) -> bool {
         self.write || self.append
     }
 }
@@ -92,86 +90,11 @@ pub(super) enum Done {
 }
 
 pub(super) struct Open {
-    client: Client,
     name: String,
     pub(super) options: OpenOptions,
     file: Arc<SharedFile>,
     /// The first failure: every later `sync` and `close` reports it.
     failed: Option<Error>,
-}
-
-impl Client {
-    /// Opens the file at a path.
-    ///
-    /// # Errors
-    /// `NotFound`, `Exists`, `IsDirectory`, `AccessDenied`.
-    pub async fn open(&self, path: &[u8], options: OpenOptions) -> Result<File> {
-        let attr = if options.create_new {
-            self.create(path, options.mode, true).await?
-        } else {
-            match self.stat(path).await {
-                Err(error) if error.code == Code::NotFound && options.create => {
-                    self.create(path, options.mode, false).await?
-                }
-                other => other?,
-            }
-        };
-        self.open_attr(attr, shown(path).into_owned(), options)
-            .await
-    }
-
-    /// Opens a file by its inode.
-    ///
-    /// # Errors
-    /// `Stale`, `IsDirectory`, `AccessDenied`.
-    pub async fn open_inode(&self, inode: InodeId, options: OpenOptions) -> Result<File> {
-        let attr = self.stat_inode(inode).await?;
-        self.open_attr(attr, format!("inode {inode}"), options)
-            .await
-    }
-
-    async fn open_attr(&self, attr: Attr, name: String, options: OpenOptions) -> Result<File> {
-        match attr.kind {
-            FileKind::File => {}
-            FileKind::Directory if !options.writes() => {
-                return Err(Error::new(
-                    Code::IsDirectory,
-                    format!("{name}: is a directory"),
-                ));
-            }
-            FileKind::Directory => {
-                let text = format!("{name}: is a directory and can not be written");
-                return Err(Error::new(Code::IsDirectory, text));
-            }
-            _ => {
-                let text = format!("{name}: not a regular file");
-                return Err(Error::new(Code::Invalid, text));
-            }
-        }
-        if options.writes() {
-            self.check_writable()?;
-        }
-        let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
-        if !options.writes() {
-            self.note_read_of(&attr);
-        }
-        if options.truncate && options.writes() && attr.size > 0 {
-            file.set_len(0).await?;
-        }
-        Ok(File {
-            open: Some(Box::new(Open {
-                client: self.clone(),
-                name,
-                options,
-                file,
-                failed: None,
-            })),
-            position: 0,
-            seeking: None,
-            ahead: (0, Bytes::new()),
-            work: None,
-        })
-    }
 }
 
 impl Open {
@@ -240,12 +163,28 @@ impl Open {
 
     pub(super) async fn stat(&mut self) -> Result<Attr> {
         self.sync().await?;
-        let attr = self.client.stat_inode(self.file.inode()).await;
+        let attr = self.file.context().stat_inode(self.file.inode()).await;
         attr.map_err(|error| error.context(&self.name))
     }
 }
 
 impl File {
+    /// Creates a handle positioned at the start of `file`. `name` appears in errors.
+    pub(crate) fn new(file: Arc<SharedFile>, name: String, options: OpenOptions) -> File {
+        File {
+            open: Some(Box::new(Open {
+                name,
+                options,
+                file,
+                failed: None,
+            })),
+            position: 0,
+            seeking: None,
+            ahead: (0, Bytes::new()),
+            work: None,
+        }
+    }
+
     /// Waits for what a stream has begun.
     async fn ready(&mut self) -> Result<&mut Open> {
         std::future::poll_fn(|context| self.poll_idle(context)).await;

@@ -13,5 +13,5 @@ pub use handle::{File, OpenOptions};
 pub(crate) use prefetch::Prefetcher;
 pub use reader::{Reader, SequentialReader};
 pub use shared::SharedFile;
-pub(crate) use shared::SharedFiles;
+pub(crate) use shared::{SharedFiles, spawn_session_recovery, spawn_token_renewal};
 pub use source::{Piece, Source};

@@ -2,7 +2,7 @@
 //! are fetched meanwhile: else each would wait for an answer of the metaserver and one of a dataserver.
 
 use super::reader::Reader;
-use crate::client::Client;
+use crate::context::RequestContext;
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{DirEntry, FileKind};
@@ -78,20 +78,15 @@ impl Prefetcher {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().expect("nobody panics with this lock")
     }
-}
 
-impl Client {
     /// Somebody lists a directory, perhaps to read what is in it: these come next, or first.
     pub fn handle_listed(&self, dir: InodeId, entries: &[DirEntry], are_first: bool) {
-        if self.snapshot_view.is_some() {
-            return;
-        }
         let is_small = |entry: &&DirEntry| {
             let size = entry.attr.as_ref().map_or(0, |attr| attr.size);
             entry.kind == FileKind::File && (1..=SMALL).contains(&size)
         };
         let files = entries.iter().filter(is_small).map(|entry| entry.inode);
-        let mut state = self.shared.prefetcher.lock();
+        let mut state = self.lock();
         if state.orders.len() >= DIRS_MAX && !state.orders.contains_key(&dir) {
             state.orders.clear();
         }
@@ -103,24 +98,25 @@ impl Client {
     }
 
     /// What was fetched of a range of a file, if that is what there is now. Fetches the files that are read next.
-    pub(super) async fn fetched(
-        &self,
+    pub(super) async fn read(
+        self: &Arc<Self>,
+        context: &RequestContext,
         inode: InodeId,
         offset: u64,
         len: usize,
     ) -> Option<(Version, Bytes)> {
-        if self.snapshot_view.is_some() || self.act_as.is_some() {
+        if context.snapshot_view.is_some() || context.act_as.is_some() {
             return None;
         }
         // Only where it would be told that others have changed it.
-        let attr = self.shared.meta.cache.attr(inode)?;
+        let attr = context.shared.meta.cache.attr(inode)?;
         if attr.size > SMALL {
             return None;
         }
         let found = {
-            let mut state = self.shared.prefetcher.lock();
+            let mut state = self.lock();
             if offset == 0 {
-                self.fetch_next(&mut state, attr.parent, inode);
+                self.fetch_next(context, &mut state, attr.parent, inode);
             }
             let mut fetched = state.fetched.iter();
             fetched.find(|(file, _)| *file == inode)?.1.clone()
@@ -135,7 +131,13 @@ impl Client {
         Some((version, bytes.slice(from..to)))
     }
 
-    fn fetch_next(&self, state: &mut State, dir: InodeId, inode: InodeId) {
+    fn fetch_next(
+        self: &Arc<Self>,
+        context: &RequestContext,
+        state: &mut State,
+        dir: InodeId,
+        inode: InodeId,
+    ) {
         let Some(order) = state.orders.get_mut(&dir) else {
             return;
         };
@@ -149,7 +151,7 @@ impl Client {
             if state.fetched.len() > HELD_MAX {
                 state.fetched.pop_front();
             }
-            let reader = Arc::new(Reader::unpinned(self.clone(), *next));
+            let reader = Arc::new(Reader::unpinned(context.clone(), Arc::clone(self), *next));
             tokio::spawn(async move {
                 match reader.read_small(SMALL).await {
                     Ok(found) => *slot = found,

@@ -1,8 +1,9 @@
 //! Reading a file: single ranges, and in sequence with read-ahead.
 
 use super::extents::{Segment, TTL, Window};
+use super::prefetch::Prefetcher;
 use super::source::Piece;
-use crate::client::Client;
+use crate::context::RequestContext;
 use crate::file::progress::Progress;
 use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
@@ -34,10 +35,11 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// One file being read. It is announced as open, so that it can be read to its end though it is removed meanwhile.
 pub struct Reader {
-    client: Client,
-    inode: InodeId,
+    pub(super) context: RequestContext,
+    prefetcher: Arc<Prefetcher>,
+    pub(super) inode: InodeId,
     /// The file's name in errors.
-    name: String,
+    pub(super) name: String,
     window: Arc<Mutex<ExtentCache>>,
     _held: Option<OpenInode>,
 }
@@ -64,15 +66,21 @@ impl Reader {
     ///
     /// # Errors
     /// `Overloaded`: the client has too many files open.
-    pub fn new(client: Client, inode: InodeId, name: String) -> Result<Reader> {
+    pub(crate) fn open(
+        context: RequestContext,
+        prefetcher: Arc<Prefetcher>,
+        inode: InodeId,
+        name: String,
+    ) -> Result<Reader> {
         // What a snapshot shows stays as long as that.
-        let held = match client.snapshot_view {
-            None => Some(client.shared.sessions.hold(inode)),
+        let held = match context.snapshot_view {
+            None => Some(context.shared.sessions.hold(inode)),
             Some(_) => None,
         };
         let held = held.transpose().map_err(|error| error.context(&name))?;
         Ok(Reader {
-            client,
+            context,
+            prefetcher,
             inode,
             name,
             window: Arc::default(),
@@ -81,9 +89,14 @@ impl Reader {
     }
 
     /// Reads an inode that need not be there still: it is not announced as open.
-    pub(super) fn unpinned(client: Client, inode: InodeId) -> Reader {
+    pub(super) fn unpinned(
+        context: RequestContext,
+        prefetcher: Arc<Prefetcher>,
+        inode: InodeId,
+    ) -> Reader {
         Reader {
-            client,
+            context,
+            prefetcher,
             inode,
             name: format!("inode {inode}"),
             window: Arc::default(),
@@ -135,10 +148,11 @@ impl Reader {
             let cache = self.cache();
             (cache.window.clone(), cache.invalidations)
         };
-        if let Some(window) = cache.filter(|cache| cache.covers(&self.client, self.inode, offset)) {
+        if let Some(window) = cache.filter(|cache| cache.covers(&self.context, self.inode, offset))
+        {
             return Ok(window);
         }
-        let fetched = Window::fetch(&self.client, self.inode, offset).await;
+        let fetched = Window::fetch(&self.context, self.inode, offset).await;
         let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
         let version = fetched.data_version;
         let mut cache = self.cache();
@@ -175,7 +189,7 @@ impl Reader {
         match window.at(offset, len) {
             Some(segment) => Ok(Some(segment)),
             // It may have grown since, where nobody would have told.
-            None if offset >= window.size && !window.is_unchanged(&self.client, self.inode) => {
+            None if offset >= window.size && !window.is_unchanged(&self.context, self.inode) => {
                 self.forget();
                 let window = self.window(offset).await?;
                 Ok(window.at(offset, len))
@@ -190,7 +204,7 @@ impl Reader {
             Segment::Inline(bytes) => return Ok(Loaded::Data(vec![bytes])),
             Segment::Chunk(range) => range,
         };
-        let data = &self.client.shared.data;
+        let data = &self.context.shared.data;
         for _ in 0..3 {
             let error = match data.fetch(&self.name, &range).await {
                 Ok(pieces) => return Ok(Loaded::Data(pieces)),
@@ -227,7 +241,11 @@ impl Reader {
     /// # Errors
     /// `Io` when no replica can be read, naming the file; never wrong bytes.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
-        if let Some((version, bytes)) = self.client.fetched(self.inode, offset, len).await {
+        if let Some((version, bytes)) = self
+            .prefetcher
+            .read(&self.context, self.inode, offset, len)
+            .await
+        {
             self.cache().handle_seen(version);
             return Ok(bytes);
         }
@@ -412,48 +430,5 @@ impl SequentialReader {
         }
         writer.flush().await.map_err(failed)?;
         Ok(written)
-    }
-}
-
-impl Client {
-    /// Reads the file at `path`, or a range of it, into `writer`; returns the bytes written.
-    ///
-    /// # Errors
-    /// `Io` when no replica of a part can be read, or the writer fails; `IsDirectory`.
-    pub async fn read_to(
-        &self,
-        path: &[u8],
-        writer: &mut (impl AsyncWrite + Unpin + Send),
-        range: Option<Range<u64>>,
-        progress: Option<Arc<Progress>>,
-    ) -> Result<u64> {
-        let reader = self.reader(path).await?;
-        let range = match range {
-            Some(range) => range,
-            None => 0..reader.size().await?,
-        };
-        let sequence = SequentialReader::new(Arc::new(reader), range);
-        sequence.write_to(writer, progress.as_ref()).await
-    }
-
-    /// A reader of the regular file at a path.
-    pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
-        use quarry_common::wire::meta::FileKind;
-        let attr = self.stat(path).await?;
-        let name = crate::client::namespace::shown(path).into_owned();
-        match attr.kind {
-            FileKind::File => {
-                self.note_read_of(&attr);
-                Reader::new(self.clone(), attr.inode, name)
-            }
-            FileKind::Directory => {
-                let text = format!("{name}: is a directory");
-                Err(Error::new(Code::IsDirectory, text))
-            }
-            _ => {
-                let text = format!("{name}: not a regular file");
-                Err(Error::new(Code::Invalid, text))
-            }
-        }
     }
 }

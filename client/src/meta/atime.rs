@@ -1,6 +1,5 @@
 //! Access times: what was read is noted here and told now and then, in nobody's way. Who dies in between has told nothing.
 
-use crate::client::{Client, Shared};
 use crate::meta::MetaLink;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
@@ -9,11 +8,11 @@ use quarry_common::time::{Nanos, read_counts};
 use quarry_common::wire::meta::{Attr, MetaBody};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard, Weak};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How often it is told.
-const FLUSH_EVERY: Duration = Duration::from_secs(30);
+pub const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
 /// How long telling may take: a leader that is away has not heard of some reads.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -41,12 +40,22 @@ pub struct ReadTimes {
     changed_at: Nanos,
 }
 
+impl ReadTimes {
+    pub(crate) fn new(attr: &Attr, atime: Nanos) -> ReadTimes {
+        ReadTimes {
+            inode: attr.inode,
+            atime: AtomicI64::new(atime.0),
+            changed_at: attr.mtime.max(attr.ctime),
+        }
+    }
+}
+
 impl AccessTimes {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Access>> {
         self.0.lock().expect("nobody panics with this lock")
     }
 
-    fn record(&self, inode: InodeId, at: Nanos) {
+    pub fn record(&self, inode: InodeId, at: Nanos) {
         let mut recorded = self.lock();
         if recorded.len() >= RECORDED_MAX {
             recorded.retain(|_, recorded| !recorded.is_flushed);
@@ -62,8 +71,33 @@ impl AccessTimes {
         self.lock().remove(&inode);
     }
 
-    /// Tells all that is noted.
-    async fn flush(&self, meta: &MetaLink) -> Result<()> {
+    /// Records a read that happens now if it changes the access time under the relatime rule, and returns whether it does.
+    pub fn record_read(&self, times: &ReadTimes, changed_at: Option<Nanos>) -> bool {
+        let (now, atime) = (Nanos::now(), Nanos(times.atime.load(Ordering::Relaxed)));
+        let changed_at = changed_at.map_or(times.changed_at, |at| at.max(times.changed_at));
+        let counts = read_counts(atime, changed_at, now);
+        if counts {
+            times.atime.store(now.0, Ordering::Relaxed);
+            self.record(times.inode, now);
+        }
+        counts
+    }
+
+    /// Returns the time of a recorded read that supersedes the access time in `attr`.
+    pub fn recorded(&self, attr: &Attr) -> Option<Nanos> {
+        let recorded = self.lock().get(&attr.inode).map(|recorded| recorded.at);
+        let changed_at = attr.mtime.max(attr.ctime);
+        recorded.filter(|at| read_counts(attr.atime, changed_at, *at))
+    }
+
+    /// Sends the recorded access times to the leader. A failure is only logged.
+    pub async fn flush(&self, meta: &MetaLink) {
+        if let Err(error) = self.try_flush(meta).await {
+            tracing::debug!(%error, "cannot send access times: some are lost");
+        }
+    }
+
+    async fn try_flush(&self, meta: &MetaLink) -> Result<()> {
         let all: Vec<(InodeId, Nanos)> = {
             let recorded = self.lock();
             let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
@@ -86,77 +120,4 @@ impl AccessTimes {
         }
         Ok(())
     }
-}
-
-impl Client {
-    /// Somebody begins to read what has these attributes.
-    pub fn begin_read(&self, attr: &Attr) -> ReadTimes {
-        let attr_atime = self.atime(attr);
-        ReadTimes {
-            inode: attr.inode,
-            atime: AtomicI64::new(attr_atime.0),
-            changed_at: attr.mtime.max(attr.ctime),
-        }
-    }
-
-    /// It was read just now; `changed_at` is when it was changed last, if that is known to be later than at the beginning.
-    /// Returns whether that changes its access time (relatime), which is decided again where it is told.
-    pub fn note_read(&self, times: &ReadTimes, changed_at: Option<Nanos>) -> bool {
-        let (now, atime) = (Nanos::now(), Nanos(times.atime.load(Ordering::Relaxed)));
-        let changed_at = changed_at.map_or(times.changed_at, |at| at.max(times.changed_at));
-        let counts = read_counts(atime, changed_at, now);
-        if counts {
-            times.atime.store(now.0, Ordering::Relaxed);
-            self.shared.access_times.record(times.inode, now);
-        }
-        counts
-    }
-
-    /// The same of what is read once.
-    pub(crate) fn note_read_of(&self, attr: &Attr) {
-        if self.snapshot_view.is_none() && self.shared.options.access_times {
-            self.note_read(&self.begin_read(attr), None);
-        }
-    }
-
-    /// An inode of which no more is known was read.
-    pub fn note_read_inode(&self, inode: InodeId) {
-        self.shared.access_times.record(inode, Nanos::now());
-    }
-
-    /// The access time, with what was read here and is not told yet.
-    pub fn atime(&self, attr: &Attr) -> Nanos {
-        let recorded = self
-            .shared
-            .access_times
-            .lock()
-            .get(&attr.inode)
-            .map(|recorded| recorded.at);
-        let changed_at = attr.mtime.max(attr.ctime);
-        let recorded = recorded.filter(|at| read_counts(attr.atime, changed_at, *at));
-        let recorded = recorded.filter(|_| self.snapshot_view.is_none());
-        recorded.unwrap_or(attr.atime)
-    }
-
-    /// Tells what is noted, at the end.
-    pub(crate) async fn flush_access_times(&self) {
-        if let Err(error) = self.shared.access_times.flush(&self.shared.meta).await {
-            tracing::debug!(%error, "some access times are lost");
-        }
-    }
-}
-
-/// Tells what is noted, now and then; ends with the client.
-pub(crate) fn spawn_atime_flusher(client: Weak<Shared>) {
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(FLUSH_EVERY).await;
-            let Some(shared) = client.upgrade() else {
-                return;
-            };
-            if let Err(error) = shared.access_times.flush(&shared.meta).await {
-                tracing::debug!(%error, "some access times are lost");
-            }
-        }
-    });
 }

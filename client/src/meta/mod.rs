@@ -4,6 +4,7 @@
 pub mod atime;
 pub mod backoff;
 pub mod cache;
+pub mod invalidation;
 mod link;
 pub mod locks;
 pub mod map_cache;

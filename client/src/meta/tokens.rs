@@ -1,20 +1,9 @@
 //! What an open file may be read and written with, whatever becomes of its mode: openings, as the metaserver gave them.
 
-use crate::client::{Client, Shared};
-use crate::meta::unexpected;
-use quarry_common::error::{Code, Result};
-use quarry_common::ids::InodeId;
 use quarry_common::limits::OPENING_LIFE;
-use quarry_common::time::Nanos;
 use quarry_common::token::Opening;
-use quarry_common::wire::meta::{Attr, Caller, Read, ReadReply};
-use std::sync::{Arc, Mutex, MutexGuard, Weak};
-use std::time::Duration;
-
-/// Openings with less than half of their life left are renewed, which is looked for so often.
-const RENEW_EVERY: Duration = Duration::from_secs(3600);
-
-const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPENING_LIFE.as_secs());
+use quarry_common::wire::meta::Caller;
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The openings of one file, shared by all who have it open here.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +38,7 @@ impl OpenFileTokens {
     }
 
     /// Those that are to be renewed at that time, in seconds since 1970.
-    fn due(&self, now: u64) -> Vec<Opening> {
+    pub fn due(&self, now: u64) -> Vec<Opening> {
         let due = |opening: &&Opening| opening.expires_at < now + OPENING_LIFE.as_secs() / 2;
         self.lock().iter().filter(due).cloned().collect()
     }
@@ -73,73 +62,10 @@ impl<'a> From<Option<&'a Caller>> for Credentials<'a> {
     }
 }
 
-impl Client {
-    /// Whether the caller may do all that with an inode (bits of a class of a mode, as access(2) has them); its attributes, and what lets it
-    /// go on.
-    pub(crate) async fn open_token(
-        &self,
-        inode: InodeId,
-        want: u8,
-    ) -> Result<(Attr, Option<Opening>)> {
-        let view = self.view();
-        match self.read(Read::Open { view, inode, want }).await? {
-            ReadReply::Opened { attr, opening } => Ok((attr, opening)),
-            _ => Err(unexpected("whether a file may be opened")),
-        }
-    }
-
-    /// Refuses what the caller may not do with an inode: bits of a class of a mode, as access(2) has them.
-    ///
-    /// # Errors
-    /// `AccessDenied`, `Stale`.
-    pub async fn check_access(&self, inode: InodeId, want: u8) -> Result<Attr> {
-        Ok(self.open_token(inode, want).await?.0)
-    }
-
-    /// The same client, which has an inode open from now on: whatever becomes of its mode.
-    ///
-    /// # Errors
-    /// `AccessDenied`, `Stale`.
-    pub async fn with_open_file(&self, inode: InodeId, want: u8) -> Result<(Client, Attr)> {
-        let (attr, opening) = self.open_token(inode, want).await?;
-        let client = self.itself();
-        client.tokens.add_all(opening);
-        Ok((client, attr))
-    }
-
-    /// Renews what is open for long; one that can not be renewed counts until it ends.
-    async fn renew_tokens(&self, tokens: &OpenFileTokens) {
-        let now = Nanos::now().parts().0.max(0).unsigned_abs();
-        for Opening { inode, may, .. } in tokens.due(now) {
-            match self.open_token(inode, may).await {
-                Ok((_, Some(new))) => tokens.add(new),
-                Ok((_, None)) => {}
-                Err(error) if error.code == Code::Stale => {}
-                Err(error) => tracing::warn!(%inode, %error, "what is open can not be renewed"),
-            }
-        }
-    }
-}
-
-/// Renews what is open for long; ends with the client.
-pub(crate) fn spawn_renewer(client: Weak<Shared>) {
-    tokio::spawn(async move {
-        loop {
-            tokio::time::sleep(RENEW_EVERY).await;
-            let Some(shared) = client.upgrade() else {
-                return;
-            };
-            for file in shared.shared_files.all() {
-                let client = file.client();
-                client.renew_tokens(&client.tokens).await;
-            }
-        }
-    });
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_common::ids::InodeId;
 
     fn opening(may: u8, expires_at: u64) -> Opening {
         Opening {

@@ -2,7 +2,7 @@
 
 use super::transfer::Transfer;
 use crate::client::Client;
-use crate::client::namespace::attr_of;
+use crate::context::attr_of;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, Op, XattrMode};

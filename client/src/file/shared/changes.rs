@@ -2,8 +2,8 @@
 
 use super::SharedFile;
 use super::write_back::is_outdated;
-use crate::client::Client;
-use crate::client::publish::RETRIES_MAX;
+use crate::context::RequestContext;
+use crate::context::commit::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch};
 use crate::file::extents::{Segment, Window};
 use crate::meta::unexpected;
@@ -47,7 +47,7 @@ impl SharedFile {
 
     async fn append_once(&self, bytes: Bytes) -> Result<u64> {
         let len = bytes.len() as u64;
-        let mut record = Assembler::new(self.client.shared.data.clone());
+        let mut record = Assembler::new(self.context.shared.data.clone());
         record.write(0, bytes).await?;
         let written = record.take().await?;
         let Batch { extents, receipts } = Batch::of(&written);
@@ -57,7 +57,7 @@ impl SharedFile {
             receipts,
             len,
         };
-        let OpReply::Appended { offset, attr } = self.client.commit(op).await? else {
+        let OpReply::Appended { offset, attr } = self.context.commit(op).await? else {
             return Err(unexpected("where an append went"));
         };
         self.handle_changed_here(&attr);
@@ -71,7 +71,7 @@ impl SharedFile {
     /// `FileTooBig`, `NotPermitted`; why bytes were lost.
     pub async fn set_attr(self: &Arc<Self>, set: SetAttr) -> Result<Attr> {
         self.exclusively(async move |file| {
-            let done = file.client.set_attr_inode(file.inode, set).await;
+            let done = file.context.set_attr_inode(file.inode, set).await;
             file.reader.forget();
             let attr = done?;
             file.handle_changed_here(&attr);
@@ -80,14 +80,14 @@ impl SharedFile {
         .await
     }
 
-    /// The same as whoever `client` acts for, in one step with what was written before if that is possible: for those who may
-    /// write to the file.
-    ///
-    /// # Errors
-    /// As [`SharedFile::set_attr`].
-    pub async fn set_attr_as(self: &Arc<Self>, client: Client, set: SetAttr) -> Result<Attr> {
+    /// Sets attributes with the identity of `context`, in one command with the pending writes if possible.
+    pub(crate) async fn set_attr_with(
+        self: &Arc<Self>,
+        context: RequestContext,
+        set: SetAttr,
+    ) -> Result<Attr> {
         let file = Arc::clone(self);
-        let (with, wanted) = (client.clone(), set.clone());
+        let (with, wanted) = (context.clone(), set.clone());
         let task = tokio::spawn(async move {
             let mut write_back = file.write_back.lock().await;
             // What was set before is done first.
@@ -106,7 +106,7 @@ impl SharedFile {
         if let Some(attr) = done? {
             return Ok(attr);
         }
-        self.exclusively(async move |file| client.set_attr_inode(file.inode, set).await)
+        self.exclusively(async move |file| context.set_attr_inode(file.inode, set).await)
             .await
     }
 
@@ -177,7 +177,7 @@ impl SharedFile {
             size,
             mtime: None,
         };
-        let committed = self.client.commit(op).await;
+        let committed = self.context.commit(op).await;
         self.reader.forget();
         match committed? {
             OpReply::Attr(attr) => {
@@ -202,10 +202,10 @@ impl SharedFile {
     ) -> Result<u64> {
         from.sync().await?;
         // It may see a snapshot.
-        let client = from.client.with_tokens_of(&self.client);
+        let context = from.context.with_tokens_of(&self.context);
         let from = (from.inode, from_offset);
         self.exclusively(async move |file| {
-            let cloned = client.clone_range(from, (file.inode, offset), len).await;
+            let cloned = context.clone_range(from, (file.inode, offset), len).await;
             file.reader.forget();
             let (len, attr) = cloned?;
             attr.iter().for_each(|attr| file.handle_changed_here(attr));
@@ -232,7 +232,7 @@ impl SharedFile {
         if let Some(hole) = found.await? {
             return Ok(Some(hole));
         }
-        let size = self.client.stat_inode(self.inode).await?.size;
+        let size = self.context.stat_inode(self.inode).await?.size;
         Ok((offset < size).then_some(size))
     }
 
@@ -245,7 +245,7 @@ impl SharedFile {
         self.exclusively(async move |file| {
             loop {
                 // To the end: there may be very long holes.
-                let window = Window::fetch_to(&file.client, file.inode, offset, u64::MAX).await?;
+                let window = Window::fetch_to(&file.context, file.inode, offset, u64::MAX).await?;
                 while let Some(segment) = window.at(offset, u64::MAX) {
                     if is_one(&segment) {
                         return Ok(Some(offset));

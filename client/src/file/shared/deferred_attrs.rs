@@ -73,7 +73,7 @@ impl SharedFile {
     /// # Errors
     /// As [`SharedFile::attr`].
     pub async fn set_attr_deferred(self: &Arc<Self>, set: &SetAttr) -> Result<Option<Attr>> {
-        let known = self.client.shared.meta.cache.attr(self.inode);
+        let known = self.context.shared.meta.cache.attr(self.inode);
         let Some(mut shown) = known.filter(is_superuser_only) else {
             return Ok(None);
         };
@@ -92,7 +92,7 @@ impl SharedFile {
             state.deferred.at = Nanos::now();
         }
         if set.atime.is_some() {
-            self.client.shared.access_times.forget(self.inode);
+            self.context.shared.access_times.forget(self.inode);
         }
         self.attr().await.map(Some)
     }
@@ -119,13 +119,13 @@ impl SharedFile {
             return Ok(());
         }
         if self
-            .commit_with(write_back, &self.client, &sets)
+            .commit_with(write_back, &self.context, &sets)
             .await?
             .is_none()
         {
             self.commit_in_flight(write_back).await?;
             for set in &sets {
-                self.client.set_attr_inode(self.inode, set.clone()).await?;
+                self.context.set_attr_inode(self.inode, set.clone()).await?;
             }
         }
         self.state().deferred.sets.drain(..sets.len());

@@ -5,15 +5,13 @@
 //! happened meanwhile.
 
 use super::SharedFile;
-use crate::client::Client;
-use crate::context::locks::{PAUSE, is_session_gone};
-use crate::meta::locks::InUse;
+use crate::context::locks::PAUSE;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::LockOwner;
 use quarry_common::locks::{END, LockKind};
 use quarry_common::wire::meta::{
-    Attr, HeldLock, Lock, LockWait, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, View,
+    Attr, HeldLock, Lock, LockWait, MetaBody, MetaReply, Read, ReadReply, View,
 };
 use std::ops::Range;
 use std::sync::Arc;
@@ -63,19 +61,19 @@ impl SharedFile {
         self.check()?;
         let file = Arc::clone(self);
         // Before anything else: whoever closes the file meanwhile shall not keep a lock.
-        let locked = file.client().shared.locks.begin(file.inode(), &lock);
+        let locked = file.context().shared.locks.begin(file.inode(), &lock);
         let task = tokio::spawn(async move {
             locked.none_closes().await;
             // As it is before the lock, so is it for those who had it before.
             file.sync().await?;
-            let got = file.client().acquire_lock(&locked, lock, waits).await;
+            let got = file.context().acquire_lock(&locked, lock, waits).await;
             let attr = match got {
                 Ok(attr) => attr,
                 Err(error) if error.code == Code::Locked => {
                     tracing::debug!(%error, "a lock is refused");
                     // As flock(2) does it, of two who share a lock and both want it alone one gets it.
                     if lock.kind == LockKind::Whole {
-                        file.client()
+                        file.context()
                             .release_lock(&locked, lock.kind, lock.owner, 0..END)
                             .await?;
                     }
@@ -86,7 +84,7 @@ impl SharedFile {
             file.handle_seen(&attr);
             file.handle_changed_here(&attr);
             if locked.was_closed() {
-                file.client()
+                file.context()
                     .release_lock(&locked, lock.kind, lock.owner, 0..END)
                     .await?;
             }
@@ -98,9 +96,9 @@ impl SharedFile {
 
     /// Returns when it is worth trying again.
     async fn wait_for_turn(&self, lock: Lock) -> Result<()> {
-        let shared = &self.client().shared;
+        let shared = &self.context().shared;
         loop {
-            let deadline = self.client().meta_deadline();
+            let deadline = self.context().meta_deadline();
             let session = shared.sessions.session(deadline).await?;
             let _place = shared.locks.place().await;
             let wait = LockWait {
@@ -129,7 +127,7 @@ impl SharedFile {
     fn leave_lock_queue(self: &Arc<Self>, lock: Lock) {
         let file = Arc::clone(self);
         tokio::spawn(async move {
-            let shared = &file.client().shared;
+            let shared = &file.context().shared;
             let Some(session) = shared.sessions.current() else {
                 return;
             };
@@ -159,13 +157,13 @@ impl SharedFile {
         owner: LockOwner,
         range: Range<u64>,
     ) -> Result<()> {
-        match self.client().shared.locks.find(self.inode()) {
+        match self.context().shared.locks.find(self.inode()) {
             Some(locked) if locked.has(kind, owner) => {
                 let synced = self.sync().await;
-                let client = self.client().clone();
+                let context = self.context().clone();
                 let task =
                     tokio::spawn(
-                        async move { client.release_lock(&locked, kind, owner, range).await },
+                        async move { context.release_lock(&locked, kind, owner, range).await },
                     );
                 let ended = task.await;
                 ended.map_err(|error| {
@@ -187,7 +185,7 @@ impl SharedFile {
         kind: LockKind,
         owner: LockOwner,
     ) -> impl Future<Output = Result<()>> + Send + 'static {
-        let locked = self.client().shared.locks.find(self.inode());
+        let locked = self.context().shared.locks.find(self.inode());
         let closing = locked.and_then(|locked| locked.close(kind, owner));
         let file = Arc::clone(self);
         async move {
@@ -204,7 +202,7 @@ impl SharedFile {
             tokio::spawn(async move {
                 loop {
                     tokio::time::sleep(PAUSE).await;
-                    let locked = again.client().shared.locks.find(again.inode());
+                    let locked = again.context().shared.locks.find(again.inode());
                     if !locked.is_some_and(|locked| locked.has(kind, owner)) {
                         return;
                     }
@@ -222,84 +220,18 @@ impl SharedFile {
     /// # Errors
     /// As any read.
     pub async fn conflicting_lock(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
-        let own = self.client().shared.sessions.current().unwrap_or_default();
+        let own = self.context().shared.sessions.current().unwrap_or_default();
         let read = Read::Blocker {
             view: View::Live,
             inode: self.inode(),
             session: own,
             lock,
         };
-        match self.client().read(read).await? {
+        match self.context().read(read).await? {
             ReadReply::Blocker(found) => {
                 Ok(found.map(|HeldLock { session, lock }| (lock, session == own)))
             }
             _ => Err(unexpected("a lock")),
         }
-    }
-}
-
-impl Client {
-    /// Locks, in the session that has the other locks of the file.
-    async fn acquire_lock(&self, locked: &InUse, lock: Lock, waits: bool) -> Result<Attr> {
-        let deadline = self.meta_deadline();
-        let _turn = locked.turn().await;
-        loop {
-            let only = self.lock_session_in_turn(locked, deadline).await?;
-            let inode = locked.inode();
-            let op = Op::Lock { inode, lock, waits };
-            let done = self.shared.sessions.mutate_in(only, None, op, deadline);
-            match done.await {
-                Ok((session, OpReply::Attr(attr))) => {
-                    locked.handle_locked(session, lock, attr.data_version);
-                    return Ok(attr);
-                }
-                Ok(_) => return Err(unexpected("attributes")),
-                Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
-                    if let (Code::UnknownOutcome, Some(session)) =
-                        (error.code, self.shared.sessions.current())
-                    {
-                        // It may have it: then it is given back with the next close.
-                        locked.handle_doubted(session, lock);
-                    }
-                    return Err(error);
-                }
-                // What it had or not went with the session.
-                Err(_) => {}
-            }
-        }
-    }
-
-    /// Gives back, if the session that has the locks is still there.
-    async fn release_lock(
-        &self,
-        locked: &InUse,
-        kind: LockKind,
-        owner: LockOwner,
-        range: Range<u64>,
-    ) -> Result<()> {
-        let _turn = locked.turn().await;
-        let Some(session) = locked.holds(kind, owner) else {
-            return Ok(());
-        };
-        let op = Op::Unlock {
-            inode: locked.inode(),
-            kind,
-            owner,
-            start: range.start,
-            end: range.end,
-        };
-        let deadline = self.meta_deadline();
-        let done = self
-            .shared
-            .sessions
-            .mutate_in(Some(session), None, op, deadline);
-        match done.await {
-            Ok(_) => {}
-            // It ended with the session.
-            Err(error) if is_session_gone(&error) => {}
-            Err(error) => return Err(error),
-        }
-        locked.handle_unlocked(kind, owner, &range);
-        Ok(())
     }
 }

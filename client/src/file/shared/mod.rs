@@ -12,9 +12,11 @@ mod locks;
 mod origin;
 mod overlay;
 mod table;
+mod upkeep;
 mod write_back;
 
 pub(crate) use table::SharedFiles;
+pub(crate) use upkeep::{spawn_session_recovery, spawn_token_renewal};
 
 use self::appended::Appended;
 use self::deferred_attrs::DeferredAttrs;
@@ -22,7 +24,7 @@ use self::dirty::Dirty;
 use self::origin::Origin;
 use self::write_back::WriteBack;
 use super::reader::Reader;
-use crate::client::Client;
+use crate::context::RequestContext;
 use crate::data::assembler::Assembler;
 use crate::data::budget::MemoryBudget;
 use bytes::{Bytes, BytesMut};
@@ -52,7 +54,9 @@ const POLL_EVERY: Duration = Duration::from_millis(250);
 
 /// An open file.
 pub struct SharedFile {
-    client: Client,
+    context: RequestContext,
+    /// The open files of the same connection.
+    table: Arc<SharedFiles>,
     inode: InodeId,
     /// Its name in errors.
     name: String,
@@ -102,26 +106,24 @@ impl State {
 }
 
 impl SharedFile {
-    /// A regular file; `name` names it in errors.
-    ///
-    /// # Errors
-    /// `Overloaded`: the client has too many files open.
-    pub fn new(client: Client, inode: InodeId, name: String) -> Result<Arc<SharedFile>> {
-        let reader = Arc::new(Reader::new(client.clone(), inode, name.clone())?);
-        let assembler = Assembler::new(client.shared.data.clone());
-        let budget = client.shared.budget.clone();
-        Ok(Arc::new(SharedFile {
-            client,
-            inode,
-            name,
-            reader,
+    /// Opens the file that `reader` reads. The caller decides whether to register it in `table`.
+    pub(crate) fn from_reader(reader: Reader, table: Arc<SharedFiles>) -> Arc<SharedFile> {
+        let context = reader.context.clone();
+        let assembler = Assembler::new(context.shared.data.clone());
+        let budget = context.shared.budget.clone();
+        Arc::new(SharedFile {
+            context,
+            table,
+            inode: reader.inode,
+            name: reader.name.clone(),
+            reader: Arc::new(reader),
             state: Mutex::default(),
             write_back: tokio::sync::Mutex::new(WriteBack::new(assembler)),
             budget,
             due: Notify::new(),
             fewer: Notify::new(),
             cached: tokio::sync::Mutex::default(),
-        }))
+        })
     }
 
     /// The inode.
@@ -185,8 +187,8 @@ impl SharedFile {
     }
 
     /// The client that has it open.
-    pub(crate) fn client(&self) -> &Client {
-        &self.client
+    pub(crate) fn context(&self) -> &RequestContext {
+        &self.context
     }
 
     /// Reads at most `len` bytes at an offset, fewer only at the end of the file: with everything that was written here.
@@ -253,9 +255,12 @@ impl SharedFile {
         }
         // Else these bytes would be older than a time that was set before them, or than what is appended.
         self.flush_deferred().await?;
-        let shared = &self.client.shared;
+        let shared = &self.context.shared;
         loop {
-            let session = shared.sessions.session(self.client.meta_deadline()).await?;
+            let session = shared
+                .sessions
+                .session(self.context.meta_deadline())
+                .await?;
             let origin = self.state().origin;
             if origin.is_some_and(|origin| origin.session != session) {
                 // Else these bytes would count as no younger than what was written before its session was lost.
@@ -418,7 +423,7 @@ impl SharedFile {
             let state = self.state();
             (state.dirty.end(), state.written, state.deferred.clone())
         };
-        let attr = self.client.stat_inode(self.inode).await;
+        let attr = self.context.stat_inode(self.inode).await;
         let mut attr = attr.map_err(|error| self.named(error))?;
         self.handle_seen(&attr);
         attr.size = attr.size.max(end);

@@ -25,7 +25,7 @@ pub(super) struct Origin {
 impl SharedFile {
     /// This client has changed the file, or locked it: what others did before counts as done before, unless it was cut off in between.
     pub(crate) fn handle_changed_here(&self, attr: &Attr) {
-        let session = self.client.shared.sessions.current();
+        let session = self.context.shared.sessions.current();
         self.handle_changed_in(session, attr);
     }
 
@@ -53,7 +53,7 @@ impl SharedFile {
     /// # Errors
     /// `Io`: somebody has. As any call to the metaservers.
     pub(super) async fn commit_session(&self) -> Result<(SessionId, Option<Version>)> {
-        let (shared, deadline) = (&self.client.shared, self.client.meta_deadline());
+        let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
         let session = shared.sessions.session(deadline).await?;
         let origin = self.state().origin;
         let Some(origin) = origin.filter(|origin| origin.session != session) else {
@@ -61,9 +61,9 @@ impl SharedFile {
         };
         if let Some(locked) = shared.locks.find(self.inode) {
             // Whoever had locks is told that they are lost.
-            self.client.lock_session(&locked, deadline).await?;
+            self.context.lock_session(&locked, deadline).await?;
         }
-        let now = self.client.stat_inode(self.inode).await?.data_version;
+        let now = self.context.stat_inode(self.inode).await?.data_version;
         if now > origin.seen {
             self.check_untouched(origin.seen).await?;
         }
@@ -105,7 +105,7 @@ impl SharedFile {
                 ops: vec![op],
             };
         }
-        let mut reply = self.client.commit_in(Some(session), op).await?;
+        let mut reply = self.context.commit_in(Some(session), op).await?;
         if let OpReply::List(replies) = &mut reply
             && let Some(only) = replies.pop()
         {
@@ -174,7 +174,7 @@ impl SharedFile {
                 expectations: expected.collect(),
                 ops: Vec::new(),
             };
-            match self.client.mutate(list).await {
+            match self.context.mutate(list).await {
                 Ok(_) => {}
                 Err(error) if error.code == Code::Changed && some.len() == 1 => {
                     touched.extend_from_slice(some);

@@ -3,8 +3,8 @@
 use super::appended::Appended;
 use super::deferred_attrs::DeferredAttrs;
 use super::{FRESH_DUE, SharedFile};
-use crate::client::Client;
-use crate::client::publish::RETRIES_MAX;
+use crate::context::RequestContext;
+use crate::context::commit::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch, Written};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
@@ -47,14 +47,14 @@ impl WriteBack {
 impl SharedFile {
     /// What is not committed is lost.
     pub(super) fn lose(&self, write_back: &mut WriteBack, why: Error) {
-        *write_back = WriteBack::new(Assembler::new(self.client.shared.data.clone()));
+        *write_back = WriteBack::new(Assembler::new(self.context.shared.data.clone()));
         self.change(|state| {
             state.dirty.discard();
             state.deferred = DeferredAttrs::default();
             state.appended = Appended::default();
             state.failed.get_or_insert(why);
         });
-        self.client.shared.shared_files.handle_loss(self);
+        self.table.handle_loss(self);
         self.fewer.notify_waiters();
     }
 
@@ -129,7 +129,7 @@ impl SharedFile {
     }
 
     async fn commit_durable(&self, write_back: &mut WriteBack) -> Result<()> {
-        let (begun, timeout) = (Instant::now(), self.client.shared.options.data_deadline);
+        let (begun, timeout) = (Instant::now(), self.context.shared.options.data_deadline);
         let written_at = self.written_at();
         let mut rest = std::mem::take(&mut write_back.uncommitted);
         while !rest.is_empty() {
@@ -191,7 +191,7 @@ impl SharedFile {
     pub(super) async fn commit_with(
         &self,
         write_back: &mut WriteBack,
-        client: &Client,
+        context: &RequestContext,
         sets: &[SetAttr],
     ) -> Result<Option<Attr>> {
         self.send(write_back, 1).await?;
@@ -221,7 +221,7 @@ impl SharedFile {
         let Ok((session, None)) = self.commit_session().await else {
             return Ok(None);
         };
-        let replies = match client.mutate_in(Some(session), all).await {
+        let replies = match context.mutate_in(Some(session), all).await {
             Ok(OpReply::List(replies)) => replies,
             Ok(_) => return Err(unexpected("what a list did")),
             Err(error) => {
@@ -246,7 +246,7 @@ impl SharedFile {
 
     /// The same bytes in new chunks, of each range in chunks of its own.
     async fn write_again(&self, ranges: &[Range<u64>]) -> Result<Vec<Written>> {
-        let mut assembler = Assembler::new(self.client.shared.data.clone());
+        let mut assembler = Assembler::new(self.context.shared.data.clone());
         for range in ranges {
             assembler.end_range().await?;
             let pieces = self.state().dirty.in_flight(range);

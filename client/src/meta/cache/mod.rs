@@ -5,32 +5,16 @@ mod entries;
 
 pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
 
-use crate::meta::MetaLink;
-use crate::transport::{InvalidationStream, Peer};
-use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::limits::{WATCH_LEASE, WATCH_PING_EVERY};
 use quarry_common::wire::meta::{
-    Attr, Changes, MetaAnswer, MetaBody, MetaReply, Push, PushReply, Watched, left_by_op,
-    shown_by_op, shown_by_read,
+    Attr, Changes, MetaAnswer, MetaBody, MetaReply, Watched, left_by_op, shown_by_op, shown_by_read,
 };
-use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
-use std::time::{Duration, Instant};
-use tokio::sync::{Notify, mpsc};
-use tokio::task::JoinHandle;
-
-/// A leader that does not take a watch within this is asked again, or another one.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// Pause before a watch is opened again.
-const REOPEN_AFTER: Duration = Duration::from_millis(50);
-
-/// Changes that are being handed on at a time.
-const IN_FLIGHT_MAX: usize = 1_024;
+use std::time::Instant;
+use tokio::sync::Notify;
 
 /// What a [`InvalidationHandler`] does.
 pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -54,11 +38,11 @@ pub trait InvalidationHandler: Send + Sync + 'static {
 #[derive(Default)]
 pub struct SharedCache {
     entries: RwLock<MetadataCache>,
-    handler: OnceLock<Arc<dyn InvalidationHandler>>,
+    pub(super) handler: OnceLock<Arc<dyn InvalidationHandler>>,
     /// Whether there is one: most clients have none.
-    is_enabled: AtomicBool,
+    pub(super) is_enabled: AtomicBool,
     /// Wakes the keeper when an answer shows that the leader does not know the watch, or did not come.
-    unknown: Notify,
+    pub(super) unknown: Notify,
 }
 
 /// A change that this client has asked for. What it changed here its answer says alone: if that is not taken up before this is
@@ -105,7 +89,7 @@ impl SharedCache {
         self.entries.read().expect("nobody panics with this lock")
     }
 
-    fn entries_mut(&self) -> RwLockWriteGuard<'_, MetadataCache> {
+    pub(super) fn entries_mut(&self) -> RwLockWriteGuard<'_, MetadataCache> {
         self.entries.write().expect("nobody panics with this lock")
     }
 
@@ -182,145 +166,10 @@ impl SharedCache {
     }
 }
 
-/// Keeps a watch for as long as it runs. Cancel-safe.
-pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
-    let cache = &meta.cache;
-    if cache.handler.set(handler.clone()).is_err() {
-        tracing::warn!("a client is watched by one alone: the second one hears nothing");
-        return;
-    }
-    cache.is_enabled.store(true, Ordering::Relaxed);
-    loop {
-        let peer = meta.leader();
-        let ended = tokio::select! {
-            ended = follow(&meta, &handler, &peer) => ended,
-            () = meta.turned_from(&peer) => Ok(()),
-            () = cache.unknown.notified() => Ok(()),
-        };
-        if let Err(error) = ended {
-            tracing::debug!(server = %peer.server, %error, "nobody tells of changes");
-        }
-        let names = {
-            let mut entries = cache.entries_mut();
-            entries.until().map(|_| entries.handle_lost())
-        };
-        if let Some(names) = names {
-            handler.all_changed(names).await;
-        }
-        tokio::time::sleep(REOPEN_AFTER).await;
-        // Whoever leads now is found by whoever asks something: nobody else may do so for long.
-        if let Err(error) = meta.find_leader().await {
-            tracing::debug!(%error, "nobody leads");
-        }
-    }
-}
-
-fn lost(why: &str) -> Error {
-    Error::new(Code::Disconnected, why)
-}
-
-/// Watches at one metaserver until that ends.
-async fn follow(
-    meta: &MetaLink,
-    handler: &Arc<dyn InvalidationHandler>,
-    peer: &Peer,
-) -> Result<()> {
-    let opened = async {
-        let mut stream = meta.open_invalidation_stream(peer).await?;
-        let asked_at = Instant::now();
-        stream.sink.send(PushReply::Ping(0)).await?;
-        match stream.source.next().await? {
-            Push::Pong(0) => Ok((stream, asked_at)),
-            _ => Err(Error::malformed("a watch began with something else")),
-        }
-    };
-    let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
-    let (stream, asked_at) = opened.map_err(|_| lost("the watch was not opened in time"))??;
-    let InvalidationStream {
-        mut sink,
-        mut source,
-    } = stream;
-    meta.cache
-        .entries_mut()
-        .handle_opened(asked_at + WATCH_LEASE);
-    tracing::debug!(server = %peer.server, "the metaserver tells of changes");
-
-    let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
-    let (ack, mut acks) = mpsc::channel(IN_FLIGHT_MAX);
-    let pings = std::sync::Mutex::new(VecDeque::from([(0, asked_at)]));
-    let pings = || pings.lock().expect("nobody panics with this lock");
-    let reading = async {
-        loop {
-            match source.next().await? {
-                Push::Pong(number) => {
-                    let mut pings = pings();
-                    while pings.front().is_some_and(|(ping, _)| *ping < number) {
-                        pings.pop_front();
-                    }
-                    if let Some((_, asked_at)) = pings.front().filter(|(ping, _)| *ping == number) {
-                        meta.cache
-                            .entries_mut()
-                            .handle_alive(*asked_at + WATCH_LEASE);
-                    }
-                }
-                Push::Changed { number, changes } => {
-                    // First here: whatever is answered from now on does not say that it was told.
-                    meta.cache.entries_mut().handle_changed(&changes);
-                    let handler = Arc::clone(handler);
-                    let task = tokio::spawn(async move { handler.changed(changes).await });
-                    let dispatched = dispatch.send((number, task)).await;
-                    dispatched.map_err(|_| lost("nobody waits for changes"))?;
-                }
-            }
-        }
-    };
-    let acknowledging = async {
-        while let Some((number, task)) = dispatched.recv().await {
-            task.await
-                .map_err(|error| Error::bug("a change was not handed on").with_source(error))?;
-            let acks = ack.send(PushReply::Told(number)).await;
-            acks.map_err(|_| lost("the watch is not written to"))?;
-        }
-        Ok(())
-    };
-    let writing = async {
-        let mut due = tokio::time::interval(WATCH_PING_EVERY);
-        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        for ping in 1.. {
-            loop {
-                tokio::select! {
-                    biased;
-                    Some(reply) = acks.recv() => sink.send(reply).await?,
-                    _ = due.tick() => break,
-                }
-            }
-            pings().push_back((ping, Instant::now()));
-            sink.send(PushReply::Ping(ping)).await?;
-        }
-        Ok(())
-    };
-    let leased = async {
-        loop {
-            let until = meta.cache.entries().until();
-            match until {
-                Some(until) if until > Instant::now() => {
-                    tokio::time::sleep_until(until.into()).await
-                }
-                _ => return Err::<(), _>(lost("the metaserver does not say that it leads")),
-            }
-        }
-    };
-    tokio::select! {
-        ended = reading => ended,
-        ended = acknowledging => ended,
-        ended = writing => ended,
-        ended = leased => ended,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::time::Duration;
 
     #[test]
     fn nothing_counts_after_a_change_whose_answer_did_not_come() {

@@ -1,8 +1,8 @@
 //! Files with several names in one directory, compared over a metaserver in memory.
 
 use super::*;
-use crate::client::Options;
 use crate::config::client_file::{ClientFile, MetaAddress};
+use crate::config::options::Options;
 use crate::transport::{InvalidationStream, Peer, Pending, ReadStream, Transport, WriteStream};
 use quarry_common::ids::{ClusterId, ServerId, Version};
 use quarry_common::map::ClusterMap;

@@ -1,0 +1,143 @@
+//! Connecting to a cluster: builds the layers of a client and starts its background tasks.
+
+use crate::client::Client;
+use crate::config::client_file::ClientFile;
+use crate::config::options::Options;
+use crate::context::{RequestContext, Shared};
+use crate::data::budget::MemoryBudget;
+use crate::data::disk_cache::DiskCache;
+use crate::data::{DataLink, DataOptions};
+use crate::file::{SharedFiles, spawn_session_recovery, spawn_token_renewal};
+use crate::meta::MetaLink;
+use crate::meta::atime::{AccessTimes, FLUSH_EVERY};
+use crate::meta::locks::Locks;
+use crate::meta::map_cache::MapCache;
+use crate::meta::session::Sessions;
+use crate::transport::{Peer, Transport, quic::Quic};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::map::ClusterMap;
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+impl Client {
+    /// Connects with the usual options: finds the leader and fetches the cluster map.
+    ///
+    /// # Errors
+    /// `Configuration` for an identity that can not be used, `Unreachable` if no metaserver
+    /// answers within a minute, `WrongRole` if the cluster does not accept the certificate.
+    pub async fn connect(file: ClientFile) -> Result<Client> {
+        Client::connect_with(file, Options::default()).await
+    }
+
+    /// Connects.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub async fn connect_with(file: ClientFile, options: Options) -> Result<Client> {
+        let transport = Arc::new(Quic::new(&file)?);
+        Client::connect_over(transport, file, options).await
+    }
+
+    /// Connects over any transport.
+    ///
+    /// # Errors
+    /// As [`Client::connect`].
+    pub async fn connect_over(
+        transport: Arc<dyn Transport>,
+        file: ClientFile,
+        options: Options,
+    ) -> Result<Client> {
+        let servers = file.metaservers.iter().map(|server| Peer {
+            server: server.id,
+            address: server.address.clone(),
+        });
+        let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
+        let map = Arc::new(MapCache::default());
+        let deadline = Instant::now() + options.meta_deadline;
+        let found = map.fetch(&meta, None, deadline).await;
+        let found = found.map_err(|error| match error.code {
+            Code::Configuration => file.unfit_at(SystemTime::now()).unwrap_or(error),
+            _ => error,
+        })?;
+        if found.topology.cluster != file.cluster {
+            let text = format!(
+                "the metaservers are of cluster {}, the client file is for {}: get a new client file",
+                found.topology.cluster, file.cluster
+            );
+            return Err(Error::new(Code::Configuration, text));
+        }
+        learn(&meta, &found);
+        spawn_follower(Arc::downgrade(&map), &meta);
+        let sessions = Arc::new(Sessions::new(meta.clone()));
+        let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);
+        let disk_cache = options.disk_cache.as_ref().map(open).transpose()?;
+        let data_options = DataOptions {
+            deadline: options.data_deadline,
+            pool: options.pool,
+            host: options.host.clone(),
+            same_host_reads: options.same_host_reads,
+            disk_cache,
+        };
+        let data = DataLink::new(transport, meta.clone(), map, sessions.clone(), data_options);
+        let budget = Arc::new(MemoryBudget::new(options.memory_max));
+        let files = Arc::new(SharedFiles::default());
+        let shared = Arc::new(Shared {
+            file,
+            options,
+            meta,
+            sessions,
+            data: Arc::new(data),
+            budget,
+            access_times: AccessTimes::default(),
+            locks: Locks::default(),
+            lock_loss_handler: files.clone(),
+            invalidation_task: Mutex::default(),
+        });
+        spawn_session_recovery(&shared, &files);
+        spawn_token_renewal(&files);
+        spawn_atime_flusher(Arc::downgrade(&shared));
+        Ok(Client {
+            context: RequestContext::new(shared),
+            files,
+            prefetcher: Arc::default(),
+        })
+    }
+}
+
+pub(super) fn learn(meta: &MetaLink, map: &ClusterMap) {
+    let servers = map.topology.metaservers.iter();
+    meta.learn(servers.map(|(id, address)| (*id, address.clone())));
+}
+
+/// Fetches the map whenever an answer named a newer epoch; ends with the client.
+fn spawn_follower(map: Weak<MapCache>, meta: &Arc<MetaLink>) {
+    let mut newest = meta.newest_epoch();
+    let meta = Arc::downgrade(meta);
+    tokio::spawn(async move {
+        while newest.changed().await.is_ok() {
+            let wanted = *newest.borrow_and_update();
+            let (Some(map), Some(meta)) = (map.upgrade(), meta.upgrade()) else {
+                return;
+            };
+            let deadline = Instant::now() + Duration::from_secs(60);
+            match map.fetch(&meta, Some(wanted), deadline).await {
+                Ok(map) => learn(&meta, &map),
+                Err(error) => tracing::warn!(%error, "the cluster map could not be fetched"),
+            }
+        }
+    });
+}
+
+/// Starts the task that sends recorded access times periodically. It ends with the connection.
+fn spawn_atime_flusher(shared: Weak<Shared>) {
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(FLUSH_EVERY).await;
+            let Some(shared) = shared.upgrade() else {
+                return;
+            };
+            shared.access_times.flush(&shared.meta).await;
+        }
+    });
+}

@@ -1,0 +1,154 @@
+//! Opening and reading files by path, and the public constructors of the file layer's types, which take a [`Client`].
+
+use crate::client::Client;
+use crate::client::namespace::shown;
+use crate::file::progress::Progress;
+use crate::file::{File, OpenOptions, Reader, SequentialReader, SharedFile};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::{Attr, DirEntry, FileKind, SetAttr};
+use std::ops::Range;
+use std::sync::Arc;
+use tokio::io::AsyncWrite;
+
+impl Client {
+    /// Opens the file at a path.
+    ///
+    /// # Errors
+    /// `NotFound`, `Exists`, `IsDirectory`, `AccessDenied`.
+    pub async fn open(&self, path: &[u8], options: OpenOptions) -> Result<File> {
+        let attr = if options.create_new {
+            self.create(path, options.mode, true).await?
+        } else {
+            match self.stat(path).await {
+                Err(error) if error.code == Code::NotFound && options.create => {
+                    self.create(path, options.mode, false).await?
+                }
+                other => other?,
+            }
+        };
+        self.open_attr(attr, shown(path).into_owned(), options)
+            .await
+    }
+
+    /// Opens a file by its inode.
+    ///
+    /// # Errors
+    /// `Stale`, `IsDirectory`, `AccessDenied`.
+    pub async fn open_inode(&self, inode: InodeId, options: OpenOptions) -> Result<File> {
+        let attr = self.stat_inode(inode).await?;
+        self.open_attr(attr, format!("inode {inode}"), options)
+            .await
+    }
+
+    async fn open_attr(&self, attr: Attr, name: String, options: OpenOptions) -> Result<File> {
+        match attr.kind {
+            FileKind::File => {}
+            FileKind::Directory if !options.writes() => {
+                return Err(Error::new(
+                    Code::IsDirectory,
+                    format!("{name}: is a directory"),
+                ));
+            }
+            FileKind::Directory => {
+                let text = format!("{name}: is a directory and can not be written");
+                return Err(Error::new(Code::IsDirectory, text));
+            }
+            _ => {
+                let text = format!("{name}: not a regular file");
+                return Err(Error::new(Code::Invalid, text));
+            }
+        }
+        if options.writes() {
+            self.context.check_writable()?;
+        }
+        let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
+        if !options.writes() {
+            self.note_read_of(&attr);
+        }
+        if options.truncate && options.writes() && attr.size > 0 {
+            file.set_len(0).await?;
+        }
+        Ok(File::new(file, name, options))
+    }
+
+    /// Reads the file at `path`, or a range of it, into `writer`; returns the bytes written.
+    ///
+    /// # Errors
+    /// `Io` when no replica of a part can be read, or the writer fails; `IsDirectory`.
+    pub async fn read_to(
+        &self,
+        path: &[u8],
+        writer: &mut (impl AsyncWrite + Unpin + Send),
+        range: Option<Range<u64>>,
+        progress: Option<Arc<Progress>>,
+    ) -> Result<u64> {
+        let reader = self.reader(path).await?;
+        let range = match range {
+            Some(range) => range,
+            None => 0..reader.size().await?,
+        };
+        let sequence = SequentialReader::new(Arc::new(reader), range);
+        sequence.write_to(writer, progress.as_ref()).await
+    }
+
+    /// A reader of the regular file at a path.
+    pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
+        let attr = self.stat(path).await?;
+        let name = shown(path).into_owned();
+        match attr.kind {
+            FileKind::File => {
+                self.note_read_of(&attr);
+                Reader::new(self.clone(), attr.inode, name)
+            }
+            FileKind::Directory => {
+                let text = format!("{name}: is a directory");
+                Err(Error::new(Code::IsDirectory, text))
+            }
+            _ => {
+                let text = format!("{name}: not a regular file");
+                Err(Error::new(Code::Invalid, text))
+            }
+        }
+    }
+
+    /// Somebody lists a directory, perhaps to read what is in it: these come next, or first.
+    pub fn handle_listed(&self, dir: InodeId, entries: &[DirEntry], are_first: bool) {
+        if self.context.snapshot_view.is_none() {
+            self.prefetcher.handle_listed(dir, entries, are_first);
+        }
+    }
+}
+
+impl Reader {
+    /// Reads an inode; `name` names it in errors.
+    ///
+    /// # Errors
+    /// `Overloaded`: the client has too many files open.
+    pub fn new(client: Client, inode: InodeId, name: String) -> Result<Reader> {
+        Reader::open(client.context, client.prefetcher, inode, name)
+    }
+}
+
+impl SharedFile {
+    /// A regular file; `name` names it in errors.
+    ///
+    /// # Errors
+    /// `Overloaded`: the client has too many files open.
+    pub fn new(client: Client, inode: InodeId, name: String) -> Result<Arc<SharedFile>> {
+        let table = client.files.clone();
+        Ok(SharedFile::from_reader(
+            Reader::new(client, inode, name)?,
+            table,
+        ))
+    }
+
+    /// The same as whoever `client` acts for, in one step with what was written before if that is possible: for those who may
+    /// write to the file.
+    ///
+    /// # Errors
+    /// As [`SharedFile::set_attr`].
+    pub async fn set_attr_as(self: &Arc<Self>, client: Client, set: SetAttr) -> Result<Attr> {
+        self.set_attr_with(client.context, set).await
+    }
+}

@@ -1,0 +1,406 @@
+//! Snapshots of directories: taking and changing them, seeing what they show, comparing them, and bringing it back.
+//!
+//! A client that sees a snapshot ([`Client::for_path`], [`Client::at`], [`Client::in_snapshot`]) reads the directory as it was, by the
+//! paths and inodes that it had, and changes nothing.
+
+use crate::client::Client;
+use crate::client::namespace::shown;
+use crate::context::SnapshotView;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{InodeId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{
+    Op, OpReply, Read, ReadReply, Settled, Snapshot, SnapshotChange, SnapshotUsage, View,
+};
+
+/// The name under which a directory has its snapshots.
+pub const FOLDER: &[u8] = b".snapshot";
+
+/// How people say which snapshot they mean.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SnapshotSelector {
+    /// Its name.
+    pub name: Vec<u8>,
+    /// If none has that name: the newest that is not newer.
+    pub not_after: Option<Nanos>,
+}
+
+impl SnapshotSelector {
+    /// The one of a name.
+    pub fn named(name: impl Into<Vec<u8>>) -> SnapshotSelector {
+        SnapshotSelector {
+            name: name.into(),
+            not_after: None,
+        }
+    }
+
+    /// For messages.
+    fn shown(&self) -> String {
+        let name = shown(&self.name);
+        match self.not_after {
+            Some(_) => format!("of the name {name}, nor one that is as old as that"),
+            None => format!("{name} (a time would be 2026-11-20T10:00, or 3h)"),
+        }
+    }
+
+    /// The one that is meant among those of a directory, the oldest of which is the first.
+    pub fn find<'a>(&self, all: &'a [Snapshot]) -> Option<&'a Snapshot> {
+        let named = all.iter().find(|snapshot| snapshot.name == self.name);
+        named.or_else(|| {
+            let not_after = self.not_after?;
+            all.iter()
+                .rfind(|snapshot| snapshot.taken_at() <= not_after)
+        })
+    }
+
+    /// The one that is meant among those of several directories, the lowest of which is the first, and its directory: the nearest of the
+    /// name; for a time the newest of all, or a directory with one old snapshot would hide the young ones of those above it.
+    fn find_above<'a>(
+        &self,
+        levels: &'a [(&'a [u8], Vec<Snapshot>)],
+    ) -> Option<(&'a [u8], &'a Snapshot)> {
+        let found = levels.iter();
+        let found: Vec<(&[u8], &Snapshot)> = found
+            .filter_map(|(dir, all)| Some((*dir, self.find(all)?)))
+            .collect();
+        let named = found
+            .iter()
+            .find(|(_, snapshot)| snapshot.name == self.name);
+        let newest = || found.iter().max_by_key(|(_, snapshot)| snapshot.at);
+        named.or_else(newest).copied()
+    }
+}
+
+/// Where the path of the snapshots of a directory ends in a path: `/a/.snapshot` of `/a/.snapshot/name/b`.
+fn folder_end(path: &[u8]) -> Option<usize> {
+    let mut at = 0;
+    for name in path.split(|byte| *byte == b'/') {
+        at += name.len();
+        if name == FOLDER {
+            return Some(at);
+        }
+        at += 1;
+    }
+    None
+}
+
+/// What a path has after a directory, without slashes before it.
+fn below<'a>(dir: &[u8], path: &'a [u8]) -> Option<&'a [u8]> {
+    let dir = match dir {
+        b"/" => b"",
+        dir => dir,
+    };
+    let rest = path.strip_prefix(dir)?;
+    let name = rest.iter().position(|byte| *byte != b'/');
+    match name {
+        None => Some(b""),
+        Some(0) => None,
+        Some(name) => Some(&rest[name..]),
+    }
+}
+
+/// The directory above a path; `None` for `/`.
+fn above(path: &[u8]) -> Option<&[u8]> {
+    let end = path.iter().rposition(|byte| *byte != b'/')?;
+    let slash = path[..=end].iter().rposition(|byte| *byte == b'/')?;
+    let end = path[..slash].iter().rposition(|byte| *byte != b'/');
+    Some(end.map_or(&path[..1], |end| &path[..=end]))
+}
+
+/// Refuses `..` in the part of a path that is walked in a snapshot.
+fn check_has_no_way_up(path: &[u8], part: &[u8]) -> Result<()> {
+    match part.split(|byte| *byte == b'/').any(|name| name == b"..") {
+        true => {
+            let text = format!("{}: a path in a snapshot has no '..'", shown(path));
+            Err(Error::new(Code::Invalid, text))
+        }
+        false => Ok(()),
+    }
+}
+
+impl Client {
+    /// What this client reads from.
+    pub fn view(&self) -> View {
+        self.context.view()
+    }
+
+    /// The same client, which sees everything as it is.
+    pub fn live(&self) -> Client {
+        self.with_context(self.context.with_view(None))
+    }
+
+    /// The same client, which sees the directory of a snapshot as it was; `path` leads to it from now on.
+    pub fn in_snapshot(&self, snapshot: &Snapshot, path: &[u8]) -> Client {
+        let snapshot_view = SnapshotView {
+            dir: snapshot.dir,
+            at: snapshot.at,
+            path: path.to_vec(),
+        };
+        self.with_context(self.context.with_view(Some(snapshot_view)))
+    }
+
+    /// Where a path is walked from, and what is walked.
+    pub(crate) fn begin<'a>(&self, path: &'a [u8]) -> Result<(InodeId, &'a [u8])> {
+        match self.context.snapshot_view.as_deref() {
+            None if folder_end(path).is_some() => {
+                let text = format!(
+                    "{}: snapshots are never changed, and have no snapshots or settings of their own",
+                    shown(path)
+                );
+                Err(Error::new(Code::ReadOnly, text))
+            }
+            None => Ok((InodeId::ROOT, path)),
+            Some(snapshot_view) => match below(&snapshot_view.path, path) {
+                Some(rest) => Ok((snapshot_view.dir, rest)),
+                None => {
+                    let text = format!("{}: is not in the snapshot", shown(path));
+                    Err(Error::new(Code::NotFound, text))
+                }
+            },
+        }
+    }
+
+    /// The client that sees what a path names, for reading: the snapshot, if the path leads through `.snapshot`, else what this one
+    /// sees.
+    ///
+    /// # Errors
+    /// `NotFound`: there is no such directory or snapshot; `IsDirectory` for `.snapshot` itself.
+    pub async fn for_path(&self, path: &[u8]) -> Result<Client> {
+        let end = folder_end(path).filter(|_| self.context.snapshot_view.is_none());
+        let Some(end) = end else {
+            return Ok(self.clone());
+        };
+        let rest = &path[end..];
+        let begin = rest.iter().position(|byte| *byte != b'/');
+        let Some(begin) = begin else {
+            let text = format!(
+                "{}: has all snapshots of its directory: name one of them",
+                shown(path)
+            );
+            return Err(Error::new(Code::IsDirectory, text));
+        };
+        check_has_no_way_up(path, &rest[begin..])?;
+        let name = rest[begin..].split(|byte| *byte == b'/').next();
+        let name = name.unwrap_or_default();
+        let dir = &path[..end - FOLDER.len()];
+        let all = self.snapshots(dir).await?;
+        let found = all.iter().find(|snapshot| snapshot.name == name);
+        let path = &path[..end + begin + name.len()];
+        match found {
+            Some(snapshot) => Ok(self.in_snapshot(snapshot, path)),
+            None => {
+                let text = format!(
+                    "{}: there is no such snapshot: 'quarry snapshot list {}' shows them",
+                    shown(path),
+                    shown(dir)
+                );
+                Err(Error::new(Code::NotFound, text))
+            }
+        }
+    }
+
+    /// The client that sees what a path named at the time of a snapshot: of the directory itself, or of one above it. A name means the
+    /// nearest that has it, a time the newest of all.
+    ///
+    /// # Errors
+    /// `NotFound`: none has; `Invalid` for a path with `..`.
+    pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
+        check_has_no_way_up(path, path)?;
+        let (mut levels, mut dir) = (Vec::new(), Some(path));
+        while let Some(at) = dir {
+            let all = match self.snapshots(at).await {
+                // It is no directory any more, or never was one.
+                Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
+                    Vec::new()
+                }
+                all => all?,
+            };
+            let is_named = all.iter().any(|snapshot| snapshot.name == wanted.name);
+            levels.push((at, all));
+            dir = above(at).filter(|_| !is_named);
+        }
+        if let Some((dir, snapshot)) = wanted.find_above(&levels) {
+            return Ok(self.in_snapshot(snapshot, dir));
+        }
+        let text = format!(
+            "{}: neither it nor a directory above it has a snapshot {}: 'quarry snapshot list' shows those of a directory",
+            shown(path),
+            wanted.shown()
+        );
+        Err(Error::new(Code::NotFound, text))
+    }
+
+    /// All snapshots of the directory at a path, the oldest first.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, `AccessDenied`.
+    pub async fn snapshots(&self, path: &[u8]) -> Result<Vec<Snapshot>> {
+        let dir = self.directory(path).await?;
+        let all = self.snapshots_of(dir).await;
+        all.map_err(|error| error.context(shown(path)))
+    }
+
+    /// The same by inode.
+    ///
+    /// # Errors
+    /// `Stale`, `NotDirectory`, `AccessDenied`.
+    pub async fn snapshots_of(&self, dir: InodeId) -> Result<Vec<Snapshot>> {
+        let mut all: Vec<Snapshot> = Vec::new();
+        loop {
+            let after = all.last().map_or(Version(0), |last| last.at);
+            match self.read(Read::Snapshots { dir, after }).await? {
+                ReadReply::Snapshots(page) if page.is_empty() => return Ok(all),
+                ReadReply::Snapshots(page) => all.extend(page),
+                _ => return Err(unexpected("snapshots")),
+            }
+        }
+    }
+
+    /// The snapshot of the directory at a path that is meant.
+    ///
+    /// # Errors
+    /// `NotFound`; as [`Client::snapshots`].
+    pub async fn snapshot(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Snapshot> {
+        let all = self.snapshots(path).await?;
+        wanted.find(&all).cloned().ok_or_else(|| {
+            let text = format!(
+                "{}: has no snapshot {}: 'quarry snapshot list {0}' shows those that it has",
+                shown(path),
+                wanted.shown()
+            );
+            Error::new(Code::NotFound, text)
+        })
+    }
+
+    /// The directories of a tree that have snapshots, schedules or a policy of their own, and those that lead to them, its top included.
+    pub(crate) async fn settled(&self, top: InodeId) -> Result<Vec<Settled>> {
+        match self.read(Read::Settled { dir: top }).await? {
+            ReadReply::Settled(settled) => Ok(settled),
+            _ => Err(unexpected("directories")),
+        }
+    }
+
+    /// Takes a snapshot of the directory at a path.
+    ///
+    /// # Errors
+    /// `Exists` for a name that another one has; `NotPermitted` for who does not own the directory.
+    pub async fn take_snapshot(&self, path: &[u8], name: &[u8]) -> Result<Snapshot> {
+        let dir = self.directory(path).await?;
+        let name = name.to_vec();
+        match self.mutate(Op::TakeSnapshot { dir, name }).await {
+            Ok(OpReply::Snapshot(snapshot)) => Ok(snapshot),
+            Ok(_) => Err(unexpected("a snapshot")),
+            Err(error) => Err(error.context(shown(path))),
+        }
+    }
+
+    /// Changes a snapshot, or deletes it.
+    ///
+    /// # Errors
+    /// `NotFound`; `Busy` if it is held and `NotPermitted` if it is locked; as [`Client::take_snapshot`].
+    pub async fn change_snapshot(&self, snapshot: &Snapshot, change: SnapshotChange) -> Result<()> {
+        let op = Op::ChangeSnapshot {
+            dir: snapshot.dir,
+            at: snapshot.at,
+            change,
+        };
+        self.mutate(op).await.map(drop)
+    }
+
+    /// Bytes that are kept for the snapshots of the directory at a path alone.
+    ///
+    /// # Errors
+    /// As [`Client::snapshots`].
+    pub async fn snapshot_usage(&self, path: &[u8]) -> Result<SnapshotUsage> {
+        let dir = self.directory(path).await?;
+        match self.read(Read::SnapshotUsage { dir }).await {
+            Ok(ReadReply::SnapshotUsage(usage)) => Ok(usage),
+            Ok(_) => Err(unexpected("the usage of snapshots")),
+            Err(error) => Err(error.context(shown(path))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_through_snapshots_are_found() {
+        let end = |path: &str| folder_end(path.as_bytes()).map(|end| path[..end].to_owned());
+        assert_eq!(end("/a/.snapshot/b/c").as_deref(), Some("/a/.snapshot"));
+        assert_eq!(end("/.snapshot").as_deref(), Some("/.snapshot"));
+        assert_eq!(end("/a/x.snapshot/b"), None);
+        assert_eq!(end("/"), None);
+    }
+
+    #[test]
+    fn a_path_is_below_a_directory_only_by_whole_names() {
+        for (dir, path, rest) in [
+            ("/a", "/a", Some("")),
+            ("/a", "/a//b/c", Some("b/c")),
+            ("/a", "/ab", None),
+            ("/", "/a/b", Some("a/b")),
+            ("/", "/", Some("")),
+            ("/a/b", "/a", None),
+        ] {
+            let found = below(dir.as_bytes(), path.as_bytes());
+            assert_eq!(found, rest.map(str::as_bytes), "{path} below {dir}");
+        }
+    }
+
+    #[test]
+    fn the_way_up_ends_at_the_root() {
+        let mut way = vec!["/a//b/c/"];
+        while let Some(next) = above(way[way.len() - 1].as_bytes()) {
+            way.push(std::str::from_utf8(next).unwrap());
+        }
+        assert_eq!(way, ["/a//b/c/", "/a//b", "/a", "/"]);
+    }
+
+    #[test]
+    fn a_name_comes_before_a_time() {
+        let snapshot = |at: u64, name: &str| Snapshot {
+            dir: InodeId(1),
+            at: Version(at),
+            name: name.into(),
+            bytes: 0,
+            files: 0,
+            directories: 0,
+            holds: Vec::new(),
+            locked_until: Nanos(0),
+            schedule: None,
+        };
+        let all = [snapshot(10, "a"), snapshot(20, "b"), snapshot(30, "c")];
+        let wanted = |name: &str, not_after: Option<i64>| {
+            let not_after = not_after.map(|micros| Nanos(micros * 1_000));
+            let name = name.into();
+            let found = SnapshotSelector { name, not_after };
+            found.find(&all).map(|snapshot| snapshot.at.0)
+        };
+        assert_eq!(wanted("a", Some(30)), Some(10));
+        assert_eq!(wanted("x", Some(29)), Some(20));
+        assert_eq!(wanted("x", Some(20)), Some(20));
+        assert_eq!(wanted("x", Some(9)), None);
+        assert_eq!(wanted("x", None), None);
+        let levels = [
+            (&b"/a/b"[..], vec![snapshot(5, "old")]),
+            (&b"/a"[..], all.to_vec()),
+        ];
+        let above = |name: &str, not_after: i64| {
+            let not_after = Some(Nanos(not_after * 1_000));
+            let name = name.into();
+            let found = SnapshotSelector { name, not_after }.find_above(&levels);
+            found.map(|(dir, snapshot)| (dir, snapshot.at.0))
+        };
+        assert_eq!(
+            above("x", 29),
+            Some((&b"/a"[..], 20)),
+            "the nearest is older"
+        );
+        assert_eq!(above("x", 9), Some((&b"/a/b"[..], 5)));
+        assert_eq!(above("old", 29), Some((&b"/a/b"[..], 5)));
+        assert_eq!(above("x", 4), None);
+    }
+}

@@ -1,0 +1,106 @@
+//! The requests about single inodes that open files depend on: attributes, open-file tokens and range clones.
+
+use super::RequestContext;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::time::Nanos;
+use quarry_common::token::Opening;
+use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, SetAttr};
+
+/// Extracts the attributes from a mutation's reply.
+pub(crate) fn attr_of(reply: OpReply) -> Result<Attr> {
+    match reply {
+        OpReply::Attr(attr) | OpReply::Made { attr, .. } => Ok(attr),
+        _ => Err(unexpected("attributes")),
+    }
+}
+
+impl RequestContext {
+    /// Returns the attributes of an inode, from the metadata cache if possible.
+    pub async fn stat_inode(&self, inode: InodeId) -> Result<Attr> {
+        if self.snapshot_view.is_none()
+            && let Some(attr) = self.shared.meta.cache.attr(inode)
+        {
+            return Ok(attr);
+        }
+        let mut attrs = self.stat_inodes(&[inode]).await?;
+        attrs.pop().unwrap_or_else(|| Err(unexpected("attributes")))
+    }
+
+    /// Fetches the attributes of several inodes in one request.
+    pub async fn stat_inodes(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
+        let read = Read::Stat {
+            view: self.view(),
+            inodes: inodes.to_vec(),
+        };
+        match self.read(read).await? {
+            ReadReply::Attrs(attrs) if attrs.len() == inodes.len() => Ok(attrs),
+            _ => Err(unexpected("attributes")),
+        }
+    }
+
+    /// Sets attributes of an inode.
+    pub async fn set_attr_inode(&self, inode: InodeId, set: SetAttr) -> Result<Attr> {
+        let sets_atime = set.atime.is_some();
+        let done = attr_of(self.mutate(Op::SetAttr { inode, set }).await?);
+        if sets_atime {
+            self.shared.access_times.forget(inode);
+        }
+        done
+    }
+
+    /// Clones as much of a range as one mutation allows, and returns the length cloned.
+    pub async fn clone_range(
+        &self,
+        (from, from_offset): (InodeId, u64),
+        (to, to_offset): (InodeId, u64),
+        len: u64,
+    ) -> Result<(u64, Option<Attr>)> {
+        let size = self.stat_inode(from).await?.size;
+        let mut len = len.min(size.saturating_sub(from_offset));
+        while len > 0 {
+            let range = CloneRange {
+                view: self.view(),
+                from,
+                from_offset: FileOffset(from_offset),
+                len,
+                to,
+                to_offset: FileOffset(to_offset),
+            };
+            match self.with_view(None).mutate(Op::Clone(range)).await {
+                Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
+                // More extents than one command may have.
+                Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok((0, None))
+    }
+
+    /// Checks access to an inode (`want` holds access(2) bits), and returns its attributes and an open-file token.
+    pub(crate) async fn open_token(
+        &self,
+        inode: InodeId,
+        want: u8,
+    ) -> Result<(Attr, Option<Opening>)> {
+        let view = self.view();
+        match self.read(Read::Open { view, inode, want }).await? {
+            ReadReply::Opened { attr, opening } => Ok((attr, opening)),
+            _ => Err(unexpected("whether a file may be opened")),
+        }
+    }
+
+    /// Renews this context's tokens that are past half of their lifetime. A token that cannot be renewed stays valid until it expires.
+    pub async fn renew_tokens(&self) {
+        let now = Nanos::now().parts().0.max(0).unsigned_abs();
+        for Opening { inode, may, .. } in self.tokens.due(now) {
+            match self.open_token(inode, may).await {
+                Ok((_, Some(new))) => self.tokens.add(new),
+                Ok((_, None)) => {}
+                Err(error) if error.code == Code::Stale => {}
+                Err(error) => tracing::warn!(%inode, %error, "what is open can not be renewed"),
+            }
+        }
+    }
+}

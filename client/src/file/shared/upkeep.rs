@@ -1,0 +1,89 @@
+//! Background tasks that keep open files usable: recovery after a lost session, and renewal of open-file tokens. Both end
+//! with the connection.
+
+use super::table::SharedFiles;
+use crate::context::locks::PAUSE;
+use crate::context::{RequestContext, Shared};
+use quarry_common::error::{Code, Error};
+use quarry_common::ids::InodeId;
+use quarry_common::limits::OPENING_LIFE;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Timeout of one attempt to open a new session.
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Number of open files checked in one request.
+const STAT_BATCH: usize = 1_000;
+
+/// Interval between checks for tokens that are past half of their lifetime.
+const RENEW_EVERY: Duration = Duration::from_secs(3600);
+
+const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPENING_LIFE.as_secs());
+
+/// Starts the task that moves open files and locks to a new session whenever a session is lost.
+pub(crate) fn spawn_session_recovery(shared: &Arc<Shared>, table: &Arc<SharedFiles>) {
+    let mut lost = shared.sessions.lost();
+    let (shared, table) = (Arc::downgrade(shared), Arc::downgrade(table));
+    tokio::spawn(async move {
+        while lost.changed().await.is_ok() {
+            let (Some(shared), Some(table)) = (shared.upgrade(), table.upgrade()) else {
+                return;
+            };
+            recover(&RequestContext::new(shared), &table).await;
+        }
+    });
+}
+
+/// Opens a new session, fails the open files that were purged in the meantime, and reacquires locks.
+async fn recover(context: &RequestContext, table: &SharedFiles) {
+    let (files, locked) = (table.all(), context.shared.locks.all());
+    if files.is_empty() && locked.is_empty() {
+        return;
+    }
+    // First: what has no name any more is purged soon unless somebody says that it is open.
+    let sessions = &context.shared.sessions;
+    while let Err(error) = sessions.announce(Instant::now() + SESSION_TIMEOUT).await {
+        tracing::warn!(%error, "no new session yet");
+        tokio::time::sleep(PAUSE).await;
+    }
+    for some in files.chunks(STAT_BATCH) {
+        let inodes: Vec<InodeId> = some.iter().map(|file| file.inode()).collect();
+        let attrs = match context.stat_inodes(&inodes).await {
+            Ok(attrs) => attrs,
+            Err(error) => {
+                // Whoever uses them finds out.
+                tracing::warn!(%error, "it is not known which open files are still there");
+                break;
+            }
+        };
+        for (file, attr) in some.iter().zip(attrs) {
+            if attr.is_err_and(|error| error.code == Code::Stale) {
+                let text =
+                    "it was removed, and is gone since the session was lost that had it open";
+                file.give_up(Error::new(Code::Io, text)).await;
+            }
+        }
+    }
+    for locked in locked {
+        if let Err(error) = context.lock_session(&locked, context.meta_deadline()).await {
+            tracing::debug!(inode = %locked.inode(), %error, "its locks are not there");
+        }
+    }
+}
+
+/// Starts the task that renews the tokens of files that stay open for a long time.
+pub(crate) fn spawn_token_renewal(table: &Arc<SharedFiles>) {
+    let table = Arc::downgrade(table);
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(RENEW_EVERY).await;
+            let Some(table) = table.upgrade() else {
+                return;
+            };
+            for file in table.all() {
+                file.context().renew_tokens().await;
+            }
+        }
+    });
+}
