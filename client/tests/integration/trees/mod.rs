@@ -1,9 +1,5 @@
 //! What is promised of files and trees that are fetched and stored, on a cluster in memory with faults.
 
-#[allow(dead_code)]
-#[path = "../fake/mod.rs"]
-mod fake;
-
 mod attributes;
 mod fetched;
 mod given_up;
@@ -11,7 +7,7 @@ mod meanwhile;
 mod stored;
 mod unanswered;
 
-use fake::Fake;
+use crate::fake::{self, Fake};
 use quarry_client::{
     Client, Progress, PublishOptions, Transfer, TreeOptions, TreeReport, get_file, get_tree,
     put_file, put_tree,

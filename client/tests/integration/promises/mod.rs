@@ -1,9 +1,5 @@
 //! What the library promises, on a cluster in memory with faults.
 
-#[allow(dead_code)]
-#[path = "../fake/mod.rs"]
-mod fake;
-
 mod commits;
 mod files;
 mod locks;
@@ -15,7 +11,7 @@ mod shared_files;
 mod slow_links;
 mod trees;
 
-use fake::Fake;
+use crate::fake::{self, Fake};
 use quarry_client::{
     Client, OpenOptions, Options, Progress, PublishOptions, Transfer, TreeOptions,
 };

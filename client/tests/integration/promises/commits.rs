@@ -68,7 +68,7 @@ async fn an_old_receipt_is_not_waited_for_and_who_has_the_bytes_writes_them_agai
     assert_eq!(fake.state().faults.old_receipts, 0);
     // A refusal is certain, so that this is no reason to replace anything.
     old();
-    let transfer = crate::transfer(TreeOptions {
+    let transfer = super::transfer(TreeOptions {
         replace: false,
         ..TreeOptions::default()
     });

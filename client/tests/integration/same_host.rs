@@ -1,9 +1,6 @@
 //! What the library promises of reads past the network, on a cluster in memory with faults.
 
-#[allow(dead_code)]
-mod fake;
-
-use fake::Fake;
+use crate::fake::Fake;
 use quarry_client::{Client, Options, PublishOptions};
 use quarry_common::ids::DiskId;
 
