@@ -119,7 +119,7 @@ impl Lived {
     }
 
     /// Whether its life changed.
-    fn handle(&mut self, event: Event, now: Instant) -> bool {
+    fn handle(&mut self, event: Event, flap_wait: Duration, now: Instant) -> bool {
         let before = self.life;
         let after = before.after(event);
         if after == before {
@@ -136,8 +136,8 @@ impl Lived {
             self.down_at = Some(now);
         }
         (self.life, self.since) = (after, now);
-        if after == Life::Returning && self.wait(self.timeouts.flap_wait).is_zero() {
-            self.handle(Event::Steady, now);
+        if after == Life::Returning && self.wait(flap_wait).is_zero() {
+            self.handle(Event::Steady, flap_wait, now);
         }
         true
     }
@@ -301,7 +301,7 @@ impl Health {
         let lived = self.lives.entry(disk);
         let lived = lived.or_insert_with(|| Lived::new(began_at));
         let before = lived.life;
-        if lived.handle(event, now) {
+        if lived.handle(event, self.timeouts.flap_wait, now) {
             tracing::info!("disk {disk} is {}, was {before}", lived.life);
             if lived.life != Life::Down {
                 self.down_before.remove(&disk);
