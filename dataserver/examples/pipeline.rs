@@ -2,7 +2,7 @@
 //!
 //! `cargo run --release -p quarry-dataserver --example pipeline [MiB]`
 
-#[path = "../tests/harness/mod.rs"]
+#[path = "../tests/integration/harness/mod.rs"]
 mod harness;
 
 use bytes::Bytes;

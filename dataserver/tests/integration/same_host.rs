@@ -1,10 +1,8 @@
 //! Files of chunks for clients on the same host: a descriptor for a ticket, and nothing else.
 
-mod harness;
-
+use crate::harness::client::Client;
+use crate::harness::{Cluster, POOL, assert_code, capability, pattern};
 use bytes::Bytes;
-use harness::client::Client;
-use harness::{Cluster, POOL, assert_code, capability, pattern};
 use quarry_common::checksum::{Crc, blocks};
 use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::limits::{
@@ -147,7 +145,7 @@ async fn a_file_that_is_open_stays_good_when_a_copy_takes_its_place_or_it_is_del
     drop(writing);
     let disk = cluster.disk(1);
     let info = || disk.stat(POOL, chunk).unwrap().unwrap();
-    harness::until(|| info().state == quarry_dataserver::disk::ChunkState::Sealed).await;
+    crate::harness::until(|| info().state == quarry_dataserver::disk::ChunkState::Sealed).await;
     let old = ticket(&client, 1, chunk).await;
     let (_, open) = redeem(old.socket, old.secret).await.unwrap();
     let late = ticket(&client, 1, chunk).await;

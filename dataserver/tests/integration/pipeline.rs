@@ -1,10 +1,8 @@
 //! Three dataservers over loopback: what is acknowledged is on all of them, and nothing else is said.
 
-mod harness;
-
+use crate::harness::client::before;
+use crate::harness::{Cluster, POOL, assert_code, capability, capability_key, pattern, until};
 use bytes::Bytes;
-use harness::client::before;
-use harness::{Cluster, POOL, assert_code, capability, capability_key, pattern, until};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, KeyNumber, PoolId};
 use quarry_common::map::MemberState;

@@ -1,16 +1,13 @@
 //! Members that come, go, and lose what they had: in the end every member holds every chunk.
 
-#[path = "../harness/mod.rs"]
-mod harness;
-
-mod answers;
 mod bad_copies;
 mod members;
+mod requests;
 mod speed;
 
+use crate::harness::client::Client;
+use crate::harness::{Cluster, POOL, assert_code, pattern};
 use bytes::Bytes;
-use harness::client::Client;
-use harness::{Cluster, POOL, assert_code, pattern};
 use quarry_common::Code;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::ChunkId;

@@ -2,11 +2,11 @@
 
 use super::*;
 
-/// `cargo test --release -p quarry-dataserver --test repair rebuild_rate -- --ignored --nocapture`
+/// `cargo test --release -p quarry-dataserver --test integration rebuild_rate -- --ignored --nocapture`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "a measurement"]
 async fn rebuild_rate() {
-    let mut cluster = Cluster::bare_in(harness::build_folder()).await;
+    let mut cluster = Cluster::bare_in(crate::harness::build_folder()).await;
     for server in 1..=3 {
         cluster.start_server(server).await;
     }

@@ -1,9 +1,7 @@
 //! A disk deletes what the metaservers have doomed, and asks about what they may not know.
 
-mod harness;
-
+use crate::harness::{Cluster, POOL, pattern, until};
 use bytes::Bytes;
-use harness::{Cluster, POOL, pattern, until};
 use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::map::pg_of;
 use quarry_dataserver::Dataserver;
@@ -171,13 +169,13 @@ async fn a_chunk_that_can_not_be_moved_to_the_trash_keeps_no_other() {
 
 /// A disk that has deleted a doomed chunk gets it back from nobody, though another still has it.
 /// Reads from disk 2, which comes to know with its next heartbeat that it should have everything.
-async fn read_until_missing(client: &harness::client::Client, chunk: ChunkId) {
+async fn read_until_missing(client: &crate::harness::client::Client, chunk: ChunkId) {
     loop {
         let wanted = client.wanted(DiskId(2), chunk, 0, 10);
         match client.read(wanted).await {
             Err(error) if error.code == quarry_common::Code::NotYet => {}
             read => {
-                harness::assert_code(read, quarry_common::Code::ChunkMissing);
+                crate::harness::assert_code(read, quarry_common::Code::ChunkMissing);
                 return;
             }
         }
@@ -203,7 +201,7 @@ async fn what_is_doomed_is_not_fetched_again_and_not_lost() {
     until(|| !has(&disk(&cluster, 1), 2) && !has(&disk(&cluster, 2), 2)).await;
     state.unwanted.lock().unwrap().clear();
     cluster.stop_server(1).await;
-    let again = Disk::open(&cluster.disk_path(1), harness::CLUSTER, OPTIONS).unwrap();
+    let again = Disk::open(&cluster.disk_path(1), crate::harness::CLUSTER, OPTIONS).unwrap();
     let data = Bytes::from(pattern(2, 3_000));
     let crc = quarry_common::checksum::Crc::of(&data);
     let mut copy = again.create_copy(POOL, ChunkId(2), 3_000).unwrap();
@@ -217,7 +215,7 @@ async fn what_is_doomed_is_not_fetched_again_and_not_lost() {
     let client = cluster.client("anna");
     // A read of it there wakes nothing.
     let wanted = client.wanted(DiskId(2), ChunkId(2), 0, 10);
-    harness::assert_code(client.read(wanted).await, quarry_common::Code::ChunkMissing);
+    crate::harness::assert_code(client.read(wanted).await, quarry_common::Code::ChunkMissing);
     // Nor does it come when the disk fills the group anew.
     cluster.exchange(&[1]).await;
     assert!(has(&disk(&cluster, 2), 1));

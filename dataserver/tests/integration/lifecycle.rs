@@ -1,10 +1,8 @@
 //! How dataservers start and stop.
 
-mod harness;
-
+use crate::harness::meta::Meta;
+use crate::harness::{CLUSTER, Cluster, assert_code, pattern, until};
 use bytes::Bytes;
-use harness::meta::Meta;
-use harness::{CLUSTER, Cluster, assert_code, pattern, until};
 use quarry_common::Code;
 use quarry_common::identity::{PeerName, SERVER_VALID};
 use quarry_common::ids::{ChunkId, DiskId, OpenNumber, ServerId};

@@ -1,0 +1,8 @@
+//! Integration tests of the dataserver. They share one binary, so RocksDB is linked once.
+
+mod gc;
+mod harness;
+mod lifecycle;
+mod pipeline;
+mod repair;
+mod same_host;
