@@ -1,23 +1,19 @@
 //! The dataserver: disks, the chunk store, the write pipeline, reads.
 
-pub mod caller;
-mod collect;
+mod deprecated;
+mod gc;
 pub mod config;
-pub mod dial;
 pub mod disk;
-pub mod disks;
-pub mod heartbeat;
-pub mod membership;
 mod merge;
 pub mod metaservers;
 pub mod node;
-pub mod opening;
 pub mod pipeline;
 pub mod read;
 pub mod repair;
-pub mod serve;
 pub mod server;
-pub mod turns;
+pub mod io_limiter;
 
 pub use config::{DataserverConfig, DiskConfig};
+#[allow(deprecated)]
+pub use deprecated::{caller, dial, disks, heartbeat, membership, opening, serve, turns};
 pub use server::Dataserver;

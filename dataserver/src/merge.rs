@@ -4,9 +4,9 @@
 //! they are asked to [confirm](crate::repair::confirm) it. Chunks never change, so nothing that happens to the file meanwhile
 //! matters here.
 
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::Disk;
-use crate::membership::check_epoch;
+use crate::node::membership::check_epoch;
 use crate::node::Node;
 use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;

@@ -15,10 +15,10 @@
 //! Writes go through threads of their own and are acknowledged when they are durable. A failed write or
 //! sync is final: the disk refuses writes from then on, and reads go on.
 
-mod aside;
+mod quarantine;
 mod chunk_file;
 mod chunk_format;
-mod claims;
+mod open_chunks;
 mod compaction;
 pub mod contacts;
 mod data_file;
@@ -54,9 +54,9 @@ pub use replica::CopyWriter;
 pub use space::Space;
 pub use writer::ChunkWriter;
 
-use aside::Aside;
+use quarantine::Aside;
 use bytes::Bytes;
-use claims::{Claim, Claims};
+use open_chunks::{Claim, Claims};
 use compaction::Stuck;
 use data_file::Buffers;
 use entry::Entry;

@@ -9,14 +9,14 @@
 //!
 //! An index that can not be used, or that knows more than the disk holds, is moved away and built anew.
 
-mod finding;
+mod examine;
 mod records;
 
-pub use finding::part_of;
+pub use examine::part_of;
 
-use self::finding::{Finding, examine};
+use self::examine::{Finding, examine};
 use self::records::{Found, read_with_gaps, scan};
-use super::aside::Aside;
+use super::quarantine::Aside;
 use super::chunk_file::ChunkFile;
 use super::data_file::Buffers;
 use super::entry::Entry;

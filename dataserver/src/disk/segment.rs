@@ -5,7 +5,7 @@
 //! 4 KiB: 49,000 to 60,000 a second, against 4,000 to 10,000 into a growing or an allocated file. Each
 //! start begins a new segment with its first small chunk, so that nothing is ever written after a torn batch.
 
-use super::claims::Claim;
+use super::open_chunks::Claim;
 use super::data_file::{BUFFER_LEN, Buffer, DataFile, sync_directory};
 use super::entry::Entry;
 use super::layout::SECTOR_LEN;

@@ -1,8 +1,8 @@
 //! What the threads of a disk share.
 
-use super::aside::Aside;
+use super::quarantine::Aside;
 use super::chunk_format::Owner;
-use super::claims::Claims;
+use super::open_chunks::Claims;
 use super::data_file::Buffers;
 use super::entry::Entry;
 use super::health::Health;

@@ -5,7 +5,7 @@
 
 use super::chunk_file::ChunkFile;
 use super::chunk_format::Owner;
-use super::claims::Claim;
+use super::open_chunks::Claim;
 use super::data_file::sync_directory;
 use super::entry::Entry;
 use super::health::io_error;

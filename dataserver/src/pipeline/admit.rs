@@ -1,7 +1,7 @@
 //! Whether a write is taken, and where it goes on.
 
 use super::core::Place;
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::Disk;
 use crate::node::Node;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
@@ -72,7 +72,7 @@ pub async fn admit(
         )));
     }
     let (_, row) = map.locate(pool, chunk)?;
-    crate::membership::check_epoch(row, target.pg_epoch, chunk)?;
+    crate::node::membership::check_epoch(row, target.pg_epoch, chunk)?;
     check_members(&map, pool, row)?;
     let after = after(&map, row, target.disk, caller)?;
     let next = after.first().map(|next| find(&map, *next)).transpose()?;

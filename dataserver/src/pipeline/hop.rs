@@ -6,7 +6,7 @@
 
 use super::admit::{self, Admitted, Next};
 use super::core::{Action, Core, Point, Standing};
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::{ChunkWriter, Disk};
 use crate::node::Node;
 use bytes::Bytes;

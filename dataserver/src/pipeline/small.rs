@@ -1,9 +1,9 @@
 //! A chunk of at most 64 KiB: one message to every member, one answer.
 
 use super::admit::{self, Admitted, Next};
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::node::Node;
-use crate::turns;
+use crate::node::io_limiter;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
@@ -42,7 +42,7 @@ pub async fn write(
     let place = &admitted.place;
     let (pool, chunk) = (place.pool, place.chunk);
     let write = admitted.disk.write_small(pool, chunk, data.clone(), crc);
-    let write = turns::wait_for(place.disk, write);
+    let write = io_limiter::wait_for(place.disk, write);
     let (written, passed_on) =
         tokio::join!(write, pass_on(node, &admitted, &target, data.clone(), crc));
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;

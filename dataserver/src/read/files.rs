@@ -2,7 +2,7 @@
 
 use super::Readable;
 use super::tickets::{Granted, Tickets};
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::Disk;
 use crate::node::Node;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};

@@ -4,7 +4,7 @@ pub mod files;
 pub mod stream;
 mod tickets;
 
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::{ChunkData, ChunkInfo, ChunkState, Disk};
 use crate::node::{Node, unix_seconds};
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerId};

@@ -1,7 +1,7 @@
 //! A chunk, or a part of it, as frames on a stream of its own.
 
 use super::Readable;
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::ChunkData;
 use crate::node::Node;
 use quarry_common::checksum::Crc;

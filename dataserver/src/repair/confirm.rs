@@ -2,10 +2,10 @@
 //! (DESIGN §4.2.7).
 
 use super::fetch::{self, Haste, Outcome, Wanted, is_held};
-use super::mend::is_good_again;
-use crate::caller::Caller;
+use super::bad_copies::is_good_again;
+use crate::node::caller::Caller;
 use crate::disk::{ChunkState, Disk};
-use crate::membership::check_epoch;
+use crate::node::membership::check_epoch;
 use crate::node::Node;
 use quarry_common::ids::DiskId;
 use quarry_common::limits::CHUNK_LEN_MAX;

@@ -6,9 +6,9 @@
 //! what is listed and can be had from nobody may be nobody's. [`super::worker`] tells of maps, pages and copies by the `handle_*` functions and
 //! carries out what [`Core::next`] returns.
 
-mod filling;
+mod backfill;
 
-use self::filling::{Choice, Fill, Lacking, Step, complete, sources};
+use self::backfill::{Choice, Fill, Lacking, Step, complete, sources};
 use super::fetch::{Outcome, Wanted};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::{ClusterMap, MemberState, fill};

@@ -1,6 +1,6 @@
 //! Listing groups for those who fill a member (DESIGN §4.5).
 
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::disk::Disk;
 use crate::node::Node;
 use crate::read::replica_info;

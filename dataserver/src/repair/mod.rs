@@ -1,21 +1,24 @@
 //! Repair (DESIGN §4.5): every member comes to hold every chunk of its groups, and nobody else keeps them.
 //!
-//! Each disk has three loops. [`worker`] fills the groups that the disk has joined, as [`core`] says; [`mend`]
-//! replaces bad and missing copies; [`leave`] deletes what the disk no longer is to hold. [`list`] and
+//! Each disk has three loops. [`worker`] fills the groups that the disk has joined, as [`core`] says; [`bad_copies`]
+//! replaces bad and missing copies; [`cleanup`] deletes what the disk no longer is to hold. [`list`] and
 //! [`confirm`] answer other dataservers and the metaservers. All of them copy chunks by [`fetch`].
 
 pub mod confirm;
 pub mod core;
 pub mod fetch;
-pub mod leave;
+pub mod cleanup;
 pub mod list;
-pub mod mend;
-pub mod pace;
-pub mod suspects;
-pub mod tally;
+pub mod bad_copies;
+pub mod throttle;
+pub mod verify_queue;
+pub mod stats;
 #[cfg(test)]
-mod traces;
+mod fencing_tests;
 pub mod worker;
+
+#[allow(deprecated)]
+pub use crate::deprecated::{leave, mend, pace, suspects, tally};
 
 use crate::disk::Disk;
 use crate::metaservers::Metaservers;
@@ -26,7 +29,7 @@ use std::sync::Arc;
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     tokio::join!(
         worker::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
-        mend::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
-        leave::run(node, disk, metaservers),
+        bad_copies::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
+        cleanup::run(node, disk, metaservers),
     );
 }

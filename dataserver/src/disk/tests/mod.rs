@@ -4,7 +4,7 @@ mod chunks;
 mod compaction;
 mod delete;
 mod model;
-mod opening;
+mod open;
 mod power;
 mod recovery;
 mod replica;

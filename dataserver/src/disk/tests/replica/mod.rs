@@ -3,7 +3,7 @@
 mod copies;
 mod crashes;
 mod groups;
-mod looks;
+mod verify;
 
 use super::*;
 

@@ -1,8 +1,8 @@
 //! The planner in a world of lists: no network, no disk, no clock.
 
-mod filling;
+mod backfill;
 mod histories;
-mod traces;
+mod counterexamples;
 
 use super::*;
 use quarry_common::checksum::Crc;

@@ -3,11 +3,11 @@
 
 use super::core::{Action, Core};
 use super::list;
-use crate::caller::Caller;
-use crate::dial::Dial;
+use crate::node::caller::Caller;
+use quarry_common::net::Dial;
 use crate::disk::{Disk, DiskIdentity, DiskOptions};
-use crate::disks::Disks;
-use crate::membership::{Membership, boot_time};
+use crate::node::disks::Disks;
+use crate::node::membership::{Membership, boot_time};
 use crate::node::Node;
 use crate::pipeline::core::{Action as HopAction, Core as Hop, Place, Point};
 use bytes::Bytes;

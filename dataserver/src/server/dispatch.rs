@@ -1,6 +1,6 @@
 //! Connections and their streams: each to whom it is for.
 
-use crate::caller::Caller;
+use crate::node::caller::Caller;
 use crate::merge;
 use crate::node::Node;
 use crate::pipeline::{hop, small};

@@ -1,17 +1,21 @@
 //! The life of a dataserver: look, open, register, serve, stop.
 
-use crate::collect;
+pub mod dispatch;
+pub mod heartbeat;
+pub mod startup;
+
+use crate::gc;
 use crate::config::DataserverConfig;
-use crate::dial::Dial;
+use quarry_common::net::Dial;
 use crate::disk::{Disk, contacts};
-use crate::heartbeat;
-use crate::membership::Membership;
+use crate::server::heartbeat;
+use crate::node::membership::Membership;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
-use crate::opening::Directories;
+use crate::server::startup::Directories;
 use crate::read::files::{self, Files};
 use crate::repair;
-use crate::serve;
+use crate::server::dispatch;
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, ProcessNumber};
 use quarry_common::net::Endpoint;

@@ -6,10 +6,10 @@
 
 use super::core::Group;
 use super::list::PAGE_LEN;
-use super::mend::committed;
+use super::bad_copies::committed;
 use super::worker::page;
 use crate::disk::{ChunkInfo, ChunkName, ChunkState, Disk};
-use crate::membership::Membership;
+use crate::node::membership::Membership;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::checksum::Crc;

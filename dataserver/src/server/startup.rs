@@ -7,7 +7,7 @@
 
 use crate::config::DataserverConfig;
 use crate::disk::{Disk, DiskIdentity, DiskOptions, Space, State, nameless, replacing};
-use crate::disks::{Disks, report_of, share_capacity};
+use crate::node::disks::{Disks, report_of, share_capacity};
 use quarry_common::ids::{ClusterId, DiskId, OpenNumber};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::{Code, Error, Result};

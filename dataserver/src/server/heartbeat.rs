@@ -1,8 +1,8 @@
 //! The sign of life: tells the metaservers of the disks, brings the map and the keys, and holds the lease.
 
 use crate::disk::contacts;
-use crate::disks::{Looked, look_at};
-use crate::membership::boot_time;
+use crate::node::disks::{Looked, look_at};
+use crate::node::membership::boot_time;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{Epoch, ServerId};

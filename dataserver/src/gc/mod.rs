@@ -4,10 +4,10 @@
 //! That a chunk is doomed is a word that never grows old (see the metaserver's `state/collect`), so nothing here
 //! depends on when it is heard, or from which leader.
 
-mod core;
-pub mod doomed;
+mod schedule;
+pub mod pending_delete;
 
-use self::core::{Schedule, Step};
+use self::schedule::{Schedule, Step};
 use crate::disk::{ChunkState, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;

@@ -1,15 +1,20 @@
 //! What the parts of a running dataserver share.
 
-use crate::collect::doomed::Doomed;
-use crate::dial::Dial;
-use crate::disks::Disks;
-use crate::membership::Membership;
+pub mod caller;
+pub mod disks;
+pub mod io_limiter;
+pub mod membership;
+
+use crate::gc::pending_delete::Doomed;
+use quarry_common::net::Dial;
+use crate::node::disks::Disks;
+use crate::node::membership::Membership;
 use crate::read::files::Files;
 use crate::repair::confirm::CONFIRMS_MAX;
-use crate::repair::pace::Pace;
-use crate::repair::suspects::Suspects;
-use crate::repair::tally::Tally;
-use crate::turns::Turns;
+use crate::repair::throttle::Pace;
+use crate::repair::verify_queue::Suspects;
+use crate::repair::stats::Tally;
+use crate::node::io_limiter::Turns;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;

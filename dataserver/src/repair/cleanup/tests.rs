@@ -111,7 +111,7 @@ fn a_disk_leaves_a_clean_group_that_it_has_no_place_in_and_none_else() {
 #[test]
 fn trace_r_leaver() {
     let membership = Membership::new(Keys::default());
-    let now = crate::membership::boot_time();
+    let now = crate::node::membership::boot_time();
     membership.take_over(Some(clean(3)), Keys::default(), now);
     // 6: heartbeat, the group is clean without disk 0.
     let licensed = membership.map();
@@ -134,7 +134,7 @@ fn trace_r_leaver() {
 #[test]
 fn without_a_lease_nothing_is_deleted() {
     let membership = Membership::new(Keys::default());
-    let long_ago = crate::membership::boot_time() - quarry_common::limits::WRITE_LEASE;
+    let long_ago = crate::node::membership::boot_time() - quarry_common::limits::WRITE_LEASE;
     membership.take_over(Some(clean(3)), Keys::default(), long_ago);
     assert!(!still_holds(&membership, GROUP, row(&clean(3))));
 }

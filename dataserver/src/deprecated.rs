@@ -1,0 +1,83 @@
+//! Paths and names of earlier releases, kept so that code written against them still compiles.
+
+#![allow(deprecated, missing_docs)]
+
+#[deprecated(note = "use `quarry_common::net::Dial`")]
+pub mod dial {
+    pub use quarry_common::net::Dial;
+}
+
+#[deprecated(note = "moved to `node::caller`")]
+pub mod caller {
+    pub use crate::node::caller::*;
+}
+
+#[deprecated(note = "moved to `node::disks`")]
+pub mod disks {
+    pub use crate::node::disks::*;
+
+    #[deprecated(note = "renamed to `DiskProbe`")]
+    pub type Looked = DiskProbe;
+}
+
+#[deprecated(note = "moved to `server::heartbeat`")]
+pub mod heartbeat {
+    pub use crate::server::heartbeat::*;
+}
+
+#[deprecated(note = "moved to `node::membership`")]
+pub mod membership {
+    pub use crate::node::membership::*;
+}
+
+#[deprecated(note = "moved to `server::startup`")]
+pub mod opening {
+    pub use crate::server::startup::*;
+}
+
+#[deprecated(note = "moved to `server::dispatch`")]
+pub mod serve {
+    pub use crate::server::dispatch::*;
+}
+
+#[deprecated(note = "moved to `node::io_limiter`")]
+pub mod turns {
+    pub use crate::node::io_limiter::*;
+
+    #[deprecated(note = "renamed to `DiskIoLimiter`")]
+    pub type Turns = DiskIoLimiter;
+}
+
+#[deprecated(note = "moved to `repair::cleanup`")]
+pub mod leave {
+    pub use crate::repair::cleanup::*;
+}
+
+#[deprecated(note = "moved to `repair::bad_copies`")]
+pub mod mend {
+    pub use crate::repair::bad_copies::*;
+}
+
+#[deprecated(note = "moved to `repair::throttle`")]
+pub mod pace {
+    pub use crate::repair::throttle::*;
+
+    #[deprecated(note = "renamed to `RepairThrottle`")]
+    pub type Pace = RepairThrottle;
+}
+
+#[deprecated(note = "moved to `repair::verify_queue`")]
+pub mod suspects {
+    pub use crate::repair::verify_queue::*;
+
+    #[deprecated(note = "renamed to `VerifyQueue`")]
+    pub type Suspects = VerifyQueue;
+}
+
+#[deprecated(note = "moved to `repair::stats`")]
+pub mod tally {
+    pub use crate::repair::stats::*;
+
+    #[deprecated(note = "renamed to `RepairStats`")]
+    pub type Tally = RepairStats;
+}
