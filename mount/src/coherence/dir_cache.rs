@@ -4,7 +4,7 @@
 //! and it would go on in one with the position of another. So one open directory at a time has a [`Claim`] to the pages, and all
 //! others ask. And it may lose them in the middle and ask for the rest, so what they hold is kept here too.
 
-use crate::listing::Entries;
+use crate::state::listing::Entries;
 use quarry_common::ids::{InodeId, Version};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,7 +3,7 @@
 //! It keeps every inode that it was told of until the machine is short of memory, and so must we. When there are too many it is
 //! asked to forget some (Linux 6.18), chosen as by the clock algorithm: a hand goes round, and passes over files that were opened.
 
-use crate::core::Core;
+use crate::state::Core;
 use fuser::Notifier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;

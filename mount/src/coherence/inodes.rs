@@ -1,6 +1,6 @@
 //! The inodes that the kernel knows, and their numbers there.
 
-use crate::remembered::Remembered;
+use crate::coherence::eviction::Remembered;
 use fuser::INodeNo;
 use quarry_common::ids::{Gid, InodeId, Uid, Version};
 use quarry_common::wire::meta::Attr;
@@ -308,7 +308,7 @@ impl Inodes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attributes::tests::attr;
+    use crate::fuse::attributes::tests::attr;
 
     const LONG: Duration = Duration::from_secs(60);
 

@@ -11,9 +11,9 @@
 //!   same reason the whole cache is never dropped at once (`FUSE_NOTIFY_INC_EPOCH`), after which a process may besides not
 //!   find out where it is.
 
-use crate::core::Core;
-use crate::inodes::{Pages, WAKES_WITHIN};
-use crate::marks::Marked;
+use crate::coherence::dir_refs::Marked;
+use crate::coherence::inodes::{Pages, WAKES_WITHIN};
+use crate::state::Core;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{Doing, Names as KnownNames, OwnChange, Watcher};
 use quarry_common::ids::InodeId;

@@ -1,6 +1,6 @@
 //! What the kernel has looked for lately, so that the cluster is asked less often.
 
-use crate::listing::PAGE_ENTRIES;
+use crate::state::listing::PAGE_ENTRIES;
 use quarry_common::ids::InodeId;
 use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, HashSet};

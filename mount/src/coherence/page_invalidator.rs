@@ -4,7 +4,7 @@
 //! ever where nobody has the chunk, and nobody can unmount meanwhile (`killsb` in fs/fuse of Linux 6.18). So all others are dropped at
 //! once, and those when they have been read.
 
-use crate::inodes::Inodes;
+use crate::coherence::inodes::Inodes;
 use fuser::Notifier;
 use quarry_common::ids::InodeId;
 use std::collections::HashMap;

@@ -14,10 +14,10 @@
 //! 7.2, `fuse_change_attributes_i`). It ignores an answer that the next change overtakes, and whoever asked reads up to the old end.
 //! And whoever gets a new length clears the last page beyond it, as soon as that is not locked: by then the file may be longer still.
 
-use crate::core::Core;
-use crate::dropping::{ALL, PAGE_LEN};
-use crate::inodes::{Contents, Pages};
-use crate::kernel::PAGES_PATIENCE;
+use crate::coherence::inodes::{Contents, Pages};
+use crate::coherence::invalidator::PAGES_PATIENCE;
+use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
+use crate::state::Core;
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Attr;

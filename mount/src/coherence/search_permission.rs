@@ -4,9 +4,9 @@
 //! directories that the metaserver has said the user may search, and they are taken from it when that may have changed
 //! ([`SEARCH_RIGHT`]).
 
-use crate::access::Want;
-use crate::core::Core;
-use crate::kernel::Why;
+use crate::coherence::invalidator::Why;
+use crate::permissions::access::Want;
+use crate::state::Core;
 use quarry_client::Known;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;

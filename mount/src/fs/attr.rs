@@ -1,10 +1,10 @@
 //! Attributes: reading and setting them.
 
 use super::names::permissions;
-use crate::access::Want;
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
+use crate::fuse::errno::Answer;
+use crate::permissions::access::Want;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
 use fuser::{FileHandle, INodeNo, TimeOrNow};
 use quarry_common::error::Code;
 use quarry_common::ids::{Gid, InodeId, Uid};

@@ -1,10 +1,10 @@
 //! Contents: reading, writing, holes, copies.
 
 use super::open::OpenFile;
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::inodes::Pages;
+use crate::coherence::inodes::Pages;
+use crate::fuse::errno::Answer;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
 use bytes::Bytes;
 use fuser::{Errno, WriteFlags};
 use quarry_client::Reading;

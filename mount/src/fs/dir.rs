@@ -1,13 +1,13 @@
 //! Listing directories.
 
 use super::Refusable;
-use crate::access::Want;
-use crate::attributes::{file_type, no_attr};
-use crate::core::{Core, Named};
-use crate::dir_cache::{Claim, Stamp};
-use crate::errno::Answer;
-use crate::listing::{Entries, Listing, PAGE_ENTRIES};
-use crate::ttl::{IF_TOLD, IN_SNAPSHOT};
+use crate::coherence::dir_cache::{Claim, Stamp};
+use crate::coherence::ttl::{IF_TOLD, IN_SNAPSHOT};
+use crate::fuse::attributes::{file_type, no_attr};
+use crate::fuse::errno::Answer;
+use crate::permissions::access::Want;
+use crate::state::listing::{Entries, Listing, PAGE_ENTRIES};
+use crate::state::{Core, Named};
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus,
 };

@@ -1,7 +1,7 @@
 //! What is agreed with the kernel before its first request.
 
-use crate::core::Core;
-use crate::ttl::Ttl;
+use crate::coherence::ttl::Ttl;
+use crate::state::Core;
 use fuser::{InitFlags, KernelConfig, Version};
 use std::sync::atomic::Ordering;
 

@@ -1,9 +1,9 @@
 //! Locks: fcntl(2), lockf(3) and flock(2).
 
 use super::open::OpenFile;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::inodes::Pages;
+use crate::coherence::inodes::Pages;
+use crate::fuse::errno::Answer;
+use crate::state::Core;
 use fuser::{Errno, FileHandle, LockOwner};
 use quarry_client::SharedFile;
 use quarry_common::ids::{self, Version};

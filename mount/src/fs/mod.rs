@@ -16,13 +16,13 @@ pub use xattr::{ORIGIN, PROCESS};
 use self::data::BytesRead;
 use self::lock::Wanted;
 use self::open::OpenFile;
-use crate::attributes::no_attr;
-use crate::caller::Asker;
-use crate::core::{Core, Named};
-use crate::errno::Answer;
-use crate::inodes::Pages;
-use crate::interrupts::Interrupts;
-use crate::ttl::{IF_TOLD, Ttl};
+use crate::coherence::inodes::Pages;
+use crate::coherence::ttl::{IF_TOLD, Ttl};
+use crate::fuse::attributes::no_attr;
+use crate::fuse::errno::Answer;
+use crate::fuse::interrupts::Interrupts;
+use crate::permissions::requester::Asker;
+use crate::state::{Core, Named};
 use fuser::{
     Errno, FileHandle, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,

@@ -1,10 +1,10 @@
 //! Names: looking them up, making, moving and removing what they lead to.
 
-use crate::attributes::node_kind;
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::listing::PAGE_ENTRIES;
+use crate::fuse::attributes::node_kind;
+use crate::fuse::errno::Answer;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
+use crate::state::listing::PAGE_ENTRIES;
 use fuser::{Errno, INodeNo, RenameFlags};
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;

@@ -1,10 +1,10 @@
 //! Opening and closing files.
 
-use crate::access::Want;
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::inodes::{Contents, Pages};
+use crate::coherence::inodes::{Contents, Pages};
+use crate::fuse::errno::Answer;
+use crate::permissions::access::Want;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;

@@ -3,9 +3,9 @@
 //! Before it judges by a mode the kernel asks for attributes that were taken from it. Before chmod(2), chown(2) and their like it does
 //! not (`setattr_prepare`): who has a file open would stay its owner for good, though another machine has given it to root.
 
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
+use crate::fuse::errno::Answer;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
 use fuser::Errno;
 use quarry_client::Client;
 use quarry_common::ids::InodeId;

@@ -9,9 +9,9 @@ use super::{
     Asker, Core, Doing, FileSystem, Named, attributes, attributes_set, created, found, made,
     nothing, read, renamed, under, written, xattr,
 };
-use crate::inodes::Pages;
-use crate::interrupts::has_ended;
-use crate::past;
+use crate::coherence::inodes::Pages;
+use crate::fuse::interrupts::has_ended;
+use crate::snapshots;
 use bytes::Bytes;
 use fuser::{
     AccessFlags, BsdFileFlags, CopyFileRangeFlags, Errno, FileHandle, Filesystem, FopenFlags,
@@ -47,7 +47,7 @@ impl FileSystem {
             let work = move |core: Arc<Core>| async move {
                 core.list_back(handle, position, R::WITH_ATTRS).await
             };
-            return self.answer(request, "readdir", reply, work, past::listed);
+            return self.answer(request, "readdir", reply, work, snapshots::listed);
         }
         let work = move |core: Arc<Core>| async move {
             let open = core.dirs.get(handle)?;
@@ -70,7 +70,7 @@ impl Filesystem for FileSystem {
         if self.core.leads_back(parent, name.as_bytes()) {
             let name = owned(name);
             let work = |core: Arc<Core>| async move { core.look_back(parent, &name).await };
-            return self.answer(request, "lookup", reply, work, past::found);
+            return self.answer(request, "lookup", reply, work, snapshots::found);
         }
         let (finish, name) = (under(parent, name, found), owned(name));
         let work = |core: Arc<Core>| async move { core.lookup(parent, &name).await };
@@ -505,7 +505,7 @@ impl Filesystem for FileSystem {
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
         if let Some(then) = self.core.past.known.get(number) {
             let work = move |core: Arc<Core>| async move { core.open_back(number, then).await };
-            return self.answer(request, "opendir", reply, work, past::opened);
+            return self.answer(request, "opendir", reply, work, snapshots::opened);
         }
         let work = |core: Arc<Core>| async move { core.opendir(number).await };
         self.answer(request, "opendir", reply, work, |core, reply, open| {

@@ -1,10 +1,10 @@
 //! Extended attributes.
 
 use crate::SUBTYPE;
-use crate::caller::Asker;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::inodes::HasXattrs;
+use crate::coherence::inodes::HasXattrs;
+use crate::fuse::errno::Answer;
+use crate::permissions::requester::Asker;
+use crate::state::Core;
 use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;

@@ -136,7 +136,7 @@ pub async fn has_ended(thread: u32) {
 
 /// Whether a thread is being killed, or is no more.
 fn is_being_killed(thread: u32) -> bool {
-    let status = crate::caller::status(thread);
+    let status = crate::permissions::requester::status(thread);
     status.is_empty() || pending_signals(&status) & KILLED != 0
 }
 

@@ -1,20 +1,20 @@
 //! The life of a mount: connect, mount, answer until it is umounted, write out what is left.
 
-use crate::core::{Atimes, Core};
-use crate::dropping::Dropper;
+use crate::coherence::eviction::keep_few;
+use crate::coherence::inodes::Inodes;
+use crate::coherence::invalidator::Kernel;
+use crate::coherence::lookup_stats::Looks;
+use crate::coherence::page_invalidator::Dropper;
+use crate::coherence::pages::look_after;
 use crate::fs::FileSystem;
-use crate::handles::Handles;
-use crate::inodes::Inodes;
-use crate::kernel::Kernel;
-use crate::looks::Looks;
-use crate::mountpoint::{mounted_at, resolved};
+use crate::lifecycle::mountpoint::{mounted_at, resolved};
+use crate::lifecycle::syncfs::{self, Listening};
 use crate::options::MountOptions;
-use crate::pages::look_after;
-use crate::past::Past;
-use crate::remembered::keep_few;
-use crate::rights::Rights;
-use crate::space::Room;
-use crate::sync::{self, Listening};
+use crate::permissions::Rights;
+use crate::snapshots::Past;
+use crate::state::handles::Handles;
+use crate::state::space::Room;
+use crate::state::{Atimes, Core};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::error::{Code, Error, Result};
@@ -175,7 +175,7 @@ pub async fn mount(
 /// Has sync(2) wait for this mount, where the system allows that.
 async fn listen_to_sync(core: &Core, options: &MountOptions) -> Option<Listening> {
     let (client, patience) = (core.client.clone(), options.timeout.unwrap_or(FOR_EVER));
-    let listening = tokio::task::spawn_blocking(move || sync::listen(client, patience)).await;
+    let listening = tokio::task::spawn_blocking(move || syncfs::listen(client, patience)).await;
     let listening = listening.unwrap_or_else(|error| Err(error.into()));
     if let Err(error) = &listening {
         tracing::info!(

@@ -4,7 +4,7 @@
 //! of the mount. But sync(2) goes through all file systems. So root's mount has a second one beside it that does nothing
 //! but listen: on a loop device over nothing, and attached to no directory. Both go with the process, however it ends.
 
-use crate::interrupts::Interrupts;
+use crate::fuse::interrupts::Interrupts;
 use fuser::{
     Config, Errno, Filesystem, KernelConfig, ReplyEmpty, Request, RequestId, Session, SessionACL,
     Version,

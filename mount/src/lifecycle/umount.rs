@@ -1,7 +1,7 @@
 //! Umounting, whether or not the mount or its cluster answer.
 
 use crate::fs::PROCESS;
-use crate::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
+use crate::lifecycle::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
 use quarry_common::error::{Code, Error, Result};
 use rustix::mount::UnmountFlags;
 use std::os::unix::ffi::OsStrExt;

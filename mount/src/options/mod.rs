@@ -1,6 +1,8 @@
 //! What a mount is asked to be: flags of the command, and `-o` as mount(8) hands it on.
 
-use crate::ttl::Ttl;
+pub mod source;
+
+use crate::coherence::ttl::Ttl;
 use quarry_common::size::parse_size;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;

@@ -1,6 +1,9 @@
 //! Whose rights count, and whose names files go under on this machine.
 
-use crate::caller::Asker;
+pub mod access;
+pub mod requester;
+
+use crate::permissions::requester::Asker;
 use quarry_client::Client;
 use quarry_common::acl::Acl;
 use quarry_common::error::Result;
@@ -152,7 +155,7 @@ fn swapped(id: u32, one: u32, other: u32) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attributes::tests::attr;
+    use crate::fuse::attributes::tests::attr;
 
     fn user(uid: u32, admin: bool) -> User {
         User {

@@ -1,12 +1,12 @@
 //! Listing directories of the past.
 
-use super::{Then, numbers};
-use crate::access::Want;
-use crate::attributes::file_type;
-use crate::core::Core;
-use crate::errno::Answer;
+use super::{Then, inodes};
 use crate::fs::dir::{DOTS, Room};
-use crate::listing::{Entries, PAGE_ENTRIES, Place, Places, page_len};
+use crate::fuse::attributes::file_type;
+use crate::fuse::errno::Answer;
+use crate::permissions::access::Want;
+use crate::state::Core;
+use crate::state::listing::{Entries, PAGE_ENTRIES, Place, Places, page_len};
 use fuser::{FileHandle, FileType, FopenFlags, INodeNo, ReplyOpen};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
@@ -31,7 +31,7 @@ pub struct Listed {
 impl Then {
     /// Entries after a name. Each has the kernel's number in the place of its inode, which stands in its attributes.
     async fn page(&self, after: Option<&[u8]>, with_attrs: bool) -> Result<Page> {
-        let number = |place| InodeId(numbers::usual(place).0);
+        let number = |place| InodeId(inodes::usual(place).0);
         let (client, dir) = (&self.client, self.inode);
         if client.view() == View::Live {
             let all = client.snapshots_of(dir).await?.into_iter();

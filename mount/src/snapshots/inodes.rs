@@ -1,6 +1,6 @@
 //! The numbers by which the kernel knows what is in the past.
 
-use crate::remembered::Remembered;
+use crate::coherence::eviction::Remembered;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -4,17 +4,17 @@
 //! Whatever reads looks there first; whatever changes something asks for an inode of the present ([`Core::present`]).
 
 mod dir;
-mod numbers;
+mod inodes;
 
 pub use dir::{OpenDir, listed, opened};
 
-use self::numbers::{Numbers, Place};
-use crate::access::Want;
-use crate::core::Core;
-use crate::errno::Answer;
-use crate::handles::Handles;
-use crate::inodes::HasXattrs;
-use crate::ttl::IN_SNAPSHOT;
+use self::inodes::{Numbers, Place};
+use crate::coherence::inodes::HasXattrs;
+use crate::coherence::ttl::IN_SNAPSHOT;
+use crate::fuse::errno::Answer;
+use crate::permissions::access::Want;
+use crate::state::Core;
+use crate::state::handles::Handles;
 use fuser::{Errno, Generation, INodeNo, ReplyEntry};
 use quarry_client::{Client, Point, SNAPSHOT_FOLDER, SharedFile, SnapshotWanted};
 use quarry_common::ids::{InodeId, Version};

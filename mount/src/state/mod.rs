@@ -1,19 +1,23 @@
 //! What all requests of a mount share.
 
-use crate::attributes;
-use crate::dir_cache::DirCache;
-use crate::dropping::Dropper;
+pub mod handles;
+pub mod listing;
+pub mod space;
+
+use crate::coherence::dir_cache::DirCache;
+use crate::coherence::dir_refs::{Marked, Marks};
+use crate::coherence::inodes::Inodes;
+use crate::coherence::invalidator::{Kernel, PATIENCE};
+use crate::coherence::lookup_stats::Looks;
+use crate::coherence::page_invalidator::Dropper;
+use crate::coherence::ttl::{IF_TOLD, IN_SNAPSHOT, Ttl};
 use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
-use crate::handles::Handles;
-use crate::inodes::Inodes;
-use crate::kernel::{Kernel, PATIENCE};
-use crate::looks::Looks;
-use crate::marks::{Marked, Marks};
-use crate::past::Past;
-use crate::rights::Rights;
-use crate::space::Room;
-use crate::ttl::{IF_TOLD, IN_SNAPSHOT, Ttl};
+use crate::fuse::attributes;
+use crate::permissions::Rights;
+use crate::snapshots::Past;
+use crate::state::handles::Handles;
+use crate::state::space::Room;
 use fuser::{FileAttr, INodeNo, Notifier};
 use quarry_client::{Client, Known};
 use quarry_common::ids::InodeId;

@@ -1,0 +1,5 @@
+//! Adapters for the FUSE protocol: attributes, error numbers and interrupts.
+
+pub mod attributes;
+pub mod errno;
+pub mod interrupts;

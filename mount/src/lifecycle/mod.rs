@@ -1,0 +1,6 @@
+//! Mounting, serving and unmounting.
+
+pub mod mountpoint;
+pub mod serve;
+pub mod syncfs;
+pub mod umount;
