@@ -2,6 +2,10 @@
 
 #![allow(deprecated, missing_docs)]
 
+use crate::disk::{ChunkData, Disk};
+use quarry_common::error::Result;
+use quarry_common::ids::{ChunkId, PoolId};
+
 #[deprecated(note = "use `quarry_common::net::Dial`")]
 pub mod dial {
     pub use quarry_common::net::Dial;
@@ -18,6 +22,11 @@ pub mod disks {
 
     #[deprecated(note = "renamed to `DiskProbe`")]
     pub type Looked = DiskProbe;
+
+    #[deprecated(note = "renamed to `probe_disk`")]
+    pub fn look_at(disk: &super::Disk) -> DiskProbe {
+        probe_disk(disk)
+    }
 }
 
 #[deprecated(note = "moved to `server::heartbeat`")]
@@ -80,4 +89,44 @@ pub mod tally {
 
     #[deprecated(note = "renamed to `RepairStats`")]
     pub type Tally = RepairStats;
+}
+
+#[deprecated(note = "renamed to `HopPosition`")]
+pub type Place = crate::pipeline::core::HopPosition;
+
+#[deprecated(note = "renamed to `SyncPoint`")]
+pub type Point = crate::pipeline::core::SyncPoint;
+
+#[deprecated(note = "renamed to `AckPermit`")]
+pub type Standing = crate::pipeline::core::AckPermit;
+
+#[deprecated(note = "renamed to `Priority`")]
+pub type Haste = crate::repair::fetch::Priority;
+
+#[deprecated(note = "renamed to `ExpectedChunk`")]
+pub type Wanted = crate::repair::fetch::ExpectedChunk;
+
+impl Disk {
+    #[deprecated(note = "renamed to `quarantine`")]
+    pub fn set_aside(&self, pool: PoolId, chunk: ChunkId, reason: &str) -> Result<()> {
+        self.quarantine(pool, chunk, reason)
+    }
+
+    #[deprecated(note = "renamed to `read_quarantined`")]
+    pub fn read_aside(
+        &self,
+        pool: PoolId,
+        chunk: ChunkId,
+        offset: u32,
+        len: u32,
+    ) -> Result<ChunkData> {
+        self.read_quarantined(pool, chunk, offset, len)
+    }
+}
+
+impl crate::repair::core::Core {
+    #[deprecated(note = "renamed to `backfilling`")]
+    pub fn filling(&self) -> usize {
+        self.backfilling()
+    }
 }

@@ -1,9 +1,9 @@
 //! The dataserver: disks, the chunk store, the write pipeline, reads.
 
-mod deprecated;
-mod gc;
 pub mod config;
+mod deprecated;
 pub mod disk;
+mod gc;
 mod merge;
 pub mod metaservers;
 pub mod node;
@@ -11,7 +11,6 @@ pub mod pipeline;
 pub mod read;
 pub mod repair;
 pub mod server;
-pub mod io_limiter;
 
 pub use config::{DataserverConfig, DiskConfig};
 #[allow(deprecated)]

@@ -4,10 +4,10 @@
 //! they are asked to [confirm](crate::repair::confirm) it. Chunks never change, so nothing that happens to the file meanwhile
 //! matters here.
 
-use crate::node::caller::Caller;
 use crate::disk::Disk;
-use crate::node::membership::check_epoch;
 use crate::node::Node;
+use crate::node::caller::Caller;
+use crate::node::membership::check_epoch;
 use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
@@ -159,7 +159,7 @@ fn split(part: MergePart, at: u32) -> (MergePart, MergePart) {
 
 /// A range of a chunk, and where bytes of it go.
 #[derive(Debug, PartialEq, Eq)]
-struct Wanted {
+struct SourceRead {
     pool: PoolId,
     chunk: ChunkId,
     offset: u32,
@@ -176,7 +176,7 @@ struct Piece {
 }
 
 /// What is to be read for a frame: parts that are close together in one.
-fn reads(frame: &[MergePart]) -> Vec<Wanted> {
+fn reads(frame: &[MergePart]) -> Vec<SourceRead> {
     let mut ranges = Vec::new();
     let mut to = 0;
     for part in frame {
@@ -195,7 +195,7 @@ fn reads(frame: &[MergePart]) -> Vec<Wanted> {
         to += part.len() as u32;
     }
     ranges.sort_unstable();
-    let mut reads: Vec<Wanted> = Vec::new();
+    let mut reads: Vec<SourceRead> = Vec::new();
     for (pool, chunk, offset, len, to) in ranges {
         let end = offset + len;
         let near = reads.last_mut().filter(|last| {
@@ -209,7 +209,7 @@ fn reads(frame: &[MergePart]) -> Vec<Wanted> {
                 let from = offset - last.offset;
                 last.pieces.push(Piece { from, len, to });
             }
-            None => reads.push(Wanted {
+            None => reads.push(SourceRead {
                 pool,
                 chunk,
                 offset,
@@ -263,7 +263,7 @@ async fn gather(
 }
 
 /// Reads a range from whoever has it, our own disks first.
-async fn read(node: &Node, wanted: &Wanted, capabilities: &[Capability]) -> Result<Bytes> {
+async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> Result<Bytes> {
     let map = node.membership.map();
     let (_, row) = map.locate(wanted.pool, wanted.chunk)?;
     let capability = capabilities.iter().find(|of| of.pool == wanted.pool);
@@ -295,10 +295,10 @@ async fn read_from(
     node: &Node,
     map: &ClusterMap,
     source: DiskId,
-    wanted: &Wanted,
+    wanted: &SourceRead,
     capability: &Capability,
 ) -> Result<Bytes> {
-    let Wanted {
+    let SourceRead {
         pool,
         chunk,
         offset,
@@ -344,7 +344,7 @@ async fn report(
     node: &Node,
     map: &ClusterMap,
     source: DiskId,
-    wanted: &Wanted,
+    wanted: &SourceRead,
     capability: &Capability,
 ) {
     let (pool, chunk) = (wanted.pool, wanted.chunk);

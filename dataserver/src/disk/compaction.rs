@@ -142,12 +142,14 @@ impl Disk {
             segment,
             at: head.at,
         };
-        if shared.index.get(name)?.as_ref() != Some(&here) || shared.aside.reason(name).is_some() {
+        if shared.index.get(name)?.as_ref() != Some(&here)
+            || shared.quarantine.reason(name).is_some()
+        {
             return Ok(Move::No);
         }
         // Until the move is over nobody deletes or replaces the chunk, and it is read here.
         let look = || shared.index.get(name);
-        let Some(claim) = shared.claims.claim_again(name, look)? else {
+        let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
             return Ok(Move::Busy);
         };
         if claim.durable().as_deref() != Some(&here) {
@@ -155,7 +157,7 @@ impl Disk {
         }
         if Crc::of(&data) != head.crc {
             let reason = "its record in a segment does not verify";
-            shared.aside.put(name, reason, &shared.health)?;
+            shared.quarantine.put(name, reason, &shared.health)?;
             return Ok(Move::No);
         }
         let (reply, moved) = oneshot::channel();

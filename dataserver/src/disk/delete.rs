@@ -17,11 +17,11 @@ pub fn delete(shared: &Shared, name: ChunkName, allowed: impl FnOnce() -> bool) 
         Error::new(Code::Busy, text)
     };
     // Nothing of it counts from here on: nobody can confirm it any more who has not done so before.
-    let claim = shared.claims.claim_again(name, || Ok(None))?;
+    let claim = shared.open_chunks.claim_again(name, || Ok(None))?;
     let claim = claim.ok_or_else(busy)?;
     let entry = shared.index.get(name)?;
     let path = shared.chunk_path(name);
-    let is_bad = shared.aside.reason(name).is_some();
+    let is_bad = shared.quarantine.reason(name).is_some();
     // A bad copy may have a file and no entry.
     let has_file = matches!(entry, Some(Entry::File { .. })) || (is_bad && path.exists());
     if (entry.is_none() && !is_bad) || !allowed() {
@@ -36,10 +36,10 @@ pub fn delete(shared: &Shared, name: ChunkName, allowed: impl FnOnce() -> bool) 
         .map_err(|error| shared.index_failed(&error))?;
     shared.missing.forget(name);
     if is_bad {
-        sync_directory(&shared.rooms.folder(name.folder()), &shared.health)?;
+        sync_directory(&shared.paths.folder(name.folder()), &shared.health)?;
         let flushed = shared.index.flush();
         flushed.map_err(|error| shared.index_failed(&error))?;
-        shared.aside.remove(name, &shared.health)?;
+        shared.quarantine.remove(name, &shared.health)?;
     }
     drop(claim);
     Ok(true)

@@ -34,7 +34,7 @@ const OPENS: Kind = Kind {
 
 /// Where the parts of a disk are in its directory.
 #[derive(Clone, Debug)]
-pub struct Rooms {
+pub struct DiskPaths {
     /// The directory itself.
     pub root: PathBuf,
     /// Chunk files, in 256 folders.
@@ -44,20 +44,20 @@ pub struct Rooms {
     /// The index.
     pub index: PathBuf,
     /// Marks of chunks that were set aside.
-    pub aside: PathBuf,
+    pub quarantine: PathBuf,
     /// What is nobody's and will be removed.
     pub trash: PathBuf,
 }
 
-impl Rooms {
+impl DiskPaths {
     /// Those of the disk at `root`.
-    pub fn of(root: &Path) -> Rooms {
-        Rooms {
+    pub fn of(root: &Path) -> DiskPaths {
+        DiskPaths {
             root: root.to_path_buf(),
             chunks: root.join("chunks"),
             segments: root.join("segments"),
             index: root.join("index"),
-            aside: root.join("aside"),
+            quarantine: root.join("aside"),
             trash: root.join("trash"),
         }
     }
@@ -72,7 +72,7 @@ impl Rooms {
             &self.chunks,
             &self.segments,
             &self.index,
-            &self.aside,
+            &self.quarantine,
             &self.trash,
         ]
     }
@@ -133,8 +133,8 @@ pub fn inspect(path: &Path) -> Result<State> {
             Ok(State::Formatted(identity))
         }
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            let rooms = Rooms::of(path);
-            let was_disk = rooms.chunks.exists() && rooms.segments.exists();
+            let paths = DiskPaths::of(path);
+            let was_disk = paths.chunks.exists() && paths.segments.exists();
             Ok(match is_empty(path)? {
                 true => State::Empty,
                 false if was_disk => State::Nameless,
@@ -147,8 +147,8 @@ pub fn inspect(path: &Path) -> Result<State> {
 
 /// Whether there is nothing in a directory but what an interrupted formatting leaves.
 fn is_empty(path: &Path) -> Result<bool> {
-    let rooms = Rooms::of(path);
-    let ours: Vec<_> = rooms
+    let paths = DiskPaths::of(path);
+    let ours: Vec<_> = paths
         .names()
         .iter()
         .filter_map(|room| room.file_name())
@@ -212,7 +212,7 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
         }
         State::Nameless => return Err(nameless(path)),
     }
-    let rooms = Rooms::of(path);
+    let paths = DiskPaths::of(path);
     let make = |path: &Path| match fs::create_dir(path) {
         // Left by a formatting that was interrupted.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
@@ -222,9 +222,9 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
         |path: &Path| durable::sync_directory(path).map_err(|error| io_error("sync", path, error));
     // With the parents that it lacks.
     durable::create_directory(path).map_err(|error| io_error("create", path, error))?;
-    rooms.names().into_iter().try_for_each(make)?;
-    (0..=255).try_for_each(|folder| make(&rooms.folder(folder)))?;
-    sync(&rooms.chunks)?;
+    paths.names().into_iter().try_for_each(make)?;
+    (0..=255).try_for_each(|folder| make(&paths.folder(folder)))?;
+    sync(&paths.chunks)?;
     sync(path)?;
     // One that was there may be somebody's of just before.
     if let Some(parent) = path

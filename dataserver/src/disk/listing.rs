@@ -39,13 +39,13 @@ impl Disk {
         };
         let mut found: BTreeMap<(u64, ChunkId), ChunkInfo> = BTreeMap::new();
         // Open chunks before the index: a chunk that is sealed meanwhile is found in one of them.
-        for (name, durable) in shared.claims.all() {
+        for (name, durable) in shared.open_chunks.all() {
             if is_ours(&name) {
                 let info = ChunkInfo::new(durable.as_deref(), ChunkState::Open);
                 found.insert((name.order(), name.chunk), info);
             }
         }
-        let bad = shared.aside.names().into_iter();
+        let bad = shared.quarantine.names().into_iter();
         for name in bad.chain(shared.missing.names()) {
             if is_ours(&name) {
                 let info = ChunkInfo::new(shared.index.get(name)?.as_ref(), ChunkState::SetAside);
@@ -89,6 +89,6 @@ impl Disk {
 
     /// Every chunk that was set aside; not those that are missing.
     pub fn bad_copies(&self) -> Vec<ChunkName> {
-        self.0.shared.aside.names()
+        self.0.shared.quarantine.names()
     }
 }

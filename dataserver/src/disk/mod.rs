@@ -15,10 +15,8 @@
 //! Writes go through threads of their own and are acknowledged when they are durable. A failed write or
 //! sync is final: the disk refuses writes from then on, and reads go on.
 
-mod quarantine;
 mod chunk_file;
 mod chunk_format;
-mod open_chunks;
 mod compaction;
 pub mod contacts;
 mod data_file;
@@ -32,6 +30,8 @@ mod layout;
 mod listing;
 mod missing;
 mod name;
+mod open_chunks;
+mod quarantine;
 mod reading;
 mod recovery;
 mod replica;
@@ -54,15 +54,15 @@ pub use replica::CopyWriter;
 pub use space::Space;
 pub use writer::ChunkWriter;
 
-use quarantine::Aside;
 use bytes::Bytes;
-use open_chunks::{Claim, Claims};
 use compaction::Stuck;
 use data_file::Buffers;
 use entry::Entry;
 use health::Health;
-use identity::Rooms;
+use identity::DiskPaths;
 use missing::Missing;
+use open_chunks::{ChunkGuard, OpenChunks};
+use quarantine::Quarantine;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, ClusterId, OpenNumber, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT, SMALL_CHUNK_LEN_MAX};
@@ -161,10 +161,10 @@ impl ChunkInfo {
 
 /// An open disk; clones are the same one.
 #[derive(Clone)]
-pub struct Disk(Arc<Front>);
+pub struct Disk(Arc<DiskInner>);
 
 /// What the handles of a disk share; its threads only know [`Shared`], so that they end with the last handle.
-struct Front {
+struct DiskInner {
     shared: Arc<Shared>,
     read_buffers: Arc<ReadBuffers>,
     report: Report,
@@ -201,12 +201,12 @@ impl Disk {
     pub fn open(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Disk> {
         let identity = identity::expect(path, cluster)?;
         let lock = identity::lock(path)?;
-        let rooms = Rooms::of(path);
+        let paths = DiskPaths::of(path);
         // First, since a start writes: an index that finds no room can not be opened.
         let permille = space::COLLECT_FREE_PERMILLE.min(u16::from(options.free_percent) * 10);
         let lacking = Space::of(path)?.lacking(permille, OPEN_LEN);
         if lacking > 0 {
-            Trash::open(&rooms.trash, OpenNumber(0))?.free(lacking)?;
+            Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
         }
         // 0 is what a disk has that was never opened.
         let opens = identity::start(path, OpenNumber(rand::random::<u64>().max(1)))?;
@@ -219,20 +219,20 @@ impl Disk {
         }
         let buffers = Buffers::default();
         let health = Arc::new(Health::default());
-        let aside = Aside::open(&rooms.aside)?;
-        let trash = Trash::open(&rooms.trash, opens.current)?;
+        let quarantine = Quarantine::open(&paths.quarantine)?;
+        let trash = Trash::open(&paths.trash, opens.current)?;
         let Recovered {
             index,
             next_segment,
             report,
             missing,
         } = Recovery {
-            rooms: &rooms,
+            paths: &paths,
             identity,
             direct_io,
             buffers: &buffers,
             health: &health,
-            aside: &aside,
+            quarantine: &quarantine,
             trash: &trash,
         }
         .run()?;
@@ -240,13 +240,13 @@ impl Disk {
         let shared = Arc::new(Shared {
             identity,
             opens,
-            rooms,
+            paths,
             direct_io,
             free_percent: options.free_percent,
             health,
             index,
-            claims: Arc::new(Claims::default()),
-            aside,
+            open_chunks: Arc::new(OpenChunks::default()),
+            quarantine,
             missing: Missing::new(missing),
             trash,
             buffers,
@@ -262,7 +262,7 @@ impl Disk {
             .map_err(|error| {
                 Error::new(Code::Overloaded, format!("can not start a thread: {error}"))
             })?;
-        Ok(Disk(Arc::new(Front {
+        Ok(Disk(Arc::new(DiskInner {
             shared,
             read_buffers: Arc::default(),
             report,
@@ -325,7 +325,13 @@ impl Disk {
     }
 
     /// Lets the segment writer store a small chunk, and waits for it.
-    async fn store_small(&self, claim: Claim, data: Bytes, crc: Crc, replaces: bool) -> Result<()> {
+    async fn store_small(
+        &self,
+        claim: ChunkGuard,
+        data: Bytes,
+        crc: Crc,
+        replaces: bool,
+    ) -> Result<()> {
         let (reply, answer) = oneshot::channel();
         let write = SmallWrite {
             claim,
@@ -347,7 +353,7 @@ impl Disk {
     }
 
     /// Takes an id for a writer, if the disk takes writes at all and does not have the id.
-    fn claim(&self, name: ChunkName) -> Result<Claim> {
+    fn claim(&self, name: ChunkName) -> Result<ChunkGuard> {
         // The claim comes first: whoever seals adds to the index before letting go.
         let claim = self.reserve(name)?;
         self.0.shared.check_unused(name)?;
@@ -356,13 +362,13 @@ impl Disk {
     }
 
     /// [`Disk::claim`] without a look into the index.
-    fn reserve(&self, name: ChunkName) -> Result<Claim> {
+    fn reserve(&self, name: ChunkName) -> Result<ChunkGuard> {
         let shared = &self.0.shared;
         shared.health.check()?;
         if shared.stopping.load(Ordering::Acquire) {
             return Err(segment::stopped());
         }
-        let claim = shared.claims.reserve(name);
+        let claim = shared.open_chunks.reserve(name);
         claim.ok_or_else(|| shared.used(name))
     }
 
@@ -380,7 +386,7 @@ impl Disk {
     /// The same of a copy that was set aside: the blocks that match their CRCs are as good as any. Blocks.
     ///
     /// Errors: those of [`Disk::read`]; `ChunkMissing` if it was not set aside.
-    pub fn read_aside(
+    pub fn read_quarantined(
         &self,
         pool: PoolId,
         chunk: ChunkId,
@@ -388,7 +394,7 @@ impl Disk {
         len: u32,
     ) -> Result<ChunkData> {
         let name = ChunkName { pool, chunk };
-        match self.0.shared.aside.reason(name) {
+        match self.0.shared.quarantine.reason(name) {
             Some(_) => self.read_any(name, offset, len),
             None => Err(self.0.shared.missing(name)),
         }
@@ -416,7 +422,7 @@ impl Disk {
     pub fn stat(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkInfo>> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
-        let (open, entry) = match shared.claims.get(name) {
+        let (open, entry) = match shared.open_chunks.get(name) {
             Some(durable) => (true, durable),
             None => (false, shared.index.get(name)?.map(Arc::new)),
         };
@@ -435,20 +441,17 @@ impl Disk {
     pub fn chunks(&self) -> impl Iterator<Item = Result<(ChunkName, ChunkInfo)>> {
         let shared = &self.0.shared;
         let open =
-            shared.claims.all().into_iter().map(|(name, durable)| {
+            shared.open_chunks.all().into_iter().map(|(name, durable)| {
                 (name, ChunkInfo::new(durable.as_deref(), ChunkState::Open))
             });
         // Bad copies without an entry are known by their marks alone.
-        let aside =
-            shared
-                .aside
-                .names()
-                .into_iter()
-                .filter_map(|name| match shared.index.contains(name) {
-                    Ok(true) => None,
-                    Ok(false) => Some(Ok((name, ChunkInfo::new(None, ChunkState::SetAside)))),
-                    Err(error) => Some(Err(error)),
-                });
+        let quarantine = shared.quarantine.names().into_iter().filter_map(|name| {
+            match shared.index.contains(name) {
+                Ok(true) => None,
+                Ok(false) => Some(Ok((name, ChunkInfo::new(None, ChunkState::SetAside)))),
+                Err(error) => Some(Err(error)),
+            }
+        });
         let sealed = shared.index.entries().map(|item| {
             let (name, entry) = item?;
             let state = match shared.is_bad(name) {
@@ -457,7 +460,7 @@ impl Disk {
             };
             Ok((name, ChunkInfo::new(Some(&entry), state)))
         });
-        open.map(Ok).chain(aside).chain(sealed)
+        open.map(Ok).chain(quarantine).chain(sealed)
     }
 
     /// How many sealed chunks there are, and their bytes; kept, not counted.
@@ -467,7 +470,7 @@ impl Disk {
 
     /// How many chunks are being written now.
     pub fn open_count(&self) -> usize {
-        self.0.shared.claims.count()
+        self.0.shared.open_chunks.count()
     }
 
     /// The room of the disk; trash counts as free.
@@ -489,7 +492,7 @@ impl Disk {
         let shared = &self.0.shared;
         let too_old = SystemTime::now().checked_sub(TRASH_AGE_MAX);
         too_old.map_or(Ok(()), |time| shared.trash.remove_older(time))?;
-        shared.make_room()?;
+        shared.reclaim_space()?;
         self.compact().map(drop)
     }
 
@@ -497,7 +500,7 @@ impl Disk {
     /// returns. Blocks.
     ///
     /// Errors: `ChunkMissing` if the disk does not have it sealed; `DiskFailed`.
-    pub fn set_aside(&self, pool: PoolId, chunk: ChunkId, reason: &str) -> Result<()> {
+    pub fn quarantine(&self, pool: PoolId, chunk: ChunkId, reason: &str) -> Result<()> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
         shared.health.check()?;
@@ -507,7 +510,7 @@ impl Disk {
                 format!("{name} is not on disk {}", shared.identity.disk),
             ));
         }
-        shared.aside.put(name, reason, &shared.health)
+        shared.quarantine.put(name, reason, &shared.health)
     }
 
     /// Whether the bytes of a chunk that the disk has sealed are what they should be, read from the disk. A bad
@@ -517,7 +520,7 @@ impl Disk {
     pub fn verify(&self, pool: PoolId, chunk: ChunkId) -> Result<bool> {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
-        if shared.claims.get(name).is_some() {
+        if shared.open_chunks.get(name).is_some() {
             return Ok(true);
         }
         if shared.is_bad(name) {
@@ -543,7 +546,7 @@ impl Disk {
         let shared = &self.0.shared;
         let look = || shared.index.get(name);
         // Who has it has the last word.
-        let Some(claim) = shared.claims.claim_again(name, look)? else {
+        let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
             return Ok(false);
         };
         let Some(entry) = claim.durable() else {
@@ -552,7 +555,7 @@ impl Disk {
         match reading::verify(&shared.path_of(name, &entry), name, &entry) {
             Ok(()) => Ok(true),
             Err(error) if is_of_chunk(&error) => {
-                shared.aside.put(name, &error.text, &shared.health)?;
+                shared.quarantine.put(name, &error.text, &shared.health)?;
                 Ok(false)
             }
             Err(error) => Err(error),
@@ -572,7 +575,7 @@ impl Disk {
             return Ok(false);
         }
         let look = || shared.index.get(name);
-        let Some(claim) = shared.claims.claim_again(name, look)? else {
+        let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
             return Ok(false);
         };
         let Some(entry) = claim.durable() else {
@@ -590,7 +593,7 @@ impl Disk {
 
     /// Lets a chunk whose bytes are not what `entry` says end at its longest flush that verifies, if it has one of at least so many
     /// bytes.
-    fn is_shortened(&self, claim: &Claim, entry: &Entry, needed: u32) -> bool {
+    fn is_shortened(&self, claim: &ChunkGuard, entry: &Entry, needed: u32) -> bool {
         let (shared, name) = (&self.0.shared, claim.name());
         if matches!(entry, Entry::Small { .. }) {
             return false;
@@ -625,7 +628,7 @@ impl Disk {
             return Ok(None);
         }
         twice(|| {
-            let entry = match shared.claims.get(name) {
+            let entry = match shared.open_chunks.get(name) {
                 Some(durable) => durable,
                 None => shared.index.get(name)?.map(Arc::new),
             };
@@ -658,7 +661,7 @@ impl Disk {
 
     /// The directory.
     pub fn path(&self) -> &Path {
-        &self.0.shared.rooms.root
+        &self.0.shared.paths.root
     }
 
     /// The number of this start.
@@ -711,7 +714,7 @@ impl Disk {
         self.0.shared.stopping.store(true, Ordering::Release);
         self.0.end_segment_writer();
         let until = Instant::now() + STOP_WAIT;
-        while self.0.shared.claims.count() > 0 && Instant::now() < until {
+        while self.0.shared.open_chunks.count() > 0 && Instant::now() < until {
             std::thread::sleep(Duration::from_millis(2));
         }
         self.0.shared.index.flush()
@@ -732,7 +735,7 @@ fn is_of_chunk(error: &Error) -> bool {
     error.kind() == Kind::Corrupt && error.code != Code::DiskFailed
 }
 
-impl Front {
+impl DiskInner {
     fn stuck(&self) -> MutexGuard<'_, Stuck> {
         self.stuck.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -753,13 +756,13 @@ impl Front {
         {
             tracing::error!(
                 "the segment writer of {} panicked",
-                self.shared.rooms.root.display()
+                self.shared.paths.root.display()
             );
         }
     }
 }
 
-impl Drop for Front {
+impl Drop for DiskInner {
     fn drop(&mut self) {
         self.end_segment_writer();
     }

@@ -12,7 +12,7 @@ const SPENT_MAX: usize = 65_536;
 
 /// The open chunks of a disk.
 #[derive(Default)]
-pub struct Claims(Mutex<State>);
+pub struct OpenChunks(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -27,21 +27,21 @@ struct State {
     spent_order: VecDeque<ChunkName>,
 }
 
-impl Claims {
+impl OpenChunks {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes a chunk for a writer, or `None` if it is or was another's. It is open once it is known that the disk does not
-    /// have it: [`Claim::open`].
-    pub fn reserve(self: &Arc<Self>, name: ChunkName) -> Option<Claim> {
+    /// have it: [`ChunkGuard::open`].
+    pub fn reserve(self: &Arc<Self>, name: ChunkName) -> Option<ChunkGuard> {
         let mut state = self.state();
         if state.is_taken(name) || state.spent.contains(&name) {
             return None;
         }
         state.reserved.insert(name);
-        Some(Claim {
-            claims: Arc::clone(self),
+        Some(ChunkGuard {
+            open_chunks: Arc::clone(self),
             name,
         })
     }
@@ -55,15 +55,15 @@ impl Claims {
         self: &Arc<Self>,
         name: ChunkName,
         look: impl FnOnce() -> Result<Option<Entry>>,
-    ) -> Result<Option<Claim>> {
+    ) -> Result<Option<ChunkGuard>> {
         let mut state = self.state();
         if state.is_taken(name) {
             return Ok(None);
         }
         state.reserved.insert(name);
         drop(state);
-        let claim = Claim {
-            claims: Arc::clone(self),
+        let claim = ChunkGuard {
+            open_chunks: Arc::clone(self),
             name,
         };
         claim.open_with(look()?);
@@ -117,12 +117,12 @@ impl State {
 }
 
 /// The right to write one chunk; ends when it is dropped.
-pub struct Claim {
-    claims: Arc<Claims>,
+pub struct ChunkGuard {
+    open_chunks: Arc<OpenChunks>,
     name: ChunkName,
 }
 
-impl Claim {
+impl ChunkGuard {
     /// Which chunk.
     pub fn name(&self) -> ChunkName {
         self.name
@@ -134,7 +134,7 @@ impl Claim {
     }
 
     fn open_with(&self, durable: Option<Entry>) {
-        let mut state = self.claims.state();
+        let mut state = self.open_chunks.state();
         if state.reserved.remove(&self.name) {
             state.open.insert(self.name, durable.map(Arc::new));
         }
@@ -142,12 +142,12 @@ impl Claim {
 
     /// What of the chunk is durable.
     pub fn durable(&self) -> Option<Arc<Entry>> {
-        self.claims.get(self.name).flatten()
+        self.open_chunks.get(self.name).flatten()
     }
 
     /// What of the chunk is durable now.
     pub fn set_durable(&self, entry: Entry) {
-        self.claims
+        self.open_chunks
             .state()
             .open
             .insert(self.name, Some(Arc::new(entry)));
@@ -155,13 +155,13 @@ impl Claim {
 
     /// The chunk was given up: its id stays refused.
     pub fn spend(self) {
-        self.claims.state().spend(self.name);
+        self.open_chunks.state().spend(self.name);
     }
 
     /// The chunk can not be ended here. What of it is durable may have been acknowledged: it stays open, and is read and
     /// listed, until the process ends. If nothing is, it was given up.
     pub fn keep(self) {
-        let mut state = self.claims.state();
+        let mut state = self.open_chunks.state();
         match state.open.remove(&self.name).flatten() {
             Some(durable) => drop(state.kept.insert(self.name, durable)),
             None => state.spend(self.name),
@@ -169,9 +169,9 @@ impl Claim {
     }
 }
 
-impl Drop for Claim {
+impl Drop for ChunkGuard {
     fn drop(&mut self) {
-        let mut state = self.claims.state();
+        let mut state = self.open_chunks.state();
         state.open.remove(&self.name);
         state.reserved.remove(&self.name);
     }
@@ -184,27 +184,35 @@ mod tests {
 
     #[test]
     fn a_chunk_has_one_writer_and_a_spent_one_none() {
-        let claims = Arc::new(Claims::default());
+        let open_chunks = Arc::new(OpenChunks::default());
         let name = ChunkName {
             pool: PoolId(1),
             chunk: ChunkId(1),
         };
-        let claim = claims.reserve(name).unwrap();
-        assert!(claims.reserve(name).is_none());
-        assert!(claims.claim_again(name, || Ok(None)).unwrap().is_none());
-        assert_eq!((claims.get(name), claims.count()), (None, 0));
+        let claim = open_chunks.reserve(name).unwrap();
+        assert!(open_chunks.reserve(name).is_none());
+        assert!(
+            open_chunks
+                .claim_again(name, || Ok(None))
+                .unwrap()
+                .is_none()
+        );
+        assert_eq!((open_chunks.get(name), open_chunks.count()), (None, 0));
         claim.open();
-        assert!(claims.reserve(name).is_none());
-        assert_eq!((claims.get(name), claims.count()), (Some(None), 1));
+        assert!(open_chunks.reserve(name).is_none());
+        assert_eq!(
+            (open_chunks.get(name), open_chunks.count()),
+            (Some(None), 1)
+        );
         drop(claim);
-        claims.reserve(name).unwrap().spend();
-        assert!(claims.reserve(name).is_none());
-        assert_eq!(claims.count(), 0);
+        open_chunks.reserve(name).unwrap().spend();
+        assert!(open_chunks.reserve(name).is_none());
+        assert_eq!(open_chunks.count(), 0);
     }
 
     #[test]
     fn a_chunk_that_can_not_be_ended_stays_open_as_far_as_it_is_durable() {
-        let claims = Arc::new(Claims::default());
+        let open_chunks = Arc::new(OpenChunks::default());
         let name = |chunk| ChunkName {
             pool: PoolId(1),
             chunk: ChunkId(chunk),
@@ -216,40 +224,44 @@ mod tests {
             blocks: vec![Default::default()],
         };
         for chunk in [1, 2] {
-            let claim = claims.reserve(name(chunk)).unwrap();
+            let claim = open_chunks.reserve(name(chunk)).unwrap();
             claim.open();
             if chunk == 1 {
                 claim.set_durable(durable.clone());
             }
             claim.keep();
-            assert!(claims.reserve(name(chunk)).is_none());
+            assert!(open_chunks.reserve(name(chunk)).is_none());
         }
         let found = Some(Arc::new(durable));
-        assert_eq!(claims.get(name(1)), Some(found.clone()));
-        assert_eq!(claims.get(name(2)), None);
-        assert_eq!(claims.all(), [(name(1), found)]);
-        assert_eq!(claims.count(), 0, "nobody writes it");
-        let again = |name| claims.claim_again(name, || Ok(None)).unwrap();
+        assert_eq!(open_chunks.get(name(1)), Some(found.clone()));
+        assert_eq!(open_chunks.get(name(2)), None);
+        assert_eq!(open_chunks.all(), [(name(1), found)]);
+        assert_eq!(open_chunks.count(), 0, "nobody writes it");
+        let again = |name| open_chunks.claim_again(name, || Ok(None)).unwrap();
         assert!(again(name(1)).is_none() && again(name(2)).is_some());
     }
 
     /// Else what it finds might be older than what another one has just written.
     #[test]
     fn who_claims_a_chunk_again_looks_at_it_when_it_is_nobody_elses() {
-        let claims = Arc::new(Claims::default());
+        let open_chunks = Arc::new(OpenChunks::default());
         let name = ChunkName {
             pool: PoolId(1),
             chunk: ChunkId(1),
         };
-        let claim = claims.claim_again(name, || {
-            assert!(claims.reserve(name).is_none());
-            assert_eq!(claims.get(name), None, "whoever reads goes by the index");
+        let claim = open_chunks.claim_again(name, || {
+            assert!(open_chunks.reserve(name).is_none());
+            assert_eq!(
+                open_chunks.get(name),
+                None,
+                "whoever reads goes by the index"
+            );
             Ok(None)
         });
-        assert_eq!(claims.get(name), Some(None));
+        assert_eq!(open_chunks.get(name), Some(None));
         drop(claim);
         let failed = || Err(quarry_common::Error::bug("a look"));
-        assert!(claims.claim_again(name, failed).is_err());
-        assert!(claims.reserve(name).is_some(), "it is free again");
+        assert!(open_chunks.claim_again(name, failed).is_err());
+        assert!(open_chunks.reserve(name).is_some(), "it is free again");
     }
 }

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The marks of a disk.
-pub struct Aside {
+pub struct Quarantine {
     folder: PathBuf,
     /// Held for a moment only: every read asks here.
     marks: Mutex<BTreeMap<ChunkName, String>>,
@@ -23,9 +23,9 @@ pub struct Aside {
     changing: Mutex<()>,
 }
 
-impl Aside {
+impl Quarantine {
     /// Reads the marks in `folder`.
-    pub fn open(folder: &Path) -> Result<Aside> {
+    pub fn open(folder: &Path) -> Result<Quarantine> {
         let mut marks = BTreeMap::new();
         for item in fs::read_dir(folder).map_err(|error| io_error("list", folder, error))? {
             let path = item
@@ -42,7 +42,7 @@ impl Aside {
             let reason = fs::read(&path).map_err(|error| io_error("read", &path, error))?;
             marks.insert(name, String::from_utf8_lossy(&reason).into_owned());
         }
-        Ok(Aside {
+        Ok(Quarantine {
             folder: folder.to_path_buf(),
             marks: Mutex::new(marks),
             changing: Mutex::default(),

@@ -51,7 +51,7 @@ pub fn read(
     if shared.missing.contains(name) {
         return Err(shared.missing(name));
     }
-    let entry = match shared.claims.get(name) {
+    let entry = match shared.open_chunks.get(name) {
         Some(durable) => durable.ok_or_else(|| shared.missing(name))?,
         None => Arc::new(sealed(shared, name)?),
     };
@@ -128,7 +128,7 @@ pub struct ChunkLayout {
 /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside.
 pub fn layout(shared: &Shared, name: ChunkName) -> Result<Option<ChunkLayout>> {
     check_good(shared, name)?;
-    if shared.claims.get(name).is_some() {
+    if shared.open_chunks.get(name).is_some() {
         return Ok(None);
     }
     match sealed(shared, name)? {
@@ -160,7 +160,7 @@ pub fn check_good(shared: &Shared, name: ChunkName) -> Result<()> {
     if shared.missing.contains(name) {
         return Err(shared.missing(name));
     }
-    match shared.aside.reason(name) {
+    match shared.quarantine.reason(name) {
         Some(reason) => Err(bad(name, format!("was set aside: {reason}"))),
         None => Ok(()),
     }

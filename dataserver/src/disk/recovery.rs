@@ -14,16 +14,16 @@ mod records;
 
 pub use examine::part_of;
 
-use self::examine::{Finding, examine};
+use self::examine::{FileState, examine};
 use self::records::{Found, read_with_gaps, scan};
-use super::quarantine::Aside;
 use super::chunk_file::ChunkFile;
 use super::data_file::Buffers;
 use super::entry::Entry;
 use super::health::{Health, io_error};
-use super::identity::{DiskIdentity, Rooms};
+use super::identity::{DiskIdentity, DiskPaths};
 use super::index::{Index, SegmentState};
 use super::name::ChunkName;
+use super::quarantine::Quarantine;
 use super::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
 use super::shared::{COPY_SUFFIX, chunk_path, owner, parse_segment, segment_path};
 use super::trash::Trash;
@@ -92,12 +92,12 @@ pub struct Recovered {
 
 /// What a start needs.
 pub struct Recovery<'a> {
-    pub rooms: &'a Rooms,
+    pub paths: &'a DiskPaths,
     pub identity: DiskIdentity,
     pub direct_io: bool,
     pub buffers: &'a Buffers,
     pub health: &'a Health,
-    pub aside: &'a Aside,
+    pub quarantine: &'a Quarantine,
     pub trash: &'a Trash,
 }
 
@@ -105,7 +105,7 @@ impl Recovery<'_> {
     /// Brings the index up to date.
     pub fn run(&self) -> Result<Recovered> {
         let (mut report, mut missing) = (Report::default(), Vec::new());
-        let attempt = Index::open(&self.rooms.index, self.identity).and_then(|index| {
+        let attempt = Index::open(&self.paths.index, self.identity).and_then(|index| {
             let next = self.catch_up(&index, &mut report, &mut missing)?;
             Ok((index, next))
         });
@@ -115,7 +115,7 @@ impl Recovery<'_> {
             Err(error) if error.code == Code::ChecksumMismatch => {
                 tracing::warn!(
                     "{error}; the index of {} is built anew",
-                    self.rooms.root.display()
+                    self.paths.root.display()
                 );
                 report = Report {
                     index_rebuilt: true,
@@ -123,15 +123,15 @@ impl Recovery<'_> {
                 };
                 // First: the new one will know nothing of them.
                 for name in missing.drain(..) {
-                    self.aside.put(name, "its file is gone", self.health)?;
+                    self.quarantine.put(name, "its file is gone", self.health)?;
                 }
-                if self.rooms.index.exists() {
-                    self.trash.put(&self.rooms.index)?;
+                if self.paths.index.exists() {
+                    self.trash.put(&self.paths.index)?;
                 }
-                Index::clear_mark(&self.rooms.index)?;
-                fs::create_dir_all(&self.rooms.index)
-                    .map_err(|error| io_error("create", &self.rooms.index, error))?;
-                let index = Index::open(&self.rooms.index, self.identity)?;
+                Index::clear_mark(&self.paths.index)?;
+                fs::create_dir_all(&self.paths.index)
+                    .map_err(|error| io_error("create", &self.paths.index, error))?;
+                let index = Index::open(&self.paths.index, self.identity)?;
                 let next = self.catch_up(&index, &mut report, &mut missing)?;
                 (index, next)
             }
@@ -139,12 +139,12 @@ impl Recovery<'_> {
         };
         if report != Report::default() {
             // What was found may be in the page cache alone, left by a process that died before its sync.
-            let root = File::open(&self.rooms.root)
-                .map_err(|error| io_error("open", &self.rooms.root, error))?;
+            let root = File::open(&self.paths.root)
+                .map_err(|error| io_error("open", &self.paths.root, error))?;
             rustix::fs::syncfs(&root)
-                .map_err(|error| self.health.sync_error(&self.rooms.root, error.into()))?;
+                .map_err(|error| self.health.sync_error(&self.paths.root, error.into()))?;
             index.flush()?;
-            tracing::info!("{}: {report}", self.rooms.root.display());
+            tracing::info!("{}: {report}", self.paths.root.display());
         }
         Ok(Recovered {
             index,
@@ -166,7 +166,7 @@ impl Recovery<'_> {
     }
 
     fn read_segments(&self, index: &Index, report: &mut Report) -> Result<SegmentId> {
-        let folder = &self.rooms.segments;
+        let folder = &self.paths.segments;
         let mut found = BTreeMap::new();
         for item in fs::read_dir(folder).map_err(|error| io_error("list", folder, error))? {
             let item = item.map_err(|error| io_error("list", folder, error))?;
@@ -208,7 +208,7 @@ impl Recovery<'_> {
         from: u64,
         report: &mut Report,
     ) -> Result<()> {
-        let path = segment_path(self.rooms, segment);
+        let path = segment_path(self.paths, segment);
         let failed = |error| io_error("read", &path, error);
         let file = File::open(&path).map_err(failed)?;
         let len = file.metadata().map_err(failed)?.len();
@@ -266,7 +266,7 @@ impl Recovery<'_> {
         let (mut entries, mut healed) = (Vec::with_capacity(found.len()), Vec::new());
         let mut elsewhere = 0;
         for (name, Found { head, verifies }) in found {
-            let is_marked = self.aside.reason(name).is_some();
+            let is_marked = self.quarantine.reason(name).is_some();
             if let Some(known) = index.get(name)? {
                 elsewhere += 1;
                 if !verifies || !self.is_older(name, &known, segment, &head) {
@@ -288,8 +288,11 @@ impl Recovery<'_> {
             ));
             report.small_found += 1;
             if !verifies && !is_marked {
-                self.aside
-                    .put(name, "its record in a segment does not verify", self.health)?;
+                self.quarantine.put(
+                    name,
+                    "its record in a segment does not verify",
+                    self.health,
+                )?;
                 report.set_aside += 1;
             }
         }
@@ -306,7 +309,7 @@ impl Recovery<'_> {
         }
         healed
             .into_iter()
-            .try_for_each(|name| self.aside.remove(name, self.health))
+            .try_for_each(|name| self.quarantine.remove(name, self.health))
     }
 
     /// Whether what the index has of a chunk is older than a record.
@@ -320,7 +323,7 @@ impl Recovery<'_> {
         match known {
             Entry::Small { segment, at, .. } => (*segment, *at) < (place, head.at),
             Entry::File { len, .. } => {
-                is_deleted(*len, head.len) || !chunk_path(self.rooms, name).exists()
+                is_deleted(*len, head.len) || !chunk_path(self.paths, name).exists()
             }
         }
     }
@@ -332,7 +335,7 @@ impl Recovery<'_> {
         report: &mut Report,
         missing: &mut Vec<ChunkName>,
     ) -> Result<()> {
-        let path = self.rooms.folder(folder);
+        let path = self.paths.folder(folder);
         let mut files = BTreeSet::new();
         for item in fs::read_dir(&path).map_err(|error| io_error("list", &path, error))? {
             let item = item.map_err(|error| io_error("list", &path, error))?;
@@ -358,9 +361,9 @@ impl Recovery<'_> {
             };
             let record = index.get(name)?;
             let has_better = record.is_some_and(|record| is_deleted(entry.len(), record.len()));
-            if has_better && self.aside.reason(name).is_none() {
+            if has_better && self.quarantine.reason(name).is_none() {
                 self.trash
-                    .put(&self.rooms.folder(folder).join(name.file_name()))?;
+                    .put(&self.paths.folder(folder).join(name.file_name()))?;
                 continue;
             }
             index.replace(name, entry)?;
@@ -370,7 +373,7 @@ impl Recovery<'_> {
 
     /// Finds out what a chunk file without an entry is; a bad one is set aside, a useless one thrown away.
     fn recover(&self, name: ChunkName, report: &mut Report) -> Result<Option<Entry>> {
-        let path = chunk_path(self.rooms, name);
+        let path = chunk_path(self.paths, name);
         let owner = owner(self.identity, name);
         // Twice: an error of the disk may pass, and a mark does not.
         let again = |error: Error| match error.code {
@@ -379,18 +382,18 @@ impl Recovery<'_> {
         };
         let finding = match examine(&path, owner).or_else(again) {
             // One bad sector does not take the disk away.
-            Err(error) if error.code == Code::Io => Finding::Damaged(error.text),
+            Err(error) if error.code == Code::Io => FileState::Damaged(error.text),
             finding => finding?,
         };
         match finding {
             // Marked before: its entry is wanted for lists, its bytes are left alone.
-            Finding::Sealed(entry) if self.aside.reason(name).is_some() => Ok(Some(entry)),
-            _ if self.aside.reason(name).is_some() => Ok(None),
-            Finding::Sealed(entry) | Finding::Part(entry) => {
+            FileState::Sealed(entry) if self.quarantine.reason(name).is_some() => Ok(Some(entry)),
+            _ if self.quarantine.reason(name).is_some() => Ok(None),
+            FileState::Sealed(entry) | FileState::Part(entry) => {
                 report.files_found += 1;
                 Ok(Some(entry))
             }
-            Finding::Open(prefix) => {
+            FileState::Open(prefix) => {
                 let mut file = ChunkFile::resume(
                     &path,
                     owner,
@@ -402,17 +405,17 @@ impl Recovery<'_> {
                 let entry = file.finish_at_flush(self.health)?;
                 file.close(self.buffers);
                 // Its name may never have been made durable by the start that a crash ended.
-                super::data_file::sync_directory(&self.rooms.folder(name.folder()), self.health)?;
+                super::data_file::sync_directory(&self.paths.folder(name.folder()), self.health)?;
                 report.files_finished += 1;
                 Ok(entry)
             }
-            Finding::Nothing => {
+            FileState::Nothing => {
                 self.trash.put(&path)?;
                 report.files_trashed += 1;
                 Ok(None)
             }
-            Finding::Damaged(why) => {
-                self.aside.put(name, &why, self.health)?;
+            FileState::Damaged(why) => {
+                self.quarantine.put(name, &why, self.health)?;
                 report.set_aside += 1;
                 Ok(None)
             }

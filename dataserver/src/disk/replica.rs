@@ -63,7 +63,7 @@ impl Disk {
         })
     }
 
-    fn claim_copy(&self, name: ChunkName) -> Result<super::Claim> {
+    fn claim_copy(&self, name: ChunkName) -> Result<super::ChunkGuard> {
         let shared = &self.0.shared;
         shared.health.check()?;
         if shared.stopping.load(std::sync::atomic::Ordering::Acquire) {
@@ -73,7 +73,9 @@ impl Disk {
             let text = format!("{name} is being written on disk {}", shared.identity.disk);
             Error::new(Code::Busy, text)
         };
-        let claim = shared.claims.claim_again(name, || shared.index.get(name))?;
+        let claim = shared
+            .open_chunks
+            .claim_again(name, || shared.index.get(name))?;
         claim.ok_or_else(busy)
     }
 
@@ -83,7 +85,7 @@ impl Disk {
         name: ChunkName,
         len: u32,
         crc: Crc,
-    ) -> Result<Option<super::Claim>> {
+    ) -> Result<Option<super::ChunkGuard>> {
         let claim = self.claim_copy(name)?;
         if is_superfluous(&self.0.shared, name, len, crc)? {
             return Ok(None);
@@ -197,7 +199,7 @@ pub fn take_place(shared: &Shared, name: ChunkName, path: &Path, entry: Entry) -
         }
         return Err(error);
     }
-    sync_directory(&shared.rooms.folder(name.folder()), &shared.health)?;
+    sync_directory(&shared.paths.folder(name.folder()), &shared.health)?;
     shared.insist_on_entry(name, entry)?;
     unmark(shared, name)
 }
@@ -205,12 +207,12 @@ pub fn take_place(shared: &Shared, name: ChunkName, path: &Path, entry: Entry) -
 /// Forgets that a chunk had a bad copy, or was missing, after its entry is that of a good one, durably.
 pub fn unmark(shared: &Shared, name: ChunkName) -> Result<()> {
     shared.missing.forget(name);
-    if shared.aside.reason(name).is_none() {
+    if shared.quarantine.reason(name).is_none() {
         return Ok(());
     }
     let flushed = shared.index.flush();
     flushed.map_err(|error| shared.index_failed(&error))?;
-    shared.aside.remove(name, &shared.health)?;
+    shared.quarantine.remove(name, &shared.health)?;
     tracing::info!(
         "{name} has a good copy on disk {} again",
         shared.identity.disk

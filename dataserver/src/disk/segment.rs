@@ -5,11 +5,11 @@
 //! 4 KiB: 49,000 to 60,000 a second, against 4,000 to 10,000 into a growing or an allocated file. Each
 //! start begins a new segment with its first small chunk, so that nothing is ever written after a torn batch.
 
-use super::open_chunks::Claim;
 use super::data_file::{BUFFER_LEN, Buffer, DataFile, sync_directory};
 use super::entry::Entry;
 use super::layout::SECTOR_LEN;
 use super::name::ChunkName;
+use super::open_chunks::ChunkGuard;
 use super::segment_format::{BATCHES_AT, RecordHead, SEGMENT_LEN_MAX, SegmentHeader, SegmentId};
 use super::shared::Shared;
 use bytes::Bytes;
@@ -29,7 +29,7 @@ const AHEAD_LEN: u64 = 4 << 20;
 /// A small chunk on its way to the disk.
 pub struct SmallWrite {
     /// The right to write it.
-    pub claim: Claim,
+    pub claim: ChunkGuard,
     /// Its bytes.
     pub data: Bytes,
     /// Their CRC.
@@ -272,7 +272,7 @@ fn create(shared: &Shared, segment: SegmentId, buffer: &mut Buffer) -> Result<Ac
     buffer.push(&header.encode());
     file.write(0, buffer.bytes(), &shared.health)?;
     file.sync(&shared.health)?;
-    sync_directory(&shared.rooms.segments, &shared.health)?;
+    sync_directory(&shared.paths.segments, &shared.health)?;
     Ok(Active {
         file,
         segment,

@@ -1,15 +1,15 @@
 //! What the threads of a disk share.
 
-use super::quarantine::Aside;
 use super::chunk_format::Owner;
-use super::open_chunks::Claims;
 use super::data_file::Buffers;
 use super::entry::Entry;
 use super::health::Health;
-use super::identity::{DiskIdentity, Opens, Rooms};
+use super::identity::{DiskIdentity, DiskPaths, Opens};
 use super::index::Index;
 use super::missing::Missing;
 use super::name::ChunkName;
+use super::open_chunks::OpenChunks;
+use super::quarantine::Quarantine;
 use super::segment_format::SegmentId;
 use super::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
 use super::trash::Trash;
@@ -27,15 +27,15 @@ const ENTRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 pub struct Shared {
     pub identity: DiskIdentity,
     pub opens: Opens,
-    pub rooms: Rooms,
+    pub paths: DiskPaths,
     /// Whether data is written past the page cache.
     pub direct_io: bool,
     /// Percent that client writes leave free.
     pub free_percent: u8,
     pub health: Arc<Health>,
     pub index: Index,
-    pub claims: Arc<Claims>,
-    pub aside: Aside,
+    pub open_chunks: Arc<OpenChunks>,
+    pub quarantine: Quarantine,
     pub missing: Missing,
     pub trash: Trash,
     pub buffers: Buffers,
@@ -49,12 +49,12 @@ pub struct Shared {
 impl Shared {
     /// Where the file of a chunk is.
     pub fn chunk_path(&self, name: ChunkName) -> PathBuf {
-        chunk_path(&self.rooms, name)
+        chunk_path(&self.paths, name)
     }
 
     /// Where a segment is.
     pub fn segment_path(&self, segment: SegmentId) -> PathBuf {
-        segment_path(&self.rooms, segment)
+        segment_path(&self.paths, segment)
     }
 
     /// Where the bytes of a chunk are.
@@ -87,7 +87,7 @@ impl Shared {
                     if error.code == Code::DiskFull && !self.stopping.load(Ordering::Acquire) =>
                 {
                     tracing::warn!("{name} waits for its entry: {error}");
-                    self.make_room()?;
+                    self.reclaim_space()?;
                     std::thread::sleep(ENTRY_AGAIN_AFTER);
                 }
                 settled => return settled,
@@ -97,7 +97,7 @@ impl Shared {
 
     /// Whether what the disk should have of a chunk is a bad copy, or is missing.
     pub fn is_bad(&self, name: ChunkName) -> bool {
-        self.aside.reason(name).is_some() || self.missing.contains(name)
+        self.quarantine.reason(name).is_some() || self.missing.contains(name)
     }
 
     /// That a chunk is not here.
@@ -115,7 +115,7 @@ impl Shared {
 
     /// `ChunkUsed` if the disk has the chunk in any state but open.
     pub fn check_unused(&self, name: ChunkName) -> Result<()> {
-        match self.index.contains(name)? || self.aside.reason(name).is_some() {
+        match self.index.contains(name)? || self.quarantine.reason(name).is_some() {
             true => Err(self.used(name)),
             false => Ok(()),
         }
@@ -132,7 +132,7 @@ impl Shared {
 
     /// What its file system says. A disk that can not even say that is gone.
     fn file_system(&self) -> Result<Space> {
-        Space::of(&self.rooms.root).map_err(|error| self.health.fail(error.text))
+        Space::of(&self.paths.root).map_err(|error| self.health.fail(error.text))
     }
 
     /// The room of the disk; trash counts as free.
@@ -170,12 +170,12 @@ impl Shared {
             return Ok(());
         }
         self.trash.free(lacking)?;
-        self.file_system()?.check(permille, len, &self.rooms.root)
+        self.file_system()?.check(permille, len, &self.paths.root)
     }
 
     /// Empties the trash until twice of what clients leave free is free, or nothing is left in it. Clients whose disk is on
     /// the same file system can not empty it: they are not to be refused before this was looked at again.
-    pub fn make_room(&self) -> Result<()> {
+    pub fn reclaim_space(&self) -> Result<()> {
         let permille = (2 * u16::from(self.free_percent) * 10).min(1000);
         let lacking = self.file_system()?.lacking(permille, 0);
         self.trash.free(lacking)
@@ -193,22 +193,22 @@ impl Shared {
 }
 
 /// Where the file of a chunk is.
-pub fn chunk_path(rooms: &Rooms, name: ChunkName) -> PathBuf {
-    rooms.folder(name.folder()).join(name.file_name())
+pub fn chunk_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
+    paths.folder(name.folder()).join(name.file_name())
 }
 
 /// Where the file of a copy is until it is whole: beside the chunk file whose place it takes.
-pub fn copy_path(rooms: &Rooms, name: ChunkName) -> PathBuf {
+pub fn copy_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
     let file_name = name.file_name() + COPY_SUFFIX;
-    rooms.folder(name.folder()).join(file_name)
+    paths.folder(name.folder()).join(file_name)
 }
 
 /// Ends the file name of a copy that is not whole.
 pub const COPY_SUFFIX: &str = ".copy";
 
 /// Where a segment is.
-pub fn segment_path(rooms: &Rooms, segment: SegmentId) -> PathBuf {
-    rooms.segments.join(format!("{:08x}", segment.0))
+pub fn segment_path(paths: &DiskPaths, segment: SegmentId) -> PathBuf {
+    paths.segments.join(format!("{:08x}", segment.0))
 }
 
 /// The segment of a file name; exactly what [`segment_path`] writes.

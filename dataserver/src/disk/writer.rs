@@ -5,10 +5,10 @@
 
 use super::chunk_file::ChunkFile;
 use super::chunk_format::Owner;
-use super::open_chunks::Claim;
 use super::data_file::sync_directory;
 use super::entry::Entry;
 use super::health::io_error;
+use super::open_chunks::ChunkGuard;
 use super::shared::{Shared, copy_path};
 use super::{reading, replica};
 use bytes::Bytes;
@@ -54,7 +54,7 @@ impl ChunkWriter {
     /// the first call that notices it. `room` is given back when the chunk is over.
     pub(super) fn start(
         shared: Arc<Shared>,
-        claim: Claim,
+        claim: ChunkGuard,
         capacity: u32,
         purpose: Purpose,
         room: Option<OwnedSemaphorePermit>,
@@ -149,7 +149,7 @@ pub(super) enum Purpose {
 
 struct Task {
     shared: Arc<Shared>,
-    claim: Claim,
+    claim: ChunkGuard,
     capacity: u32,
     purpose: Purpose,
     room: Option<OwnedSemaphorePermit>,
@@ -187,7 +187,7 @@ impl Task {
         let name = self.claim.name();
         match self.purpose {
             Purpose::New => self.shared.chunk_path(name),
-            Purpose::Copy => copy_path(&self.shared.rooms, name),
+            Purpose::Copy => copy_path(&self.shared.paths, name),
         }
     }
 
@@ -209,7 +209,7 @@ impl Task {
         )?;
         // Now, while the first data is still being received, and not at the first flush.
         if self.purpose == Purpose::New {
-            sync_directory(&shared.rooms.folder(name.folder()), &shared.health)?;
+            sync_directory(&shared.paths.folder(name.folder()), &shared.health)?;
         }
         Ok(file)
     }

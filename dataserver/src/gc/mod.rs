@@ -4,8 +4,8 @@
 //! That a chunk is doomed is a word that never grows old (see the metaserver's `state/collect`), so nothing here
 //! depends on when it is heard, or from which leader.
 
-mod schedule;
 pub mod pending_delete;
+mod schedule;
 
 use self::schedule::{Schedule, Step};
 use crate::disk::{ChunkState, Disk};
@@ -55,15 +55,15 @@ pub async fn run(
 }
 
 /// Tells of failures, now and then while they last.
-struct Complaints {
+struct FailureLog {
     what: String,
     told_at: Option<Instant>,
 }
 
-impl Complaints {
-    fn of(what: String) -> Complaints {
+impl FailureLog {
+    fn of(what: String) -> FailureLog {
         let told_at = None;
-        Complaints { what, told_at }
+        FailureLog { what, told_at }
     }
 
     fn handle(&mut self, outcome: Result<()>) {
@@ -80,7 +80,7 @@ impl Complaints {
 }
 
 async fn tidy(disk: Disk, every: Duration, cancel: CancellationToken) {
-    let mut complaints = Complaints::of(format!("tidying disk {}", disk.identity().disk));
+    let mut complaints = FailureLog::of(format!("tidying disk {}", disk.identity().disk));
     loop {
         let pause = tokio::time::sleep(every);
         if cancel.run_until_cancelled(pause).await.is_none() {
@@ -109,7 +109,7 @@ async fn collect(
         not_deleted: None,
         cancel: cancel.clone(),
     };
-    let mut complaints = Complaints::of(format!("collection on disk {}", collector.id));
+    let mut complaints = FailureLog::of(format!("collection on disk {}", collector.id));
     loop {
         let pause = tokio::time::sleep(EVERY.min(every));
         if cancel.run_until_cancelled(pause).await.is_none() {

@@ -11,7 +11,7 @@ const REMEMBERED_MAX: usize = 65_536;
 
 /// Doomed chunks; the word never grows old.
 #[derive(Default)]
-pub struct Doomed(Mutex<State>);
+pub struct PendingDeletes(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -19,7 +19,7 @@ struct State {
     order: VecDeque<(PoolId, ChunkId)>,
 }
 
-impl Doomed {
+impl PendingDeletes {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn the_last_ones_are_remembered() {
-        let doomed = Doomed::default();
+        let doomed = PendingDeletes::default();
         let pool = PoolId(1);
         for chunk in 0..=REMEMBERED_MAX as u64 {
             doomed.note(&[(pool, ChunkId(chunk)); 2]);

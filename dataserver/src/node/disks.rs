@@ -53,11 +53,11 @@ impl Disks {
 
     /// What the metaserver is told of each. Blocks: asks the file systems.
     pub fn reports(&self) -> Vec<DiskReport> {
-        self.gather(self.open.values().map(look_at).collect())
+        self.gather(self.open.values().map(probe_disk).collect())
     }
 
     /// What the metaserver is told of those that were looked at, and of those that could not be opened.
-    pub fn gather(&self, looked: Vec<Looked>) -> Vec<DiskReport> {
+    pub fn gather(&self, looked: Vec<DiskProbe>) -> Vec<DiskReport> {
         let devices: Vec<Option<u64>> = looked.iter().map(|looked| looked.device).collect();
         let mut reports: Vec<DiskReport> = looked.into_iter().map(|looked| looked.report).collect();
         share(&mut reports, &devices);
@@ -68,7 +68,7 @@ impl Disks {
 
 /// What was seen of a disk.
 #[derive(Clone, Debug)]
-pub struct Looked {
+pub struct DiskProbe {
     /// What the metaserver is told, as if nobody shared its file system.
     pub report: DiskReport,
     /// Its file system.
@@ -76,17 +76,17 @@ pub struct Looked {
 }
 
 /// Looks at a disk. Blocks: asks the file system.
-pub fn look_at(disk: &Disk) -> Looked {
-    Looked {
+pub fn probe_disk(disk: &Disk) -> DiskProbe {
+    DiskProbe {
         report: report_of(disk),
         device: device_of(disk.path()),
     }
 }
 
-impl Looked {
+impl DiskProbe {
     /// What is told of a disk that has never answered.
-    pub fn silent(disk: &Disk) -> Looked {
-        Looked {
+    pub fn silent(disk: &Disk) -> DiskProbe {
+        DiskProbe {
             report: DiskReport {
                 disk: Some(disk.identity().disk),
                 path: disk.path().display().to_string(),

@@ -15,12 +15,12 @@ const WORK_MAX: usize = 64;
 const WORK_WAIT: Duration = Duration::from_secs(30);
 
 /// The turns of each disk.
-pub struct Turns(BTreeMap<DiskId, Arc<Semaphore>>);
+pub struct DiskIoLimiter(BTreeMap<DiskId, Arc<Semaphore>>);
 
-impl Turns {
+impl DiskIoLimiter {
     /// Those of so many disks.
-    pub fn of(disks: impl Iterator<Item = DiskId>) -> Turns {
-        Turns(
+    pub fn of(disks: impl Iterator<Item = DiskId>) -> DiskIoLimiter {
+        DiskIoLimiter(
             disks
                 .map(|disk| (disk, Arc::new(Semaphore::new(WORK_MAX))))
                 .collect(),
@@ -95,7 +95,7 @@ mod tests {
     #[tokio::test]
     async fn a_disk_that_hangs_keeps_nobody_from_another_and_has_so_many_threads() {
         let (bad, good) = (DiskId(1), DiskId(2));
-        let turns = Turns::of([bad, good].into_iter());
+        let turns = DiskIoLimiter::of([bad, good].into_iter());
         let (release, hanging) = mpsc::channel::<()>();
         let hanging = Arc::new(Mutex::new(hanging));
         let soon = Duration::from_millis(10);

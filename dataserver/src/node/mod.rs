@@ -5,19 +5,19 @@ pub mod disks;
 pub mod io_limiter;
 pub mod membership;
 
-use crate::gc::pending_delete::Doomed;
-use quarry_common::net::Dial;
+use crate::gc::pending_delete::PendingDeletes;
 use crate::node::disks::Disks;
+use crate::node::io_limiter::DiskIoLimiter;
 use crate::node::membership::Membership;
 use crate::read::files::Files;
 use crate::repair::confirm::CONFIRMS_MAX;
-use crate::repair::throttle::Pace;
-use crate::repair::verify_queue::Suspects;
-use crate::repair::stats::Tally;
-use crate::node::io_limiter::Turns;
+use crate::repair::stats::RepairStats;
+use crate::repair::throttle::RepairThrottle;
+use crate::repair::verify_queue::VerifyQueue;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;
+use quarry_common::net::Dial;
 use quarry_common::net::Peer;
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::DiskReport;
@@ -58,15 +58,15 @@ pub struct Node {
     /// One permit for each copy that the metaservers wait for.
     pub confirms: Semaphore,
     /// How fast repair may go.
-    pub pace: Pace,
+    pub pace: RepairThrottle,
     /// What repair did and found.
-    pub tally: Tally,
+    pub tally: RepairStats,
     /// What is not to be copied any more.
-    pub doomed: Doomed,
+    pub doomed: PendingDeletes,
     /// Chunks that are to be looked at.
-    pub suspects: Suspects,
+    pub suspects: VerifyQueue,
     /// Who works on a disk on behalf of others.
-    pub turns: Turns,
+    pub turns: DiskIoLimiter,
 }
 
 impl Node {
@@ -78,7 +78,7 @@ impl Node {
         dial: Dial,
         files: Option<Files>,
     ) -> Node {
-        let turns = Turns::of(disks.all().map(|disk| disk.identity().disk));
+        let turns = DiskIoLimiter::of(disks.all().map(|disk| disk.identity().disk));
         Node {
             cluster,
             membership,
@@ -89,10 +89,10 @@ impl Node {
             read_streams: Semaphore::new(READ_STREAMS_MAX),
             repair_streams: Semaphore::new(REPAIR_STREAMS_MAX),
             confirms: Semaphore::new(CONFIRMS_MAX),
-            pace: Pace::default(),
-            tally: Tally::default(),
-            doomed: Doomed::default(),
-            suspects: Suspects::default(),
+            pace: RepairThrottle::default(),
+            tally: RepairStats::default(),
+            doomed: PendingDeletes::default(),
+            suspects: VerifyQueue::default(),
             turns,
         }
     }

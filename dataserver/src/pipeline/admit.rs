@@ -1,9 +1,9 @@
 //! Whether a write is taken, and where it goes on.
 
-use super::core::Place;
-use crate::node::caller::Caller;
+use super::core::HopPosition;
 use crate::disk::Disk;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, Row};
 use quarry_common::token::{Access, CertificateHash};
@@ -13,7 +13,7 @@ use quarry_common::{Code, Error, Result};
 /// A write that may go on.
 pub struct Admitted {
     /// Its place in the pipeline.
-    pub place: Place,
+    pub place: HopPosition,
     /// Our disk.
     pub disk: Disk,
     /// Whose right it is.
@@ -77,7 +77,7 @@ pub async fn admit(
     let after = after(&map, row, target.disk, caller)?;
     let next = after.first().map(|next| find(&map, *next)).transpose()?;
     let epoch: Epoch = row.epoch;
-    let place = Place {
+    let place = HopPosition {
         pool,
         chunk,
         epoch,

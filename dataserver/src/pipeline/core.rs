@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// What this hop is part of.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct HopPosition {
     /// The pool.
     pub pool: PoolId,
     /// The chunk.
@@ -35,7 +35,7 @@ pub struct Place {
 
 /// A point at which everything so far is to become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Point {
+pub struct SyncPoint {
     /// Bytes from the start of the chunk.
     pub len: u32,
     /// Their CRC.
@@ -50,13 +50,13 @@ pub enum Action {
     /// Hand the frame that was just received and checked to the disk.
     Append,
     /// Send the point to the next member.
-    Forward(Point),
+    Forward(SyncPoint),
     /// Make everything up to the point durable, then call [`Core::handle_durable`].
-    Sync(Point),
+    Sync(SyncPoint),
     /// Tell the hop before that the point is durable here and on all members after us.
     Acknowledge {
         /// Which point.
-        point: Point,
+        point: SyncPoint,
         /// Our word and those of all members after us.
         macs: Vec<MemberMac>,
     },
@@ -73,12 +73,12 @@ pub enum Action {
 
 /// The right to acknowledge at this moment: the key to sign with, if the dataserver has a lease and the
 /// chunk's epoch is still the newest that it knows of its group; else why not.
-pub type Standing = Result<Key>;
+pub type AckPermit = Result<Key>;
 
 /// A point on its way.
 #[derive(Debug)]
 struct Pending {
-    point: Point,
+    point: SyncPoint,
     durable: bool,
     /// The words of the members after us, once they have acknowledged it; empty from the start at the tail.
     words: Option<Vec<MemberMac>>,
@@ -87,7 +87,7 @@ struct Pending {
 /// The bookkeeping of one hop.
 #[derive(Debug)]
 pub struct Core {
-    place: Place,
+    place: HopPosition,
     received: u32,
     crc: Crc,
     durable: u32,
@@ -105,7 +105,7 @@ pub struct Core {
 
 impl Core {
     /// A hop that has received nothing.
-    pub fn new(place: Place) -> Core {
+    pub fn new(place: HopPosition) -> Core {
         Core {
             place,
             received: 0,
@@ -121,7 +121,7 @@ impl Core {
     }
 
     /// What it is part of.
-    pub fn place(&self) -> &Place {
+    pub fn place(&self) -> &HopPosition {
         &self.place
     }
 
@@ -165,12 +165,12 @@ impl Core {
         }
         match head {
             Head::Data { offset, len } => self.handle_data_head(offset, len),
-            Head::Flush { len, crc } => self.handle_point(Point {
+            Head::Flush { len, crc } => self.handle_point(SyncPoint {
                 len,
                 crc,
                 seal: false,
             }),
-            Head::Seal { len, crc } => self.handle_point(Point {
+            Head::Seal { len, crc } => self.handle_point(SyncPoint {
                 len,
                 crc,
                 seal: true,
@@ -212,7 +212,7 @@ impl Core {
         vec![Action::Append]
     }
 
-    fn handle_point(&mut self, point: Point) -> Vec<Action> {
+    fn handle_point(&mut self, point: SyncPoint) -> Vec<Action> {
         if (point.len, point.crc) != (self.received, self.crc) {
             let text = format!(
                 "{} bytes with CRC {:?} were to be made durable, {} with {:?} were received",
@@ -244,7 +244,7 @@ impl Core {
     }
 
     /// The oldest point that was not durable here is so now.
-    pub fn handle_durable(&mut self, standing: &Standing) -> Vec<Action> {
+    pub fn handle_durable(&mut self, standing: &AckPermit) -> Vec<Action> {
         if self.over {
             return Vec::new();
         }
@@ -257,7 +257,7 @@ impl Core {
     }
 
     /// The next member answered.
-    pub fn handle_reply(&mut self, reply: WriteReply, standing: &Standing) -> Vec<Action> {
+    pub fn handle_reply(&mut self, reply: WriteReply, standing: &AckPermit) -> Vec<Action> {
         if self.over {
             return Vec::new();
         }
@@ -271,7 +271,7 @@ impl Core {
             } => (len, crc, sealed, macs),
             WriteReply::Failed { disk, error } => return self.fail(disk.or(next), error),
         };
-        let point = Point {
+        let point = SyncPoint {
             len,
             crc,
             seal: sealed,
@@ -329,7 +329,7 @@ impl Core {
     /// Acknowledges every point, in order, that is durable here and on all members after us, as long as we
     /// have the right to: the epoch that was checked on arrival is checked again now, because a member that
     /// was replaced meanwhile must not vouch for what its substitute does not have.
-    fn acknowledge(&mut self, standing: &Standing) -> Vec<Action> {
+    fn acknowledge(&mut self, standing: &AckPermit) -> Vec<Action> {
         let mut actions = Vec::new();
         let ready = |pending: &Pending| pending.durable && pending.words.is_some();
         while self.pending.front().is_some_and(ready) {
@@ -374,6 +374,9 @@ impl Core {
         vec![Action::Fail { disk, error }]
     }
 }
+
+#[allow(deprecated)]
+pub use crate::deprecated::{Place, Point, Standing};
 
 #[cfg(test)]
 mod tests;

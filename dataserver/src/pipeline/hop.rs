@@ -5,10 +5,10 @@
 //! follows. When it ends, the others go with it; a chunk writer that is let go ends at its last flush.
 
 use super::admit::{self, Admitted, Next};
-use super::core::{Action, Core, Point, Standing};
-use crate::node::caller::Caller;
+use super::core::{AckPermit, Action, Core, SyncPoint};
 use crate::disk::{ChunkWriter, Disk};
 use crate::node::Node;
+use crate::node::caller::Caller;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::DiskId;
@@ -44,7 +44,7 @@ enum Arrival {
 /// What the disk is to do.
 enum DiskWork {
     Append(Vec<Bytes>, Vec<Crc>),
-    Sync(Point),
+    Sync(SyncPoint),
 }
 
 /// Serves one stream on which a chunk is written, from its header to its end.
@@ -301,13 +301,13 @@ struct Owner<'a> {
     next_broken: bool,
     /// Who took nothing for too long: a disk or a member that hangs must not keep the stream, whose writer
     /// has long gone elsewhere, and with it the right of another one to write here.
-    stuck: Option<Stuck>,
+    stuck: Option<Stalled>,
     work: mpsc::Sender<DiskWork>,
     frame: Incoming,
 }
 
 /// What hangs.
-enum Stuck {
+enum Stalled {
     Disk,
     Next,
 }
@@ -363,7 +363,7 @@ impl Owner<'_> {
                     None => return,
                 },
                 () = tokio::time::sleep(silence_max) => match self.next_broken {
-                    true => self.give_up(Stuck::Next),
+                    true => self.give_up(Stalled::Next),
                     false => self.core.handle_silence(silence_max),
                 },
             };
@@ -381,19 +381,19 @@ impl Owner<'_> {
         }
     }
 
-    fn give_up(&mut self, stuck: Stuck) -> Vec<Action> {
+    fn give_up(&mut self, stuck: Stalled) -> Vec<Action> {
         let silent = |what: &str| {
             let text = format!("{what} took nothing for {} s", SYNC_WAIT.as_secs());
             Error::new(Code::Disconnected, text)
         };
         match stuck {
-            Stuck::Disk => self.core.handle_failure(silent("the disk")),
-            Stuck::Next => self.core.handle_next_lost(silent("the next member")),
+            Stalled::Disk => self.core.handle_failure(silent("the disk")),
+            Stalled::Next => self.core.handle_next_lost(silent("the next member")),
         }
     }
 
     /// Whether we may acknowledge at this moment.
-    fn standing(&self) -> Standing {
+    fn standing(&self) -> AckPermit {
         let place = self.core.place();
         let membership = &self.node.membership;
         membership.standing(place.pool, place.chunk, place.epoch)
@@ -442,10 +442,10 @@ impl Owner<'_> {
                 match taken {
                     // A disk that takes nothing more has said why.
                     Ok(taken) => taken.unwrap_or_default(),
-                    Err(_) => self.stuck = Some(Stuck::Disk),
+                    Err(_) => self.stuck = Some(Stalled::Disk),
                 }
             }
-            Action::Forward(Point { len, crc, seal }) => {
+            Action::Forward(SyncPoint { len, crc, seal }) => {
                 let head = match seal {
                     true => Head::Seal { len, crc },
                     false => Head::Flush { len, crc },
@@ -457,7 +457,7 @@ impl Owner<'_> {
                 let sending = self.work.send(DiskWork::Sync(point));
                 match tokio::time::timeout(SYNC_WAIT, sending).await {
                     Ok(taken) => taken.unwrap_or_default(),
-                    Err(_) => self.stuck = Some(Stuck::Disk),
+                    Err(_) => self.stuck = Some(Stalled::Disk),
                 }
             }
             Action::Acknowledge { point, macs } => {
@@ -499,7 +499,7 @@ impl Owner<'_> {
             }
             Err(_) => {
                 self.next_broken = true;
-                self.stuck = Some(Stuck::Next);
+                self.stuck = Some(Stalled::Next);
             }
         }
     }

@@ -1,8 +1,8 @@
 //! A chunk of at most 64 KiB: one message to every member, one answer.
 
 use super::admit::{self, Admitted, Next};
-use crate::node::caller::Caller;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use crate::node::io_limiter;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;

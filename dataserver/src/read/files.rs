@@ -2,9 +2,9 @@
 
 use super::Readable;
 use super::tickets::{Granted, Tickets};
-use crate::node::caller::Caller;
 use crate::disk::Disk;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::limits::{REDEEM_WAIT, REDEEMED_AT_ONCE_MAX};
 use quarry_common::token::Capability;

@@ -4,8 +4,8 @@ pub mod files;
 pub mod stream;
 mod tickets;
 
-use crate::node::caller::Caller;
 use crate::disk::{ChunkData, ChunkInfo, ChunkState, Disk};
+use crate::node::caller::Caller;
 use crate::node::{Node, unix_seconds};
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, MemberState};
@@ -144,7 +144,7 @@ impl Readable<'_> {
             // It is looked at and replaced.
             Code::ChecksumMismatch => {
                 self.suspect(offset + len);
-                let read = move |disk: &Disk| disk.read_aside(pool, chunk, offset, len);
+                let read = move |disk: &Disk| disk.read_quarantined(pool, chunk, offset, len);
                 let left = self.node.turns.take(self.disk, read).await;
                 return left.map_err(|_| error);
             }

@@ -1,9 +1,9 @@
 //! A chunk, or a part of it, as frames on a stream of its own.
 
 use super::Readable;
-use crate::node::caller::Caller;
 use crate::disk::ChunkData;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::BulkWriter;

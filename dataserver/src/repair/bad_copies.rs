@@ -4,7 +4,7 @@
 //! it is set aside, and stays until a good one was read back.
 
 use super::core::Group;
-use super::fetch::{self, Haste, Outcome, Wanted, is_held};
+use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
 use super::worker::referenced;
 use crate::disk::{ChunkName, Disk};
 use crate::metaservers::Metaservers;
@@ -104,16 +104,16 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         // Others wait to be mended: who does not answer is not asked for each chunk.
         let mut silent = HashSet::new();
         for name in due {
-            let mended = mend(&node, &disk, &metaservers, name, &mut silent).await;
+            let mended = repair_copy(&node, &disk, &metaservers, name, &mut silent).await;
             let entry = waiting.get_mut(&name);
             match (mended, entry) {
-                (Ok(Mended::Done), _) => drop(waiting.remove(&name)),
+                (Ok(RepairOutcome::Done), _) => drop(waiting.remove(&name)),
                 (_, None) => {}
-                (Ok(Mended::Nobodys), Some(entry)) => {
+                (Ok(RepairOutcome::Nobodys), Some(entry)) => {
                     entry.after = AGAIN_AFTER_MAX;
                     entry.put_off();
                 }
-                (Ok(Mended::Lost), Some(entry)) => {
+                (Ok(RepairOutcome::Lost), Some(entry)) => {
                     if !entry.lost {
                         let ChunkName { pool, chunk } = name;
                         tracing::error!(
@@ -184,7 +184,7 @@ fn is_good(disk: &Disk, name: ChunkName, end: u32) -> Result<bool> {
 }
 
 /// What came of an attempt.
-enum Mended {
+enum RepairOutcome {
     /// The copy is good, or needs not be here.
     Done,
     /// It is bad, and nothing refers to it: whoever collects it deletes it.
@@ -194,13 +194,13 @@ enum Mended {
 }
 
 /// Replaces one copy if it is bad or missing and should be here.
-async fn mend(
+async fn repair_copy(
     node: &Node,
     disk: &Disk,
     metaservers: &Metaservers,
     name: ChunkName,
     silent: &mut HashSet<ServerId>,
-) -> Result<Mended> {
+) -> Result<RepairOutcome> {
     let ChunkName { pool, chunk } = name;
     let map = node.membership.map();
     let (pg, row) = map.locate(pool, chunk)?;
@@ -210,19 +210,19 @@ async fn mend(
         // It lists what it lacks, and is asked again when it has everything.
         Some(MemberState::Filling) => return Err(Error::new(Code::Busy, "its group is filled")),
         // It deletes it.
-        None => return Ok(Mended::Done),
+        None => return Ok(RepairOutcome::Done),
     }
     let look = move |disk: &Disk| disk.stat(pool, chunk);
     let own = node.turns.take(disk, look).await?.map(replica_info);
     let state = own.map(|own| own.state);
     // It may still be published, and is then asked for again by whoever reads it.
     let nobodys = || match state {
-        Some(ReplicaState::SetAside) => Mended::Nobodys,
-        Some(ReplicaState::Sealed | ReplicaState::Open) | None => Mended::Done,
+        Some(ReplicaState::SetAside) => RepairOutcome::Nobodys,
+        Some(ReplicaState::Sealed | ReplicaState::Open) | None => RepairOutcome::Done,
     };
     let sources = row.sources();
     let group = (pool, pg);
-    let of = |info: ReplicaInfo| Wanted {
+    let of = |info: ReplicaInfo| ExpectedChunk {
         pool,
         chunk,
         len: info.len,
@@ -252,19 +252,19 @@ async fn mend(
             }
         }
     };
-    match fetch::fetch(node, disk, wanted, &sources, Haste::Paced).await {
-        Outcome::Stored => Ok(Mended::Done),
+    match fetch::fetch(node, disk, wanted, &sources, Priority::Paced).await {
+        Outcome::Stored => Ok(RepairOutcome::Done),
         Outcome::Later(error) => Err(error),
-        Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(Mended::Done),
+        Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(RepairOutcome::Done),
         // It may have been deleted everywhere since, because nothing refers to it.
         Outcome::Nobody => match committed(node, metaservers, group, chunk).await? {
-            Some(wanted) if is_good_again(node, disk, wanted).await? => Ok(Mended::Done),
+            Some(wanted) if is_good_again(node, disk, wanted).await? => Ok(RepairOutcome::Done),
             Some(wanted) => {
                 let former = former(node, &map, &sources, name, silent).await;
-                match fetch::fetch(node, disk, wanted, &former, Haste::Paced).await {
-                    Outcome::Stored => Ok(Mended::Done),
+                match fetch::fetch(node, disk, wanted, &former, Priority::Paced).await {
+                    Outcome::Stored => Ok(RepairOutcome::Done),
                     Outcome::Later(error) => Err(error),
-                    Outcome::Nobody => Ok(Mended::Lost),
+                    Outcome::Nobody => Ok(RepairOutcome::Lost),
                 }
             }
             None => Ok(nobodys()),
@@ -277,8 +277,8 @@ async fn mend(
 ///
 /// # Errors
 /// Those of the index.
-pub async fn is_good_again(node: &Node, disk: &Disk, wanted: Wanted) -> Result<bool> {
-    let Wanted {
+pub async fn is_good_again(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result<bool> {
+    let ExpectedChunk {
         pool, chunk, len, ..
     } = wanted;
     let look = move |disk: &Disk| disk.reconsider(pool, chunk, len);
@@ -294,10 +294,10 @@ pub async fn committed(
     metaservers: &Metaservers,
     group: Group,
     chunk: ChunkId,
-) -> Result<Option<Wanted>> {
+) -> Result<Option<ExpectedChunk>> {
     let (page, _) = referenced(node, metaservers.clone(), group, Some(chunk)).await?;
     let found = page.into_iter().find(|found| found.chunk == chunk);
-    Ok(found.map(|found| Wanted {
+    Ok(found.map(|found| ExpectedChunk {
         pool: group.0,
         chunk,
         len: found.len,

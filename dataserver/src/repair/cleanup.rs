@@ -4,14 +4,14 @@
 //! chunk, under that row, with the same length and CRC. And nothing newer may be known at the deletion itself. An
 //! error anywhere ends the work on the group.
 
+use super::bad_copies::committed;
 use super::core::Group;
 use super::list::PAGE_LEN;
-use super::bad_copies::committed;
 use super::worker::page;
 use crate::disk::{ChunkInfo, ChunkName, ChunkState, Disk};
-use crate::node::membership::Membership;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::node::membership::Membership;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row, pg_of, placement};
@@ -32,7 +32,7 @@ const AGAIN_AFTER: Duration = Duration::from_secs(600);
 
 /// The row under which a disk may delete its chunks of a group: it has no place in it, every member has
 /// everything, and no holder is needed any more. A disk that is to come back keeps what it has.
-fn licence(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&Row> {
+fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&Row> {
     let row = map.rows.get(&pool)?.get(pg.0 as usize)?;
     let in_pool = map.topology.pools.get(&pool)?;
     let own = map.topology.disks.get(&disk)?;
@@ -79,7 +79,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         let map = Arc::clone(&changes.borrow_and_update());
         let groups = groups(&map, disk.clone()).await;
         rest.retain(|group, (row, until)| {
-            let same = licence(&map, *group, id) == Some(&*row);
+            let same = cleanup_permit(&map, *group, id) == Some(&*row);
             same && *until > Instant::now()
         });
         let mut pause = LOOK_EVERY;
@@ -87,12 +87,13 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             tracing::warn!("the groups of disk {id} can not be listed: {error}");
             Vec::new()
         }) {
-            let Some(row) = licence(&map, group, id).filter(|_| !rest.contains_key(&group)) else {
+            let Some(row) = cleanup_permit(&map, group, id).filter(|_| !rest.contains_key(&group))
+            else {
                 continue;
             };
             let (pool, pg) = group;
-            match leave(&node, &disk, &metaservers, group, row).await {
-                Ok(Left {
+            match clean_up_group(&node, &disk, &metaservers, group, row).await {
+                Ok(CleanupStats {
                     deleted,
                     kept,
                     open,
@@ -154,7 +155,7 @@ async fn groups(map: &ClusterMap, disk: Disk) -> Result<Vec<Group>> {
 
 /// What was done in a group.
 #[derive(Default)]
-struct Left {
+struct CleanupStats {
     deleted: usize,
     kept: usize,
     /// Of those that are kept: here or at a member still being written.
@@ -162,20 +163,20 @@ struct Left {
 }
 
 /// Deletes what every member has.
-async fn leave(
+async fn clean_up_group(
     node: &Arc<Node>,
     disk: &Disk,
     metaservers: &Metaservers,
     group: Group,
     row: &Row,
-) -> Result<Left> {
+) -> Result<CleanupStats> {
     let (pool, pg) = group;
     let pg_count = node.membership.map().pool(pool)?.pg_count;
     let mut members: Vec<Cursor> = row
         .chain()
         .map(|disk| Cursor::new(disk, group, row))
         .collect();
-    let (mut left, mut from) = (Left::default(), None);
+    let (mut left, mut from) = (CleanupStats::default(), None);
     loop {
         let own = disk.clone();
         let listed = blocking(move || own.group(pool, (pg, pg_count), from, PAGE_LEN)).await?;

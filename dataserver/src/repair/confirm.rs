@@ -1,12 +1,12 @@
 //! The word of a present member for a chunk that was written under former ones: the law of publishing
 //! (DESIGN §4.2.7).
 
-use super::fetch::{self, Haste, Outcome, Wanted, is_held};
 use super::bad_copies::is_good_again;
-use crate::node::caller::Caller;
+use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
 use crate::disk::{ChunkState, Disk};
-use crate::node::membership::check_epoch;
 use crate::node::Node;
+use crate::node::caller::Caller;
+use crate::node::membership::check_epoch;
 use quarry_common::ids::DiskId;
 use quarry_common::limits::CHUNK_LEN_MAX;
 use quarry_common::token::MemberMac;
@@ -63,7 +63,7 @@ pub async fn answer(
         let text = format!("disk {disk} is no member of chunk {chunk}'s group");
         return Err(Error::new(Code::NotMember, text));
     }
-    let wanted = Wanted {
+    let wanted = ExpectedChunk {
         pool,
         chunk,
         len,
@@ -88,14 +88,14 @@ pub async fn answer(
 
 /// Sees to it that our disk has the chunk, once nobody writes it here any more. A copy that is not whole when this is dropped
 /// leaves nothing.
-async fn get(node: &Node, disk: &Disk, wanted: Wanted, sources: &[DiskId]) -> Result<()> {
+async fn get(node: &Node, disk: &Disk, wanted: ExpectedChunk, sources: &[DiskId]) -> Result<()> {
     wait_for_end(node, disk, wanted).await?;
-    let Wanted { chunk, len, .. } = wanted;
+    let ExpectedChunk { chunk, len, .. } = wanted;
     if is_held(node, disk, wanted).await? {
         return Ok(());
     }
     // A client waits for it.
-    match fetch::fetch(node, disk, wanted, sources, Haste::Now).await {
+    match fetch::fetch(node, disk, wanted, sources, Priority::Now).await {
         Outcome::Stored => Ok(()),
         Outcome::Nobody if is_good_again(node, disk, wanted).await? => Ok(()),
         Outcome::Nobody => {
@@ -110,8 +110,8 @@ async fn get(node: &Node, disk: &Disk, wanted: Wanted, sources: &[DiskId]) -> Re
 }
 
 /// Waits until nobody writes the chunk here.
-async fn wait_for_end(node: &Node, disk: &Disk, wanted: Wanted) -> Result<()> {
-    let Wanted { pool, chunk, .. } = wanted;
+async fn wait_for_end(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result<()> {
+    let ExpectedChunk { pool, chunk, .. } = wanted;
     let waiting = async {
         loop {
             let look = move |disk: &Disk| disk.stat(pool, chunk);

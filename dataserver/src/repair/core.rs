@@ -8,8 +8,8 @@
 
 mod backfill;
 
-use self::backfill::{Choice, Fill, Lacking, Step, complete, sources};
-use super::fetch::{Outcome, Wanted};
+use self::backfill::{Backfill, Choice, MissingChunk, Step, complete, sources};
+use super::fetch::{ExpectedChunk, Outcome};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::{ClusterMap, MemberState, fill};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo};
@@ -60,7 +60,7 @@ pub enum Action {
         /// The epoch of its row.
         epoch: Epoch,
         /// The chunk.
-        wanted: Wanted,
+        wanted: ExpectedChunk,
         /// The best first.
         sources: Vec<DiskId>,
     },
@@ -89,7 +89,7 @@ struct Listing {
 #[derive(Debug)]
 pub struct Core {
     disk: DiskId,
-    fills: BTreeMap<Group, Fill>,
+    fills: BTreeMap<Group, Backfill>,
     lists: BTreeMap<u64, Listing>,
     lists_ever: u64,
     copies: usize,
@@ -112,7 +112,7 @@ impl Core {
     }
 
     /// Groups that are being filled.
-    pub fn filling(&self) -> usize {
+    pub fn backfilling(&self) -> usize {
         self.fills.len()
     }
 
@@ -141,7 +141,7 @@ impl Core {
                 let known = before.remove(&group);
                 // Other members: what was listed under former ones does not count any more.
                 let known = known.filter(|known| known.epoch == row.epoch);
-                let mut fill = known.unwrap_or_else(|| Fill::new(row.epoch, own.since));
+                let mut fill = known.unwrap_or_else(|| Backfill::new(row.epoch, own.since));
                 fill.live = complete(row);
                 fill.own = fill::covers(row, self.disk);
                 fill.sources = sources(map, row, self.disk, group.1);
@@ -260,7 +260,7 @@ impl Core {
     }
 
     /// A group, if its members are still those of that epoch.
-    fn fill(&mut self, group: Group, epoch: Epoch) -> Option<&mut Fill> {
+    fn fill(&mut self, group: Group, epoch: Epoch) -> Option<&mut Backfill> {
         let fill = self.fills.get_mut(&group)?;
         (fill.epoch == epoch).then_some(fill)
     }
@@ -299,7 +299,7 @@ impl Core {
                 actions.push(Action::Copy {
                     group: *group,
                     epoch: fill.epoch,
-                    wanted: Wanted {
+                    wanted: ExpectedChunk {
                         pool: group.0,
                         chunk: *chunk,
                         len: lacking.len,
@@ -387,7 +387,7 @@ impl Core {
         &mut self,
         group: Group,
         epoch: Epoch,
-        wanted: Wanted,
+        wanted: ExpectedChunk,
         outcome: &Outcome,
         now: Duration,
     ) {
@@ -398,7 +398,8 @@ impl Core {
         };
         let lacking = fill.lacking.get_mut(&chunk);
         // More of it may have been listed since.
-        let is_it = |lacking: &&mut Lacking| (lacking.len, lacking.crc) == (wanted.len, wanted.crc);
+        let is_it =
+            |lacking: &&mut MissingChunk| (lacking.len, lacking.crc) == (wanted.len, wanted.crc);
         let Some(lacking) = lacking.filter(is_it) else {
             return;
         };
@@ -429,7 +430,8 @@ impl Core {
         };
         for (committed, _) in chunks.iter().filter(|(_, has)| !has) {
             let CommittedChunk { chunk, len, crc } = *committed;
-            fill.lacking.insert(chunk, Lacking::new(len, crc, true));
+            fill.lacking
+                .insert(chunk, MissingChunk::new(len, crc, true));
         }
         if next.is_some() {
             fill.step = Step::Asking {

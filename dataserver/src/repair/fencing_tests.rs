@@ -3,13 +3,12 @@
 
 use super::core::{Action, Core};
 use super::list;
-use crate::node::caller::Caller;
-use quarry_common::net::Dial;
 use crate::disk::{Disk, DiskIdentity, DiskOptions};
+use crate::node::Node;
+use crate::node::caller::Caller;
 use crate::node::disks::Disks;
 use crate::node::membership::{Membership, boot_time};
-use crate::node::Node;
-use crate::pipeline::core::{Action as HopAction, Core as Hop, Place, Point};
+use crate::pipeline::core::{Action as HopAction, Core as Hop, HopPosition, SyncPoint};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
@@ -17,6 +16,7 @@ use quarry_common::ids::{ChunkId, ClusterId, DiskId, Epoch, KeyNumber, PgId, Poo
 use quarry_common::map::{
     ClusterMap, EpochRange, FailureDomain, Holder, Member, MemberState, Pool, Redundancy, Row,
 };
+use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
 use quarry_common::token::Key;
 use quarry_common::token::receipt::Durable;
@@ -176,8 +176,8 @@ impl Source {
 }
 
 /// A hop that writes x0 under epoch 1 with these after it: it has received byte 0 and a flush.
-fn received(disk: u32, after: &[u32]) -> (Hop, Point) {
-    let mut hop = Hop::new(Place {
+fn received(disk: u32, after: &[u32]) -> (Hop, SyncPoint) {
+    let mut hop = Hop::new(HopPosition {
         pool: POOL,
         chunk: X0,
         epoch: Epoch(1),
@@ -190,11 +190,11 @@ fn received(disk: u32, after: &[u32]) -> (Hop, Point) {
     hop.handle_data(&[crc]);
     hop.handle_head(Head::Flush { len: 1, crc });
     let seal = false;
-    (hop, Point { len: 1, crc, seal })
+    (hop, SyncPoint { len: 1, crc, seal })
 }
 
 /// The hop's disk is durable, after all those after it: what it acknowledges.
-fn acknowledged(source: &Source, hop: &mut Hop, point: Point, after: &[u32]) -> Vec<HopAction> {
+fn acknowledged(source: &Source, hop: &mut Hop, point: SyncPoint, after: &[u32]) -> Vec<HopAction> {
     let standing = || source.node.membership.standing(POOL, X0, Epoch(1));
     let mut actions = hop.handle_durable(&standing());
     if !after.is_empty() {

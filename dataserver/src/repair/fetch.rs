@@ -24,7 +24,7 @@ const BUSY_WAIT: Duration = Duration::from_secs(1);
 
 /// A chunk as it is to be had.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wanted {
+pub struct ExpectedChunk {
     /// The pool.
     pub pool: PoolId,
     /// The chunk.
@@ -58,7 +58,7 @@ enum Failure {
 
 /// Whether a copy yields to clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Haste {
+pub enum Priority {
     /// It keeps to the pace of repair.
     Paced,
     /// It does not.
@@ -69,9 +69,9 @@ pub enum Haste {
 pub async fn fetch(
     node: &Node,
     disk: &Disk,
-    wanted: Wanted,
+    wanted: ExpectedChunk,
     sources: &[DiskId],
-    haste: Haste,
+    priority: Priority,
 ) -> Outcome {
     if node.doomed.contains(wanted.pool, wanted.chunk) {
         return Outcome::Nobody;
@@ -93,7 +93,7 @@ pub async fn fetch(
         } else {
             BUSY_WAIT
         };
-        match copy(node, &map, disk, wanted, *source, (haste, patience)).await {
+        match copy(node, &map, disk, wanted, *source, (priority, patience)).await {
             Ok(()) => return Outcome::Stored,
             Err(Failure::Own(error)) => return Outcome::Later(error),
             Err(Failure::CanNot(error)) => {
@@ -113,7 +113,12 @@ pub async fn fetch(
     later.map_or(Outcome::Nobody, Outcome::Later)
 }
 
-async fn is_bad_there(node: &Node, map: &ClusterMap, source: DiskId, wanted: Wanted) -> bool {
+async fn is_bad_there(
+    node: &Node,
+    map: &ClusterMap,
+    source: DiskId,
+    wanted: ExpectedChunk,
+) -> bool {
     let found = stat(node, map, source, (wanted.pool, wanted.chunk)).await;
     matches!(found, Ok(Some(found)) if found.state == ReplicaState::SetAside)
 }
@@ -122,7 +127,7 @@ async fn is_bad_there(node: &Node, map: &ClusterMap, source: DiskId, wanted: Wan
 ///
 /// # Errors
 /// Those of the index; `Overloaded` if the disk does not answer in time.
-pub async fn is_held(node: &Node, disk: &Disk, wanted: Wanted) -> Result<bool> {
+pub async fn is_held(node: &Node, disk: &Disk, wanted: ExpectedChunk) -> Result<bool> {
     let look = move |disk: &Disk| has(disk, wanted);
     node.turns.take(disk, look).await
 }
@@ -131,8 +136,8 @@ pub async fn is_held(node: &Node, disk: &Disk, wanted: Wanted) -> Result<bool> {
 ///
 /// # Errors
 /// Those of the index.
-pub fn has(disk: &Disk, wanted: Wanted) -> Result<bool> {
-    let Wanted {
+pub fn has(disk: &Disk, wanted: ExpectedChunk) -> Result<bool> {
+    let ExpectedChunk {
         pool,
         chunk,
         len,
@@ -200,15 +205,15 @@ async fn copy(
     node: &Node,
     map: &ClusterMap,
     disk: &Disk,
-    wanted: Wanted,
+    wanted: ExpectedChunk,
     source: DiskId,
-    (haste, patience): (Haste, Duration),
+    (priority, patience): (Priority, Duration),
 ) -> Result<(), Failure> {
     let mut feed = open(node, map, wanted, source).await.map_err(of_source)?;
     let mut writer = create(node, disk, wanted, patience)
         .await
         .map_err(Failure::Own)?;
-    let copied = take_all(node, &mut feed, wanted, &mut writer, haste).await;
+    let copied = take_all(node, &mut feed, wanted, &mut writer, priority).await;
     if let Err(Failure::CanNot(error)) = &copied
         && matches!(error.code, Code::DamagedOnTheWay | Code::ChecksumMismatch)
     {
@@ -230,10 +235,10 @@ async fn copy(
 async fn create(
     node: &Node,
     disk: &Disk,
-    wanted: Wanted,
+    wanted: ExpectedChunk,
     patience: Duration,
 ) -> Result<CopyWriter> {
-    let Wanted {
+    let ExpectedChunk {
         pool, chunk, len, ..
     } = wanted;
     let began = Instant::now();
@@ -258,7 +263,12 @@ fn of_source(error: Error) -> Failure {
 }
 
 /// Asks a source for the chunk.
-async fn open(node: &Node, map: &ClusterMap, wanted: Wanted, source: DiskId) -> Result<Feed> {
+async fn open(
+    node: &Node,
+    map: &ClusterMap,
+    wanted: ExpectedChunk,
+    source: DiskId,
+) -> Result<Feed> {
     if let Ok(own) = node.disks.get(source) {
         return Ok(Feed::Own(own.clone()));
     }
@@ -318,9 +328,9 @@ async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
 async fn take_all(
     node: &Node,
     feed: &mut Feed,
-    wanted: Wanted,
+    wanted: ExpectedChunk,
     writer: &mut CopyWriter,
-    haste: Haste,
+    priority: Priority,
 ) -> Result<(), Failure> {
     let (mut at, mut crc) = (0, Crc::default());
     while at < wanted.len {
@@ -335,7 +345,7 @@ async fn take_all(
             let text = "its bytes are not those that were listed";
             return Err(Failure::CanNot(Error::new(Code::ChecksumMismatch, text)));
         }
-        if haste == Haste::Paced {
+        if priority == Priority::Paced {
             node.pace.take(len).await;
         }
         let taken = writer.append(frame.pieces, &frame.crcs).await;
@@ -345,15 +355,18 @@ async fn take_all(
 }
 
 /// The frame at `at`.
-async fn next(node: &Node, feed: &mut Feed, wanted: Wanted, at: u32) -> Result<Frame> {
+async fn next(node: &Node, feed: &mut Feed, wanted: ExpectedChunk, at: u32) -> Result<Frame> {
     match feed {
         Feed::Own(disk) => {
             let len = (wanted.len - at).min(FRAME_LEN_MAX as u32);
-            let Wanted { pool, chunk, .. } = wanted;
+            let ExpectedChunk { pool, chunk, .. } = wanted;
             let read = move |disk: &Disk| {
                 let read = disk.read(pool, chunk, at, len);
                 // What is good of a bad copy may be all that is wanted.
-                read.or_else(|error| disk.read_aside(pool, chunk, at, len).map_err(|_| error))
+                read.or_else(|error| {
+                    disk.read_quarantined(pool, chunk, at, len)
+                        .map_err(|_| error)
+                })
             };
             let data = node.turns.take(disk, read).await?;
             Ok(Frame {
@@ -405,8 +418,8 @@ fn check(mut frame: Frame, at: u32, wanted_len: u32) -> Result<Frame> {
 }
 
 /// Tells a source that what it gave is wrong.
-async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: Wanted) {
-    let Wanted { pool, chunk, .. } = wanted;
+async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: ExpectedChunk) {
+    let ExpectedChunk { pool, chunk, .. } = wanted;
     if node.disks.get(source).is_ok() {
         node.suspects.put(source, pool, chunk);
         return;
@@ -425,6 +438,9 @@ async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: Wanted) {
         tracing::debug!("disk {source} did not hear of its bad copy: {error}");
     }
 }
+
+#[allow(deprecated)]
+pub use crate::deprecated::{Haste, Wanted};
 
 #[cfg(test)]
 mod tests {

@@ -1,8 +1,8 @@
 //! Listing groups for those who fill a member (DESIGN §4.5).
 
-use crate::node::caller::Caller;
 use crate::disk::Disk;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use crate::read::replica_info;
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::ClusterMap;

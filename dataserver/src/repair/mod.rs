@@ -4,17 +4,17 @@
 //! replaces bad and missing copies; [`cleanup`] deletes what the disk no longer is to hold. [`list`] and
 //! [`confirm`] answer other dataservers and the metaservers. All of them copy chunks by [`fetch`].
 
+pub mod bad_copies;
+pub mod cleanup;
 pub mod confirm;
 pub mod core;
-pub mod fetch;
-pub mod cleanup;
-pub mod list;
-pub mod bad_copies;
-pub mod throttle;
-pub mod verify_queue;
-pub mod stats;
 #[cfg(test)]
 mod fencing_tests;
+pub mod fetch;
+pub mod list;
+pub mod stats;
+pub mod throttle;
+pub mod verify_queue;
 pub mod worker;
 
 #[allow(deprecated)]

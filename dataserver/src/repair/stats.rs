@@ -7,7 +7,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// What there is to report of each disk.
 #[derive(Default)]
-pub struct Tally(Mutex<BTreeMap<DiskId, OfDisk>>);
+pub struct RepairStats(Mutex<BTreeMap<DiskId, OfDisk>>);
 
 #[derive(Default)]
 struct OfDisk {
@@ -17,7 +17,7 @@ struct OfDisk {
     copied: u64,
 }
 
-impl Tally {
+impl RepairStats {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, OfDisk>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -12,7 +12,7 @@ const CLIENTS_FOR: Duration = Duration::from_secs(2);
 
 /// Shared by all that copies to the disks of a dataserver.
 #[derive(Default)]
-pub struct Pace(Mutex<State>);
+pub struct RepairThrottle(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,7 +38,7 @@ impl State {
     }
 }
 
-impl Pace {
+impl RepairThrottle {
     /// A client was heard of.
     pub fn note_client(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -11,13 +11,13 @@ const WAITING_MAX: usize = 4_096;
 
 /// Chunks that are to be looked at, by disk.
 #[derive(Default)]
-pub struct Suspects {
+pub struct VerifyQueue {
     /// With the end of the bytes that were wanted.
     waiting: Mutex<BTreeMap<(DiskId, ChunkName), u32>>,
     came: watch::Sender<()>,
 }
 
-impl Suspects {
+impl VerifyQueue {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(DiskId, ChunkName), u32>> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn each_disk_takes_its_own_once() {
-        let suspects = Suspects::default();
+        let suspects = VerifyQueue::default();
         for (disk, chunk) in [(1, 5), (2, 6), (1, 5), (1, 7)] {
             suspects.put(DiskId(disk), PoolId(1), ChunkId(chunk));
         }

@@ -1,7 +1,7 @@
 //! Fills the groups that one disk has joined: carries out what [`super::core`] says.
 
 use super::core::{Action, Core, Group};
-use super::fetch::{self, Haste, Outcome, Wanted, has};
+use super::fetch::{self, ExpectedChunk, Outcome, Priority, has};
 use super::list::{self, Page};
 use crate::disk::Disk;
 use crate::metaservers::Metaservers;
@@ -27,14 +27,14 @@ const LOOKED_AT: usize = 256;
 
 /// What ended.
 enum Event {
-    Page(u64, Result<Own>),
-    Copied(Group, Epoch, Wanted, Outcome),
+    Page(u64, Result<LocalPage>),
+    Copied(Group, Epoch, ExpectedChunk, Outcome),
     Committed(Group, Epoch, Result<Committed>),
     Reported(Result<()>),
 }
 
 /// A page with what our disk has of each chunk.
-struct Own {
+struct LocalPage {
     chunks: Vec<(PgId, ListedChunk, Option<ReplicaInfo>)>,
     next: Option<(PgId, ChunkId)>,
 }
@@ -114,7 +114,7 @@ fn carry_out(
             sources,
         } => {
             tasks.spawn(async move {
-                let outcome = fetch::fetch(&node, &disk, wanted, &sources, Haste::Paced).await;
+                let outcome = fetch::fetch(&node, &disk, wanted, &sources, Priority::Paced).await;
                 if let Outcome::Later(error) = &outcome {
                     tracing::debug!("chunk {} can not be copied now: {error}", wanted.chunk);
                 }
@@ -178,7 +178,7 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
 }
 
 /// Adds what our disk has of each chunk.
-async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> Result<Own> {
+async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> Result<LocalPage> {
     let (pool, Page { chunks, next }) = (wanted.pool, page);
     let look = move |disk: &Disk| {
         let with_own = chunks.into_iter().map(|(pg, listed)| {
@@ -186,7 +186,7 @@ async fn with_own(node: &Node, disk: &Disk, wanted: &ListChunks, page: Page) -> 
             Ok((pg, listed, own.map(replica_info)))
         });
         let chunks = with_own.collect::<Result<Vec<_>>>()?;
-        Ok(Own { chunks, next })
+        Ok(LocalPage { chunks, next })
     };
     node.turns.take(disk, look).await
 }
@@ -206,7 +206,7 @@ async fn ask(
         let look = move |disk: &Disk| {
             let with_own = some.into_iter().map(|committed| {
                 let CommittedChunk { chunk, len, crc } = committed;
-                let wanted = Wanted {
+                let wanted = ExpectedChunk {
                     pool,
                     chunk,
                     len,
@@ -259,7 +259,7 @@ struct Progress {
 
 impl Progress {
     fn note(&mut self, core: &Core, disk: quarry_common::ids::DiskId) {
-        let filling = core.filling();
+        let filling = core.backfilling();
         let due = self.said_at.is_none_or(|at| at.elapsed() >= SAY_EVERY);
         if filling != self.filling && (due || filling == 0 || self.filling == 0) {
             tracing::info!("disk {disk} fills {filling} groups");

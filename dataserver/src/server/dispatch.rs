@@ -1,8 +1,8 @@
 //! Connections and their streams: each to whom it is for.
 
-use crate::node::caller::Caller;
 use crate::merge;
 use crate::node::Node;
+use crate::node::caller::Caller;
 use crate::pipeline::{hop, small};
 use crate::read;
 use crate::repair;

@@ -1,10 +1,10 @@
 //! The sign of life: tells the metaservers of the disks, brings the map and the keys, and holds the lease.
 
 use crate::disk::contacts;
-use crate::node::disks::{Looked, look_at};
-use crate::node::membership::boot_time;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::node::disks::{DiskProbe, probe_disk};
+use crate::node::membership::boot_time;
 use quarry_common::ids::{Epoch, ServerId};
 use quarry_common::limits::HEARTBEAT_EVERY;
 use quarry_common::map::{ClusterMap, MapUpdate};
@@ -48,12 +48,12 @@ pub async fn run(node: Arc<Node>, metaservers: Metaservers, stop: CancellationTo
 }
 
 async fn beats(node: &Arc<Node>, metaservers: &Metaservers) {
-    let mut looks = Looks::of(node);
+    let mut probers = Probers::of(node);
     let mut noted = None;
     let mut logged_at: Option<Instant> = None;
     loop {
         let began = Instant::now();
-        match beat(node, metaservers, &mut looks).await {
+        match beat(node, metaservers, &mut probers).await {
             Ok(()) => {
                 if logged_at.take().is_some() {
                     tracing::info!("the metaservers are reached again");
@@ -94,33 +94,33 @@ fn note_metaservers(node: &Node, noted: &mut Option<BTreeMap<ServerId, String>>)
 }
 
 /// Looks at the disks, at most one at a time at each.
-struct Looks(Vec<Look>);
+struct Probers(Vec<Prober>);
 
-struct Look {
+struct Prober {
     /// What it is told by, on a thread for blocking work.
-    work: Arc<dyn Fn() -> Looked + Send + Sync>,
-    running: Option<JoinHandle<Looked>>,
+    work: Arc<dyn Fn() -> DiskProbe + Send + Sync>,
+    running: Option<JoinHandle<DiskProbe>>,
     /// What was seen last.
-    last: Looked,
+    last: DiskProbe,
     /// When that was, or the first look began.
     at: Instant,
     answered: bool,
 }
 
-impl Looks {
-    fn of(node: &Node) -> Looks {
-        let looks = node.disks.all().map(|disk| {
-            let (last, disk) = (Looked::silent(disk), disk.clone());
-            Look::new(last, move || look_at(&disk))
+impl Probers {
+    fn of(node: &Node) -> Probers {
+        let probers = node.disks.all().map(|disk| {
+            let (last, disk) = (DiskProbe::silent(disk), disk.clone());
+            Prober::new(last, move || probe_disk(&disk))
         });
-        Looks(looks.collect())
+        Probers(probers.collect())
     }
 
     /// What is known of each disk after a wait of at most `wait`. One that never answered is left out, and one that
     /// has not answered for `silence_max` is said to have failed.
-    async fn take(&mut self, wait: Duration, silence_max: Duration) -> Vec<Looked> {
+    async fn take(&mut self, wait: Duration, silence_max: Duration) -> Vec<DiskProbe> {
         let until = tokio::time::Instant::now() + wait;
-        self.0.iter_mut().for_each(Look::begin);
+        self.0.iter_mut().for_each(Prober::begin);
         for look in &mut self.0 {
             look.end(until).await;
         }
@@ -129,9 +129,9 @@ impl Looks {
     }
 }
 
-impl Look {
-    fn new(last: Looked, work: impl Fn() -> Looked + Send + Sync + 'static) -> Look {
-        Look {
+impl Prober {
+    fn new(last: DiskProbe, work: impl Fn() -> DiskProbe + Send + Sync + 'static) -> Prober {
+        Prober {
             work: Arc::new(work),
             running: None,
             last,
@@ -158,8 +158,8 @@ impl Look {
         };
         self.running = None;
         match ended {
-            Ok(looked) => {
-                self.last = looked;
+            Ok(probed) => {
+                self.last = probed;
                 self.at = Instant::now();
                 self.answered = true;
             }
@@ -167,7 +167,7 @@ impl Look {
         }
     }
 
-    fn known(&self, silence_max: Duration) -> Option<Looked> {
+    fn known(&self, silence_max: Duration) -> Option<DiskProbe> {
         let mut known = self.last.clone();
         let silence = self.at.elapsed();
         if silence < silence_max {
@@ -180,9 +180,9 @@ impl Look {
 }
 
 /// One heartbeat, and what it brings.
-async fn beat(node: &Arc<Node>, metaservers: &Metaservers, looks: &mut Looks) -> Result<()> {
-    let looked = looks.take(REPORT_WAIT, SILENCE_MAX).await;
-    let reports = node.complete(node.disks.gather(looked));
+async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers) -> Result<()> {
+    let probed = probers.take(REPORT_WAIT, SILENCE_MAX).await;
+    let reports = node.complete(node.disks.gather(probed));
     let ours = node.membership.map();
     // The lease counts from here: the metaservers count our silence from later at the earliest.
     let sent_at = boot_time();
@@ -256,7 +256,7 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::sync::{Mutex, mpsc};
 
-    fn looked(disk: u32, chunks: u64) -> Looked {
+    fn probed(disk: u32, chunks: u64) -> DiskProbe {
         let report = DiskReport {
             disk: Some(DiskId(disk)),
             path: String::new(),
@@ -271,7 +271,7 @@ mod tests {
             lost: 0,
             copied: 0,
         };
-        Looked {
+        DiskProbe {
             report,
             device: None,
         }
@@ -281,43 +281,46 @@ mod tests {
     async fn a_disk_that_hangs_is_looked_at_once_and_fails_in_the_end() {
         let count = Arc::new(AtomicUsize::new(0));
         let counted = Arc::clone(&count);
-        let good = move || looked(1, counted.fetch_add(1, Ordering::SeqCst) as u64);
+        let good = move || probed(1, counted.fetch_add(1, Ordering::SeqCst) as u64);
         let (go_on, hanging) = mpsc::channel::<u64>();
         let (hanging, begun) = (Mutex::new(hanging), Arc::new(AtomicUsize::new(0)));
         let counted = Arc::clone(&begun);
         let bad = move || {
             counted.fetch_add(1, Ordering::SeqCst);
-            looked(2, hanging.lock().unwrap().recv().unwrap_or(9))
+            probed(2, hanging.lock().unwrap().recv().unwrap_or(9))
         };
-        let mut looks = Looks(vec![
-            Look::new(looked(1, 0), good),
-            Look::new(looked(2, 0), bad),
+        let mut probers = Probers(vec![
+            Prober::new(probed(1, 0), good),
+            Prober::new(probed(2, 0), bad),
         ]);
         let (soon, long) = (Duration::from_millis(20), Duration::from_secs(60));
         go_on.send(5).unwrap();
-        let seen = |looked: Vec<Looked>| -> Vec<(u64, bool)> {
-            let reports = looked.iter().map(|looked| &looked.report);
+        let seen = |probed: Vec<DiskProbe>| -> Vec<(u64, bool)> {
+            let reports = probed.iter().map(|probed| &probed.report);
             reports
                 .map(|report| (report.chunks, report.failed.is_some()))
                 .collect()
         };
-        assert_eq!(seen(looks.take(long, long).await), [(0, false), (5, false)]);
+        assert_eq!(
+            seen(probers.take(long, long).await),
+            [(0, false), (5, false)]
+        );
         // What it said last is told, and the other goes on.
         for round in 1..4 {
             // However slow this machine is, the good one has answered.
-            looks.0[0].begin();
-            looks.0[0].end(tokio::time::Instant::now() + long).await;
-            let told = seen(looks.take(soon, long).await);
+            probers.0[0].begin();
+            probers.0[0].end(tokio::time::Instant::now() + long).await;
+            let told = seen(probers.take(soon, long).await);
             assert_eq!(told[1], (5, false), "{round}");
         }
         assert!(count.load(Ordering::SeqCst) >= 4);
         assert_eq!(begun.load(Ordering::SeqCst), 2, "one look at a time");
-        assert_eq!(seen(looks.take(soon, Duration::ZERO).await)[1], (5, true));
+        assert_eq!(seen(probers.take(soon, Duration::ZERO).await)[1], (5, true));
         // It answers again.
         go_on.send(6).unwrap();
-        looks.0[1].end(tokio::time::Instant::now() + long).await;
+        probers.0[1].end(tokio::time::Instant::now() + long).await;
         drop(go_on);
-        let told = looks.0[1].known(long).unwrap();
+        let told = probers.0[1].known(long).unwrap();
         assert_eq!((told.report.chunks, told.report.failed), (6, None));
     }
 
@@ -327,12 +330,12 @@ mod tests {
         let hanging = Mutex::new(hanging);
         let work = move || {
             let _ended = hanging.lock().unwrap().recv();
-            looked(1, 1)
+            probed(1, 1)
         };
-        let mut looks = Looks(vec![Look::new(looked(1, 0), work)]);
+        let mut probers = Probers(vec![Prober::new(probed(1, 0), work)]);
         let (soon, long) = (Duration::from_millis(20), Duration::from_secs(60));
-        assert!(looks.take(soon, long).await.is_empty());
-        let told = looks.take(soon, Duration::ZERO).await.remove(0);
+        assert!(probers.take(soon, long).await.is_empty());
+        let told = probers.take(soon, Duration::ZERO).await.remove(0);
         assert!(told.report.failed.unwrap().contains("does not answer"));
         drop(go_on);
     }

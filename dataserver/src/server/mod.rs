@@ -4,20 +4,18 @@ pub mod dispatch;
 pub mod heartbeat;
 pub mod startup;
 
-use crate::gc;
 use crate::config::DataserverConfig;
-use quarry_common::net::Dial;
 use crate::disk::{Disk, contacts};
-use crate::server::heartbeat;
-use crate::node::membership::Membership;
+use crate::gc;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
-use crate::server::startup::Directories;
+use crate::node::membership::Membership;
 use crate::read::files::{self, Files};
 use crate::repair;
-use crate::server::dispatch;
+use crate::server::startup::Directories;
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, ProcessNumber};
+use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registered, Registration};
 use quarry_common::{Code, Error, Kind, Result};
@@ -111,7 +109,7 @@ impl Dataserver {
             let ends = cancel.clone();
             tasks.spawn(async move { Box::pin(ends.run_until_cancelled(repair)).await });
             let asked = metaservers.clone();
-            tasks.spawn(collect::run(node, disk, asked, every, cancel.clone()));
+            tasks.spawn(gc::run(node, disk, asked, every, cancel.clone()));
         }
         let beats = heartbeat::run(Arc::clone(&node), metaservers, cancel.clone());
         let beats = tasks.spawn(beats);
@@ -183,7 +181,7 @@ fn may_connect(name: &PeerName, _hash: &[u8; 32]) -> bool {
 
 async fn accept(node: Arc<Node>, endpoint: Endpoint, tasks: TaskTracker) {
     while let Some(connection) = endpoint.accept().await {
-        let served = serve::connection(Arc::clone(&node), connection, tasks.clone());
+        let served = dispatch::connection(Arc::clone(&node), connection, tasks.clone());
         tasks.spawn(served);
     }
 }

@@ -49,24 +49,28 @@ impl Directories {
         let mut found = Vec::with_capacity(config.disks.len());
         let mut broken = Vec::new();
         let looks = std::thread::scope(|scope| {
-            let look = |path| {
+            let inspect = |path| {
                 std::thread::Builder::new()
                     .name("disk-opener".into())
-                    .spawn_scoped(scope, move || look(path, cluster, options))
+                    .spawn_scoped(scope, move || inspect(path, cluster, options))
             };
-            let begun: Vec<_> = config.disks.iter().map(|disk| look(&disk.path)).collect();
-            let end = |look: std::io::Result<ScopedJoinHandle<Result<Look>>>| {
-                let look = look.map_err(|error| {
+            let begun: Vec<_> = config
+                .disks
+                .iter()
+                .map(|disk| inspect(&disk.path))
+                .collect();
+            let end = |inspect: std::io::Result<ScopedJoinHandle<Result<Inspection>>>| {
+                let inspect = inspect.map_err(|error| {
                     let text = format!("can not start a thread: {error}");
                     Error::new(Code::Overloaded, text)
                 })?;
                 let lost = |_| Err(Error::bug("a look at a disk was lost"));
-                look.join().unwrap_or_else(lost)
+                inspect.join().unwrap_or_else(lost)
             };
             begun.into_iter().map(end).collect::<Vec<_>>()
         });
-        for (disk, look) in config.disks.iter().zip(looks) {
-            match look {
+        for (disk, inspect) in config.disks.iter().zip(looks) {
+            match inspect {
                 Ok(Ok(one)) => {
                     if let Found::Open(there) = &one
                         && config.replace_disk.contains(&disk.path)
@@ -238,9 +242,9 @@ impl Found {
 }
 
 /// What a directory is; the report of a disk that is broken.
-type Look = Result<Found, DiskReport>;
+type Inspection = Result<Found, DiskReport>;
 
-fn look(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Look> {
+fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Inspection> {
     let identity = match Disk::inspect(path)? {
         State::Missing | State::Empty => return Ok(Ok(Found::Empty(path.to_path_buf()))),
         State::Foreign => {

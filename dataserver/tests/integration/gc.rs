@@ -113,7 +113,7 @@ async fn what_is_being_written_is_not_deleted_and_not_said_to_be_gone() {
 async fn a_disk_tells_all_it_has_and_deletes_what_is_nobodys() {
     let cluster = begun().await;
     disk(&cluster, 2)
-        .set_aside(POOL, ChunkId(1), "a test")
+        .quarantine(POOL, ChunkId(1), "a test")
         .unwrap();
     cluster
         .meta

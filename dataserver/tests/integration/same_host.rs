@@ -226,7 +226,7 @@ async fn only_who_may_read_a_chunk_gets_a_ticket_and_only_for_a_file() {
     // Set aside after the ticket, and before the next.
     let early = ticket(&client, 1, chunk).await;
     let disk = cluster.servers[&1].node().disks.get(DiskId(1)).unwrap();
-    disk.set_aside(POOL, chunk, "a test").unwrap();
+    disk.quarantine(POOL, chunk, "a test").unwrap();
     assert!(redeem(early.socket, early.secret).await.is_none());
     let aside = ask(&client, 1, chunk, right(Access::Read)).await;
     assert_eq!(

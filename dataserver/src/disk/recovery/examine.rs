@@ -13,7 +13,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 /// What a chunk file turned out to be.
-pub enum Finding {
+pub enum FileState {
     Sealed(Entry),
     /// More may have been acknowledged than the bytes up to a flush, which verify. The file is left as it is.
     Part(Entry),
@@ -66,10 +66,10 @@ fn flush_records(
 }
 
 /// Finds out what a chunk file is that has no entry.
-pub fn examine(path: &Path, owner: Owner) -> Result<Finding> {
+pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     let failed = |error| io_error("read", path, error);
     let of_another = |owner: Owner| {
-        Ok(Finding::Damaged(format!(
+        Ok(FileState::Damaged(format!(
             "the file is that of chunk {} of pool {} on disk {} of cluster {}",
             owner.chunk, owner.pool, owner.disk, owner.cluster
         )))
@@ -101,7 +101,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<Finding> {
             if layout::data_end(&cuts, len) + footer_len as u64 != file_len
                 || checksum::whole(&blocks, u64::from(len)) != crc
             {
-                return Ok(Finding::Damaged(
+                return Ok(FileState::Damaged(
                     "its length is not what its footer says".into(),
                 ));
             }
@@ -123,10 +123,10 @@ pub fn examine(path: &Path, owner: Owner) -> Result<Finding> {
                     continue;
                 }
                 if let Some(prefix) = longest(&file, &records).map_err(failed)? {
-                    return Ok(Finding::Part(prefix.entry()));
+                    return Ok(FileState::Part(prefix.entry()));
                 }
             }
-            return Ok(Finding::Sealed(Entry::File {
+            return Ok(FileState::Sealed(Entry::File {
                 len,
                 crc,
                 cuts,
@@ -142,25 +142,25 @@ pub fn examine(path: &Path, owner: Owner) -> Result<Finding> {
         let was_longer = records.first().is_some_and(|first| first.len > prefix.len);
         return Ok(
             match was_longer || has_damaged_record(&front) || Footer::is_hinted(&end) {
-                true => Finding::Part(prefix.entry()),
-                false => Finding::Open(prefix),
+                true => FileState::Part(prefix.entry()),
+                false => FileState::Open(prefix),
             },
         );
     }
     if !records.is_empty() {
-        return Ok(Finding::Damaged(
+        return Ok(FileState::Damaged(
             "the bytes of none of its flushes verify".into(),
         ));
     }
     match Header::decode(&front) {
         Ok(header) if header.owner != owner => of_another(header.owner),
         Err(error) if error.code == Code::TooNew => Err(error.context(path.display())),
-        _ if Footer::is_hinted(&end) => Ok(Finding::Damaged("its footer is damaged".into())),
+        _ if Footer::is_hinted(&end) => Ok(FileState::Damaged("its footer is damaged".into())),
         // It may also be torn, and was then never acknowledged: nothing refers to the chunk, and collection removes it.
-        _ if has_damaged_record(&front) => Ok(Finding::Damaged(
+        _ if has_damaged_record(&front) => Ok(FileState::Damaged(
             "none of its flush records is whole".into(),
         )),
-        _ => Ok(Finding::Nothing),
+        _ => Ok(FileState::Nothing),
     }
 }
 

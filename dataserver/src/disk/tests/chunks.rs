@@ -97,7 +97,7 @@ async fn an_id_is_used_once_whatever_became_of_it() {
     write(&disk, 2, &data).await.unwrap();
     write_small(&disk, 3, &data).await.unwrap();
     write(&disk, 4, &data).await.unwrap();
-    disk.set_aside(POOL, ChunkId(4), "test").unwrap();
+    disk.quarantine(POOL, ChunkId(4), "test").unwrap();
     drop(disk.create_chunk(POOL, ChunkId(5), 10).unwrap());
     while disk.open_count() > 1 {
         tokio::task::yield_now().await;
@@ -299,7 +299,7 @@ async fn a_failed_sync_is_final_and_reads_go_on() {
         Code::DiskFailed
     );
     assert_eq!(
-        code(disk.set_aside(POOL, ChunkId(1), "x")),
+        code(disk.quarantine(POOL, ChunkId(1), "x")),
         Code::DiskFailed
     );
     same(read(&disk, 1).unwrap(), &data);
@@ -397,12 +397,12 @@ async fn a_chunk_that_was_set_aside_is_read_only_by_who_wants_what_is_left() {
     write(&disk, 1, &bytes(1, 100_000)).await.unwrap();
     write_small(&disk, 2, &bytes(2, 100)).await.unwrap();
     for chunk in [1, 2] {
-        disk.set_aside(POOL, ChunkId(chunk), "a reader found wrong bytes")
+        disk.quarantine(POOL, ChunkId(chunk), "a reader found wrong bytes")
             .unwrap();
-        disk.set_aside(POOL, ChunkId(chunk), "again").unwrap();
+        disk.quarantine(POOL, ChunkId(chunk), "again").unwrap();
     }
     assert_eq!(
-        code(disk.set_aside(POOL, ChunkId(3), "x")),
+        code(disk.quarantine(POOL, ChunkId(3), "x")),
         Code::ChunkMissing
     );
     let copy = crashed(&dir);
@@ -413,7 +413,7 @@ async fn a_chunk_that_was_set_aside_is_read_only_by_who_wants_what_is_left() {
                 error.code == Code::ChecksumMismatch && error.text.contains("a reader found"),
                 "{error}"
             );
-            let left = disk.read_aside(POOL, ChunkId(chunk), 0, 1).unwrap();
+            let left = disk.read_quarantined(POOL, ChunkId(chunk), 0, 1).unwrap();
             assert_eq!(
                 left.crcs[0],
                 Crc::of(&left.data[..left.data.len().min(65_536)])
@@ -481,13 +481,13 @@ async fn small_chunks_that_wait_take_no_room_from_large_ones() {
     let disk = open(&dir);
     let shared = &disk.0.shared;
     // As many as may wait in all, and more.
-    let claims: Vec<_> = (1_000..1_000 + OPEN_CHUNKS_MAX as u64 + 300)
+    let open_chunks: Vec<_> = (1_000..1_000 + OPEN_CHUNKS_MAX as u64 + 300)
         .map(|chunk| {
             let name = ChunkName {
                 pool: POOL,
                 chunk: ChunkId(chunk),
             };
-            let claim = shared.claims.reserve(name).unwrap();
+            let claim = shared.open_chunks.reserve(name).unwrap();
             claim.open();
             claim
         })
@@ -504,7 +504,7 @@ async fn small_chunks_that_wait_take_no_room_from_large_ones() {
     append(&first, 0, data.clone()).await.unwrap();
     first.seal(70_000, Crc::of(&data)).await.unwrap();
     drop(create(999).unwrap());
-    drop((writers, claims));
+    drop((writers, open_chunks));
     settled(&disk).await;
     create(998).unwrap();
 }

@@ -234,7 +234,7 @@ async fn a_chunk_that_is_somebody_elses_for_a_moment_keeps_its_segment_for_a_mom
     };
     let shared = &disk.0.shared;
     let look = || shared.index.get(name);
-    let claim = shared.claims.claim_again(name, look).unwrap();
+    let claim = shared.open_chunks.claim_again(name, look).unwrap();
     assert!(claim.is_some());
     assert_eq!(compact(&disk).await.unwrap(), None);
     drop(claim);

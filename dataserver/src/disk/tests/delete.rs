@@ -97,7 +97,7 @@ async fn after_a_crash_a_deleted_chunk_is_gone_or_whole() {
 async fn a_bad_copy_is_deleted_with_its_mark() {
     for chunk in [1, 2] {
         let (dir, disk) = filled().await;
-        disk.set_aside(POOL, ChunkId(chunk), "test").unwrap();
+        disk.quarantine(POOL, ChunkId(chunk), "test").unwrap();
         assert!(delete(&disk, chunk).unwrap());
         assert_eq!(disk.stat(POOL, ChunkId(chunk)).unwrap(), None);
         assert!(!is_listed(&disk, chunk));

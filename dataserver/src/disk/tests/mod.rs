@@ -177,7 +177,7 @@ async fn settled(disk: &Disk) {
 
 fn chunk_path(dir: &TempDir, chunk: u64) -> PathBuf {
     shared::chunk_path(
-        &Rooms::of(dir.path()),
+        &DiskPaths::of(dir.path()),
         ChunkName {
             pool: POOL,
             chunk: ChunkId(chunk),
@@ -186,11 +186,14 @@ fn chunk_path(dir: &TempDir, chunk: u64) -> PathBuf {
 }
 
 fn segment_path(dir: &TempDir, segment: u32) -> PathBuf {
-    shared::segment_path(&Rooms::of(dir.path()), segment_format::SegmentId(segment))
+    shared::segment_path(
+        &DiskPaths::of(dir.path()),
+        segment_format::SegmentId(segment),
+    )
 }
 
 fn remove_index(dir: &TempDir) {
-    fs::remove_dir_all(Rooms::of(dir.path()).index).unwrap();
+    fs::remove_dir_all(DiskPaths::of(dir.path()).index).unwrap();
 }
 
 fn flip(path: &Path, at: usize) {

@@ -122,7 +122,7 @@ async fn run(seed: u64) {
                     .nth(random.random_range(0..model.len().max(1)))
                     .copied()
                 {
-                    disk.set_aside(POOL, ChunkId(chunk), "model").unwrap();
+                    disk.quarantine(POOL, ChunkId(chunk), "model").unwrap();
                     model.insert(chunk, None);
                 }
             }

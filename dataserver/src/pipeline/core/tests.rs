@@ -10,8 +10,8 @@ fn key(disk: u32) -> Key {
     }
 }
 
-fn place(disk: u32, after: &[u32]) -> Place {
-    Place {
+fn place(disk: u32, after: &[u32]) -> HopPosition {
+    HopPosition {
         pool: PoolId(1),
         chunk: ChunkId(5),
         epoch: Epoch(3),
@@ -25,7 +25,7 @@ fn old_map() -> Error {
     Error::new(Code::OldMap, "the row has changed")
 }
 
-fn word(disk: u32, point: Point) -> MemberMac {
+fn word(disk: u32, point: SyncPoint) -> MemberMac {
     let durable = Durable {
         pool: PoolId(1),
         chunk: ChunkId(5),
@@ -37,23 +37,23 @@ fn word(disk: u32, point: Point) -> MemberMac {
 }
 
 /// A hop that has received `len` bytes, and the point after them.
-fn received(place: Place, len: u32, seal: bool) -> (Core, Point) {
+fn received(place: HopPosition, len: u32, seal: bool) -> (Core, SyncPoint) {
     let mut core = Core::new(place);
     let crc = Crc::of(&vec![7; len as usize]);
     assert_eq!(core.handle_head(Head::Data { offset: 0, len }), []);
     assert_eq!(core.handle_data(&[crc]), [Action::Append]);
-    (core, Point { len, crc, seal })
+    (core, SyncPoint { len, crc, seal })
 }
 
-fn head(point: Point) -> Head {
-    let Point { len, crc, seal } = point;
+fn head(point: SyncPoint) -> Head {
+    let SyncPoint { len, crc, seal } = point;
     match seal {
         true => Head::Seal { len, crc },
         false => Head::Flush { len, crc },
     }
 }
 
-fn ack(point: Point, macs: Vec<MemberMac>) -> WriteReply {
+fn ack(point: SyncPoint, macs: Vec<MemberMac>) -> WriteReply {
     WriteReply::Ack {
         len: point.len,
         crc: point.crc,
@@ -156,7 +156,7 @@ fn several_points_on_their_way_are_acknowledged_in_order() {
         len: 1,
     });
     core.handle_data(&[Crc::of(&[7])]);
-    let second = Point {
+    let second = SyncPoint {
         len: 101,
         crc: Crc::of(&[7; 101]),
         seal: true,
@@ -184,7 +184,7 @@ fn several_points_on_their_way_are_acknowledged_in_order() {
 #[test]
 fn a_point_that_is_not_what_was_received_is_refused() {
     let (mut core, point) = received(place(1, &[2]), 100, true);
-    let other = Point {
+    let other = SyncPoint {
         crc: Crc(1),
         ..point
     };
@@ -273,7 +273,7 @@ struct Chain {
     /// What is on its way to each hop.
     down: Vec<VecDeque<Head>>,
     /// Syncs that run in each hop.
-    syncs: Vec<VecDeque<Point>>,
+    syncs: Vec<VecDeque<SyncPoint>>,
     /// Answers on their way from each hop.
     up: Vec<VecDeque<WriteReply>>,
     /// What really is on each disk.
@@ -304,7 +304,7 @@ impl Chain {
         }
     }
 
-    fn standing(&self, hop: usize) -> Standing {
+    fn standing(&self, hop: usize) -> AckPermit {
         match self.stale[hop] {
             true => Err(old_map()),
             false => Ok(key(hop as u32 + 1)),

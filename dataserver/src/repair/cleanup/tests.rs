@@ -74,9 +74,12 @@ fn row(map: &ClusterMap) -> &Row {
 #[test]
 fn a_disk_leaves_a_clean_group_that_it_has_no_place_in_and_none_else() {
     let own = DiskId(0);
-    assert!(licence(&clean(2), GROUP, own).is_some());
-    assert!(licence(&clean(2), GROUP, DiskId(1)).is_none(), "a member");
-    assert!(licence(&ClusterMap::default(), GROUP, own).is_none());
+    assert!(cleanup_permit(&clean(2), GROUP, own).is_some());
+    assert!(
+        cleanup_permit(&clean(2), GROUP, DiskId(1)).is_none(),
+        "a member"
+    );
+    assert!(cleanup_permit(&ClusterMap::default(), GROUP, own).is_none());
     let mut held = clean(2);
     held.rows.get_mut(&POOL).unwrap()[0].holders = vec![Holder {
         disk: own,
@@ -85,26 +88,35 @@ fn a_disk_leaves_a_clean_group_that_it_has_no_place_in_and_none_else() {
             last: Epoch(1),
         }],
     }];
-    assert!(licence(&held, GROUP, own).is_none(), "not clean");
+    assert!(cleanup_permit(&held, GROUP, own).is_none(), "not clean");
     let filling = map(
         2,
         &[(1, COMPLETE), (2, COMPLETE), (3, MemberState::Filling)],
     );
-    assert!(licence(&filling, GROUP, own).is_none());
+    assert!(cleanup_permit(&filling, GROUP, own).is_none());
     let few = map(2, &[(1, COMPLETE)]);
-    assert!(licence(&few, GROUP, own).is_none(), "too few members");
+    assert!(
+        cleanup_permit(&few, GROUP, own).is_none(),
+        "too few members"
+    );
     let mut back = clean(2);
     let pool = back.topology.pools.get_mut(&POOL).unwrap();
     pool.exceptions.insert(0, [0, 2, 3].map(DiskId).to_vec());
-    assert!(licence(&back, GROUP, own).is_none(), "it is to come back");
+    assert!(
+        cleanup_permit(&back, GROUP, own).is_none(),
+        "it is to come back"
+    );
     let stands_in = map(2, &[0, 2, 3].map(|disk| (disk, COMPLETE)));
     assert!(
-        licence(&stands_in, GROUP, own).is_none(),
+        cleanup_permit(&stands_in, GROUP, own).is_none(),
         "a member that is not in the target"
     );
     let mut out = clean(2);
     out.topology.disks.get_mut(&own).unwrap().state = DiskState::Out;
-    assert!(licence(&out, GROUP, own).is_none(), "it may come back");
+    assert!(
+        cleanup_permit(&out, GROUP, own).is_none(),
+        "it may come back"
+    );
 }
 
 /// A leaver's deletion is checked against the newest epoch that it knows.
@@ -115,7 +127,7 @@ fn trace_r_leaver() {
     membership.take_over(Some(clean(3)), Keys::default(), now);
     // 6: heartbeat, the group is clean without disk 0.
     let licensed = membership.map();
-    let licensed = licence(&licensed, GROUP, DiskId(0)).unwrap();
+    let licensed = cleanup_permit(&licensed, GROUP, DiskId(0)).unwrap();
     assert!(still_holds(&membership, GROUP, licensed));
     // 7 and 8: disk 0 is a member again, and knows it.
     let again = map(

@@ -47,7 +47,7 @@ impl Step {
 
 /// A chunk that is to be copied.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Lacking {
+pub struct MissingChunk {
     pub len: u32,
     pub crc: Crc,
     /// The metaservers refer to it.
@@ -58,7 +58,7 @@ pub struct Lacking {
 
 /// A group that is being filled.
 #[derive(Debug)]
-pub struct Fill {
+pub struct Backfill {
     pub epoch: Epoch,
     pub since: Epoch,
     /// Members that have everything.
@@ -71,7 +71,7 @@ pub struct Fill {
     /// What the source covered whose list is being read.
     pub being_listed: Vec<EpochRange>,
     pub step: Step,
-    pub lacking: BTreeMap<ChunkId, Lacking>,
+    pub lacking: BTreeMap<ChunkId, MissingChunk>,
     /// The metaservers' whole list was read.
     pub asked: bool,
     pub ask_at: Duration,
@@ -85,9 +85,9 @@ pub enum Choice {
     Wait,
 }
 
-impl Lacking {
-    pub fn new(len: u32, crc: Crc, committed: bool) -> Lacking {
-        Lacking {
+impl MissingChunk {
+    pub fn new(len: u32, crc: Crc, committed: bool) -> MissingChunk {
+        MissingChunk {
             len,
             crc,
             committed,
@@ -103,9 +103,9 @@ impl Source {
     }
 }
 
-impl Fill {
-    pub fn new(epoch: Epoch, since: Epoch) -> Fill {
-        Fill {
+impl Backfill {
+    pub fn new(epoch: Epoch, since: Epoch) -> Backfill {
+        Backfill {
             epoch,
             since,
             live: 0,
@@ -131,7 +131,7 @@ impl Fill {
         let own = own.filter(|own| own.state != ReplicaState::SetAside);
         let known = self.lacking.get(&listed.chunk).map(|known| known.len);
         if len > own.map_or(0, |own| own.len).max(known.unwrap_or(0)) {
-            let lacking = Lacking::new(len, crc, false);
+            let lacking = MissingChunk::new(len, crc, false);
             self.lacking.insert(listed.chunk, lacking);
         }
     }

@@ -84,7 +84,7 @@ async fn a_copy_that_is_gone_or_unreadable_comes_back_after_a_read() {
     for chunk in [large, small] {
         cluster
             .disk(2)
-            .set_aside(POOL, ChunkId(chunk), "test")
+            .quarantine(POOL, ChunkId(chunk), "test")
             .unwrap();
         let wanted = client.wanted(DiskId(2), ChunkId(chunk), 0, 10);
         let left = client.read(wanted).await.unwrap();
@@ -181,7 +181,7 @@ async fn what_nobody_can_give_keeps_no_group_from_being_clean() {
             damage(&cluster, server, chunk);
             cluster
                 .disk(server)
-                .set_aside(POOL, ChunkId(chunk), "test")
+                .quarantine(POOL, ChunkId(chunk), "test")
                 .unwrap();
         }
     }
@@ -191,7 +191,7 @@ async fn what_nobody_can_give_keeps_no_group_from_being_clean() {
     damage(&cluster, 1, rotten);
     cluster
         .disk(1)
-        .set_aside(POOL, ChunkId(rotten), "test")
+        .quarantine(POOL, ChunkId(rotten), "test")
         .unwrap();
     written.remove(&garbage);
     written.remove(&rotten);
@@ -253,7 +253,7 @@ async fn a_bad_copy_that_nobody_can_replace_is_good_again_when_its_disk_reads_it
     for server in [1, 2] {
         damage(&cluster, server, 7);
         let disk = cluster.disk(server);
-        disk.set_aside(POOL, ChunkId(7), "test").unwrap();
+        disk.quarantine(POOL, ChunkId(7), "test").unwrap();
     }
     let lost = |server| cluster.servers[&server].node().reports()[0].lost;
     until(|| [1, 2].map(lost) == [1, 1]).await;

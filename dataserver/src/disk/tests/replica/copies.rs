@@ -40,7 +40,7 @@ async fn a_copy_takes_the_place_of_a_bad_one() {
         } else {
             write_small(&disk, chunk, &data).await.unwrap();
         }
-        disk.set_aside(POOL, ChunkId(chunk), "test").unwrap();
+        disk.quarantine(POOL, ChunkId(chunk), "test").unwrap();
         assert_eq!(code(read(&disk, chunk)), Code::ChecksumMismatch);
         copy(&disk, chunk, &data).await.unwrap();
         same(read(&disk, chunk).unwrap(), &data);
@@ -70,7 +70,7 @@ async fn a_short_copy_of_a_chunk_that_has_a_file_is_a_file_too() {
     let disk = open(&dir);
     let data = bytes(1, 30_000);
     write(&disk, 1, &data).await.unwrap();
-    disk.set_aside(POOL, ChunkId(1), "test").unwrap();
+    disk.quarantine(POOL, ChunkId(1), "test").unwrap();
     copy(&disk, 1, &data).await.unwrap();
     for disk in [&disk, &open(&crashed(&dir))] {
         same(read(disk, 1).unwrap(), &data);
@@ -183,7 +183,7 @@ async fn a_copy_that_does_not_read_back_leaves_what_was_there_and_fails_the_disk
         writer.append(vec![frame], &crcs).await.unwrap();
     }
     // What has been written is changed before the end.
-    let path = shared::copy_path(&disk.0.shared.rooms, name_of(1));
+    let path = shared::copy_path(&disk.0.shared.paths, name_of(1));
     let first = layout::DATA_AT as usize + 7;
     let is_written = || fs::read(&path).is_ok_and(|file| file.get(first) == Some(&data[7]));
     while !is_written() {

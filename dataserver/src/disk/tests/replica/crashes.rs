@@ -112,7 +112,7 @@ async fn a_mark_goes_only_with_a_copy_that_came_after_the_bad_one() {
     let segment = fs::read(segment_path(&dir, 0)).unwrap();
     let disk = flushed(&dir, disk).await;
     copy(&disk, 1, &data).await.unwrap();
-    disk.set_aside(POOL, ChunkId(1), "test").unwrap();
+    disk.quarantine(POOL, ChunkId(1), "test").unwrap();
     assert_eq!(compact(&disk).await, Some(SegmentId(0)));
     drop(flushed(&dir, disk).await);
     // The move of the old segment to the trash was undone by a crash.
@@ -237,7 +237,7 @@ async fn copies_deletions_and_compaction_of_the_same_chunks_lose_nothing() {
     let goes = |chunk: u64| !chunk.is_multiple_of(3);
     let is_bad = |chunk: u64| chunk.is_multiple_of(12);
     for chunk in (0..count).filter(|chunk| is_bad(*chunk)) {
-        disk.set_aside(POOL, ChunkId(chunk), "test").unwrap();
+        disk.quarantine(POOL, ChunkId(chunk), "test").unwrap();
     }
     let deleting = {
         let disk = disk.clone();

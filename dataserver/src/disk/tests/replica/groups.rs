@@ -16,7 +16,7 @@ async fn a_group_lists_what_is_open_sealed_and_bad_page_by_page() {
     }
     write(&disk, 40, &bytes(40, 100_000)).await.unwrap();
     for chunk in [3, 17, 40] {
-        disk.set_aside(POOL, ChunkId(chunk), "test").unwrap();
+        disk.quarantine(POOL, ChunkId(chunk), "test").unwrap();
     }
     let data = bytes(50, 100_000);
     let mut writers = Vec::new();
@@ -82,13 +82,13 @@ async fn a_chunk_that_is_moved_is_sealed_and_a_bad_copy_that_is_replaced_is_bad(
     write(&disk, 2, &bytes(2, 70_000)).await.unwrap();
     let shared = &disk.0.shared;
     let look = || shared.index.get(name_of(1));
-    let moved = shared.claims.claim_again(name_of(1), look).unwrap();
+    let moved = shared.open_chunks.claim_again(name_of(1), look).unwrap();
     assert!(moved.is_some());
     let listed = disk.group(POOL, (PgId(0), 1), None, 10).unwrap().chunks;
     let of = |chunk| listed.iter().find(|(found, _)| *found == ChunkId(chunk));
     assert_eq!(of(1).unwrap().1.state, ChunkState::Sealed);
     drop(moved);
-    disk.set_aside(POOL, ChunkId(2), "test").unwrap();
+    disk.quarantine(POOL, ChunkId(2), "test").unwrap();
     let copying = disk.create_copy(POOL, ChunkId(2), 70_000).unwrap();
     let state = || disk.stat(POOL, ChunkId(2)).unwrap().unwrap().state;
     assert_eq!(state(), ChunkState::SetAside);

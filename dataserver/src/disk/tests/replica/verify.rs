@@ -37,7 +37,7 @@ async fn every_prefix_has_the_crc_of_its_bytes() {
         code(disk.prefix_crc(POOL, ChunkId(1), 100)),
         Code::ChecksumMismatch
     );
-    disk.set_aside(POOL, ChunkId(2), "test").unwrap();
+    disk.quarantine(POOL, ChunkId(2), "test").unwrap();
     assert_eq!(crc(2, 500), None);
 }
 

@@ -24,7 +24,7 @@ fn a_member_reports_when_it_has_everything_and_reports_again_until_it_is_heard()
     let members = [(1, true, 1), (2, true, 1), (3, true, 2)];
     core.handle_map(&map(3, &members, &[]));
     world.run(&mut core, 3, 9);
-    assert_eq!((world.reports.len(), core.filling()), (2, 0));
+    assert_eq!((world.reports.len(), core.backfilling()), (2, 0));
 }
 
 #[test]
@@ -38,7 +38,7 @@ fn a_substitute_of_a_disk_that_is_only_down_waits() {
         .insert(0, vec![DiskId(0), DiskId(1), DiskId(2)]);
     let mut core = Core::new(DiskId(3));
     core.handle_map(&map);
-    assert_eq!((core.filling(), core.next(Duration::ZERO)), (0, vec![]));
+    assert_eq!((core.backfilling(), core.next(Duration::ZERO)), (0, vec![]));
 }
 
 /// It may have been doomed and deleted since, or every copy is bad.
@@ -191,7 +191,7 @@ fn groups_with_the_fewest_live_replicas_go_first_and_one_listing_serves_many() {
     map.rows.insert(POOL, (0..512).map(row).collect());
     let mut core = Core::new(DiskId(3));
     core.handle_map(&map);
-    assert_eq!(core.filling(), 512);
+    assert_eq!(core.backfilling(), 512);
     let actions = core.next(Duration::ZERO);
     let lists: Vec<&ListChunks> = actions
         .iter()

@@ -1,8 +1,8 @@
 //! The planner in a world of lists: no network, no disk, no clock.
 
 mod backfill;
-mod histories;
 mod counterexamples;
+mod histories;
 
 use super::*;
 use quarry_common::checksum::Crc;
@@ -93,8 +93,8 @@ fn info(len: u32, state: ReplicaState) -> ReplicaInfo {
     }
 }
 
-fn wanted(chunk: u64, len: u32) -> Wanted {
-    Wanted {
+fn wanted(chunk: u64, len: u32) -> ExpectedChunk {
+    ExpectedChunk {
         pool: POOL,
         chunk: ChunkId(chunk),
         len,
