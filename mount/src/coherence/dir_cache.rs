@@ -14,7 +14,7 @@ const ENTRIES_MAX: usize = 1 << 16;
 
 /// A state of a directory of whose end the metaserver would tell.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Stamp {
+pub struct DirVersion {
     /// The number of the watch.
     pub watch: u64,
     /// The last change of the directory.
@@ -27,14 +27,14 @@ pub struct DirCache(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    claimed: HashMap<InodeId, Pages>,
-    closed: HashMap<InodeId, (Stamp, Arc<Entries>)>,
+    claimed: HashMap<InodeId, ListingState>,
+    closed: HashMap<InodeId, (DirVersion, Arc<Entries>)>,
     /// The entries in `closed`.
     count: usize,
 }
 
 impl State {
-    fn take_closed(&mut self, dir: InodeId) -> Option<(Stamp, Arc<Entries>)> {
+    fn take_closed(&mut self, dir: InodeId) -> Option<(DirVersion, Arc<Entries>)> {
         let closed = self.closed.remove(&dir);
         closed.inspect(|(_, entries)| self.count -= entries.all().len())
     }
@@ -42,13 +42,13 @@ impl State {
 
 /// The pages of a directory that is open.
 #[derive(Debug)]
-enum Pages {
+enum ListingState {
     /// There are none.
     None,
     /// They are being filled, by a listing that began in this state if it is known.
-    Filling(Option<Stamp>),
+    Filling(Option<DirVersion>),
     /// They hold all of it.
-    Whole(Stamp, Arc<Entries>),
+    Whole(DirVersion, Arc<Entries>),
 }
 
 /// The right to the pages of a directory, until this is dropped.
@@ -67,7 +67,7 @@ impl DirCache {
     pub fn claim(
         self: &Arc<Self>,
         dir: InodeId,
-        now: Stamp,
+        now: DirVersion,
     ) -> Option<(Claim, Option<Arc<Entries>>)> {
         let mut state = self.state();
         if state.claimed.contains_key(&dir) {
@@ -77,7 +77,7 @@ impl DirCache {
         let kept = kept.and_then(|(stamp, entries)| (stamp == now).then_some(entries));
         let pages = kept
             .clone()
-            .map_or(Pages::None, |kept| Pages::Whole(now, kept));
+            .map_or(ListingState::None, |kept| ListingState::Whole(now, kept));
         state.claimed.insert(dir, pages);
         Some((
             Claim {
@@ -94,8 +94,8 @@ impl DirCache {
         let mut state = self.state();
         state.take_closed(inode);
         let pages = state.claimed.get_mut(&inode);
-        let before = pages.map(|pages| std::mem::replace(pages, Pages::Filling(None)));
-        matches!(before, Some(Pages::Whole(..)))
+        let before = pages.map(|pages| std::mem::replace(pages, ListingState::Filling(None)));
+        matches!(before, Some(ListingState::Whole(..)))
     }
 
     /// The directories to which somebody has the claim.
@@ -106,25 +106,25 @@ impl DirCache {
 
 impl Claim {
     /// The kernel asks for the beginning: whether it has pages that are to be dropped first.
-    pub fn handle_begun(&self, now: Option<Stamp>) -> bool {
+    pub fn handle_begun(&self, now: Option<DirVersion>) -> bool {
         let before = self
             .cache
             .state()
             .claimed
-            .insert(self.dir, Pages::Filling(now));
-        !matches!(before, Some(Pages::None))
+            .insert(self.dir, ListingState::Filling(now));
+        !matches!(before, Some(ListingState::None))
     }
 
     /// The kernel is about to be told the end: whether its pages are to be dropped first. `whole` is the listing, if it is one page.
-    pub fn handle_ended(&self, now: Option<Stamp>, whole: Option<Arc<Entries>>) -> bool {
+    pub fn handle_ended(&self, now: Option<DirVersion>, whole: Option<Arc<Entries>>) -> bool {
         let mut state = self.cache.state();
         let pages = match (state.claimed.get(&self.dir), now, whole) {
-            (Some(Pages::Filling(Some(begun))), Some(now), Some(whole)) if *begun == now => {
-                Pages::Whole(now, whole)
+            (Some(ListingState::Filling(Some(begun))), Some(now), Some(whole)) if *begun == now => {
+                ListingState::Whole(now, whole)
             }
-            _ => Pages::Filling(None),
+            _ => ListingState::Filling(None),
         };
-        let is_old = !matches!(pages, Pages::Whole(..));
+        let is_old = !matches!(pages, ListingState::Whole(..));
         state.claimed.insert(self.dir, pages);
         is_old
     }
@@ -133,7 +133,7 @@ impl Claim {
 impl Drop for Claim {
     fn drop(&mut self) {
         let mut state = self.cache.state();
-        if let Some(Pages::Whole(stamp, entries)) = state.claimed.remove(&self.dir) {
+        if let Some(ListingState::Whole(stamp, entries)) = state.claimed.remove(&self.dir) {
             if state.count >= ENTRIES_MAX {
                 (state.closed, state.count) = Default::default();
             }

@@ -7,30 +7,30 @@ use tokio::sync::Notify;
 
 /// How many marks each directory has.
 #[derive(Debug, Default)]
-pub struct Marks {
+pub struct DirRefCounts {
     dirs: Mutex<HashMap<InodeId, u32>>,
     cleared: Notify,
 }
 
 /// Directories have a mark until this is dropped.
 #[derive(Debug)]
-pub struct Marked {
-    marks: Arc<Marks>,
+pub struct DirRef {
+    marks: Arc<DirRefCounts>,
     dirs: [Option<InodeId>; 2],
 }
 
-impl Marks {
+impl DirRefCounts {
     fn dirs(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
         self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Marks one directory, or two.
-    pub fn mark(self: &Arc<Self>, one: InodeId, other: Option<InodeId>) -> Marked {
+    pub fn mark(self: &Arc<Self>, one: InodeId, other: Option<InodeId>) -> DirRef {
         let (marks, dirs) = (self.clone(), [Some(one), other]);
         for dir in dirs.iter().flatten() {
             *self.dirs().entry(*dir).or_default() += 1;
         }
-        Marked { marks, dirs }
+        DirRef { marks, dirs }
     }
 
     /// Whether a directory has any.
@@ -52,7 +52,7 @@ impl Marks {
     }
 }
 
-impl Drop for Marked {
+impl Drop for DirRef {
     fn drop(&mut self) {
         let mut dirs = self.marks.dirs();
         for dir in self.dirs.iter().flatten() {
@@ -73,7 +73,7 @@ mod tests {
 
     #[test]
     fn a_directory_is_marked_until_its_last_mark_goes() {
-        let marks = Arc::<Marks>::default();
+        let marks = Arc::<DirRefCounts>::default();
         let (one, other) = (InodeId(1), InodeId(2));
         let first = marks.mark(one, Some(other));
         let second = marks.mark(one, Some(one));

@@ -3,7 +3,7 @@
 //! It keeps every inode that it was told of until the machine is short of memory, and so must we. When there are too many it is
 //! asked to forget some (Linux 6.18), chosen as by the clock algorithm: a hand goes round, and passes over files that were opened.
 
-use crate::state::Core;
+use crate::state::MountState;
 use fuser::Notifier;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -22,15 +22,15 @@ const PASSED_MAX: usize = 1 << 16;
 const COUNT_EVERY: Duration = Duration::from_millis(100);
 
 /// Of snapshots such a part as many are remembered as of the present.
-const PAST_PART: usize = 4;
+const SNAPSHOT_DIVISOR: usize = 4;
 
 /// Something for each inode that the kernel remembers.
 #[derive(Debug)]
-pub struct Remembered<K, T> {
+pub struct InodeCache<K, T> {
     /// Boxed: inodes come in ascending order, which leaves the nodes of the tree half empty.
     entries: BTreeMap<K, Box<Entry<T>>>,
     /// Those that the kernel was asked to forget, and that were not opened since.
-    asked: BTreeSet<K>,
+    requested: BTreeSet<K>,
     /// Where the hand goes on.
     hand: Bound<K>,
     /// Where it goes on among those that were asked for.
@@ -39,37 +39,37 @@ pub struct Remembered<K, T> {
 
 #[derive(Debug)]
 struct Entry<T> {
-    thing: T,
+    value: T,
     /// How often the kernel was told of it, less what it has forgotten.
     lookups: u64,
     /// How often the hand passes over it.
     rounds: u8,
 }
 
-impl<K, T> Default for Remembered<K, T> {
+impl<K, T> Default for InodeCache<K, T> {
     fn default() -> Self {
-        Remembered {
+        InodeCache {
             entries: BTreeMap::new(),
-            asked: BTreeSet::new(),
+            requested: BTreeSet::new(),
             hand: Bound::Unbounded,
             second_hand: Bound::Unbounded,
         }
     }
 }
 
-impl<K: Copy + Ord, T> Remembered<K, T> {
+impl<K: Copy + Ord, T> InodeCache<K, T> {
     /// The kernel is told of an inode, and will forget it as often. Returns what is kept for it: `new` the first time.
     pub fn add_lookup(&mut self, key: K, new: T) -> &mut T {
         let new = || {
             Box::new(Entry {
-                thing: new,
+                value: new,
                 lookups: 0,
                 rounds: 0,
             })
         };
         let entry = self.entries.entry(key).or_insert_with(new);
         entry.lookups += 1;
-        &mut entry.thing
+        &mut entry.value
     }
 
     /// The kernel forgets so many lookups.
@@ -77,7 +77,7 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.lookups = entry.lookups.saturating_sub(lookups);
             if entry.lookups == 0 {
-                self.asked.remove(key);
+                self.requested.remove(key);
                 self.entries.remove(key);
             }
         }
@@ -85,12 +85,12 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
 
     /// What is kept for an inode.
     pub fn get(&self, key: &K) -> Option<&T> {
-        self.entries.get(key).map(|entry| &entry.thing)
+        self.entries.get(key).map(|entry| &entry.value)
     }
 
     /// The same, to be changed.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut T> {
-        self.entries.get_mut(key).map(|entry| &mut entry.thing)
+        self.entries.get_mut(key).map(|entry| &mut entry.value)
     }
 
     /// All inodes.
@@ -102,29 +102,29 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
     pub fn handle_opened(&mut self, key: &K) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.rounds = ROUNDS_IF_OPENED;
-            self.asked.remove(key);
+            self.requested.remove(key);
         }
     }
 
     /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use, and directories in which it
     /// remembers a name, also one that is not there. These do not count, or all others would go for them: it is asked again, for as many
     /// as there are new ones.
-    pub fn surplus(&mut self, most: usize) -> Vec<K> {
-        let new = self.go_round((self.entries.len() - self.asked.len()).saturating_sub(most));
-        let again = self.asked.range((self.second_hand, Bound::Unbounded));
+    pub fn eviction_candidates(&mut self, most: usize) -> Vec<K> {
+        let new = self.sweep((self.entries.len() - self.requested.len()).saturating_sub(most));
+        let again = self.requested.range((self.second_hand, Bound::Unbounded));
         let mut found: Vec<K> = again.take(new.len()).copied().collect();
         if found.len() < new.len() {
             self.second_hand = Bound::Unbounded;
         } else if let Some(last) = found.last() {
             self.second_hand = Bound::Excluded(*last);
         }
-        self.asked.extend(&new);
+        self.requested.extend(&new);
         found.extend(new);
         found
     }
 
     /// Moves the hand until it has found so many that the kernel was not asked for.
-    fn go_round(&mut self, wanted: usize) -> Vec<K> {
+    fn sweep(&mut self, wanted: usize) -> Vec<K> {
         let mut found = Vec::new();
         let next = self.entries.range_mut((self.hand, Bound::Unbounded));
         for (passed, (key, entry)) in next.enumerate() {
@@ -134,7 +134,7 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
             }
             match entry.rounds.checked_sub(1) {
                 Some(rounds) => entry.rounds = rounds,
-                None if self.asked.contains(key) => {}
+                None if self.requested.contains(key) => {}
                 None => found.push(*key),
             }
         }
@@ -144,16 +144,21 @@ impl<K: Copy + Ord, T> Remembered<K, T> {
 }
 
 /// Has the kernel forget inodes whenever it remembers more than `most`; ends if it can not.
-pub async fn keep_few(core: Arc<Core>, notifier: Notifier, most: usize) {
+pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usize) {
     loop {
         sleep(COUNT_EVERY).await;
-        let mut surplus = core.inodes.surplus(most);
-        surplus.extend(core.past.known.surplus(most / PAST_PART));
-        if surplus.is_empty() {
+        let mut eviction_candidates = state.inodes.eviction_candidates(most);
+        eviction_candidates.extend(
+            state
+                .snapshots
+                .inodes
+                .eviction_candidates(most / SNAPSHOT_DIVISOR),
+        );
+        if eviction_candidates.is_empty() {
             continue;
         }
         let notifier = notifier.clone();
-        let pruned = spawn_blocking(move || notifier.prune(&surplus)).await;
+        let pruned = spawn_blocking(move || notifier.prune(&eviction_candidates)).await;
         if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
             return tracing::info!("this kernel forgets files only when memory is short: {error}");
         }
@@ -166,32 +171,35 @@ mod tests {
 
     #[test]
     fn what_is_in_use_keeps_nothing_else_and_what_was_opened_goes_last() {
-        let mut all = Remembered::default();
+        let mut all = InodeCache::default();
         for key in 0..6 {
             all.add_lookup(key, ());
         }
         all.handle_opened(&1);
-        assert!(all.surplus(6).is_empty());
-        assert_eq!(all.surplus(4), [0, 2]);
+        assert!(all.eviction_candidates(6).is_empty());
+        assert_eq!(all.eviction_candidates(4), [0, 2]);
         // The kernel keeps 0.
         all.forget(&2, 1);
-        assert!(all.surplus(4).is_empty(), "nothing goes in its place");
-        assert_eq!(all.surplus(0), [0, 3, 4, 5]);
+        assert!(
+            all.eviction_candidates(4).is_empty(),
+            "nothing goes in its place"
+        );
+        assert_eq!(all.eviction_candidates(0), [0, 3, 4, 5]);
         for _ in 1..ROUNDS_IF_OPENED {
-            assert!(all.surplus(0).is_empty());
+            assert!(all.eviction_candidates(0).is_empty());
         }
-        assert_eq!(all.surplus(0), [0, 1]);
+        assert_eq!(all.eviction_candidates(0), [0, 1]);
     }
 
     #[test]
     fn directories_go_after_their_files_however_long_a_listing_is() {
-        let (mut all, most) = (Remembered::default(), 100);
+        let (mut all, most) = (InodeCache::default(), 100);
         // Each tenth is a directory, of the nine that follow.
         for key in 0..100_000 {
             all.add_lookup(key, ());
-            for asked in all.surplus(most) {
-                if asked % 10 != 0 || all.get(&(asked + 9)).is_none() {
-                    all.forget(&asked, 1);
+            for requested in all.eviction_candidates(most) {
+                if requested % 10 != 0 || all.get(&(requested + 9)).is_none() {
+                    all.forget(&requested, 1);
                 }
             }
         }

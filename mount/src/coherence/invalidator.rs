@@ -1,6 +1,6 @@
 //! Taking back what the kernel was told, when others change it.
 //!
-//! The kernel believes names and attributes for long only where the metaserver would tell of changes ([`Core::beliefs`]). What it
+//! The kernel believes names and attributes for long only where the metaserver would tell of changes ([`MountState::ttl_for`]). What it
 //! does with these notifications was read in fs/fuse of Linux 6.18, and tried:
 //!
 //! - Attributes are dropped without a lock, and an answer that is on its way does not bring them back. But an inode that is on
@@ -11,9 +11,9 @@
 //!   same reason the whole cache is never dropped at once (`FUSE_NOTIFY_INC_EPOCH`), after which a process may besides not
 //!   find out where it is.
 
-use crate::coherence::dir_refs::Marked;
-use crate::coherence::inodes::{Pages, WAKES_WITHIN};
-use crate::state::Core;
+use crate::coherence::dir_refs::DirRef;
+use crate::coherence::inodes::{PageState, REPLY_GRACE};
+use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{Doing, Names as KnownNames, OwnChange, Watcher};
 use quarry_common::ids::InodeId;
@@ -28,96 +28,96 @@ use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// How soon it is looked again whether the kernel knows an inode, or whose lock a name waits for.
-const LOOK_AGAIN: Duration = Duration::from_millis(1);
+const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Nobody waits longer for a name to be dropped, which it will be when its directory is free, or for a look at an open file.
-pub const PATIENCE: Duration = Duration::from_millis(300);
+pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Pages that are being read or written are waited for so long: who writes them out may wait for others to be told, who may
 /// wait for us.
-pub const PAGES_PATIENCE: Duration = Duration::from_millis(300);
+pub const PAGES_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Who may have a directory locked itself waits no longer for names in it to be dropped, which takes that lock.
-const LOCKED_PATIENCE: Duration = Duration::from_millis(5);
+const LOCKED_DIR_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Names in directories as the kernel numbers them.
 type Names = Vec<(INodeNo, Vec<u8>)>;
 
 /// Why names are taken from the kernel.
 #[derive(Clone)]
-pub enum Why {
+pub enum DentryAction {
     /// They may still be right.
-    Doubted,
+    Expire,
     /// They lead elsewhere by now. Held until they are dropped, with the mark of their directory if nobody waited for that.
-    Wrong { _mark: Arc<OnceLock<Marked>> },
+    Remove { _mark: Arc<OnceLock<DirRef>> },
 }
 
-impl Core {
+impl MountState {
     /// Waits until the kernel has no wrong names in a directory, before it is told its attributes. Where it checks permissions it
     /// asks for those at each step of a path, and so no path leads through such a name.
-    pub async fn wait_for_names(&self, dir: InodeId) {
-        let (begun, mut patience) = (Instant::now(), LOCKED_PATIENCE);
-        while self.outdated.contains(dir) && begun.elapsed() < patience {
-            if self.busy.contains(dir) {
+    pub async fn wait_for_stale_dentries(&self, dir: InodeId) {
+        let (begun, mut limit) = (Instant::now(), LOCKED_DIR_TIMEOUT);
+        while self.stale_dirs.contains(dir) && begun.elapsed() < limit {
+            if self.busy_dirs.contains(dir) {
                 // Another has it locked.
-                patience = PATIENCE;
+                limit = INVALIDATE_TIMEOUT;
             }
-            let _elapsed = timeout(LOOK_AGAIN, self.outdated.cleared(dir)).await;
+            let _elapsed = timeout(RETRY_INTERVAL, self.stale_dirs.cleared(dir)).await;
         }
     }
 }
 
 /// The kernel, as one who is told of changes.
 #[derive(Clone)]
-pub struct Kernel {
-    core: Weak<Core>,
+pub struct Invalidator {
+    state: Weak<MountState>,
     notifier: Notifier,
     runtime: Handle,
 }
 
-impl Kernel {
+impl Invalidator {
     /// Of a mount.
-    pub fn new(core: Weak<Core>, notifier: Notifier, runtime: Handle) -> Kernel {
-        Kernel {
-            core,
+    pub fn new(state: Weak<MountState>, notifier: Notifier, runtime: Handle) -> Invalidator {
+        Invalidator {
+            state,
             notifier,
             runtime,
         }
     }
 
     /// Has names looked up again when they are used next, as soon as their directories are free.
-    pub fn look_up_again(&self, names: Names) {
+    pub fn expire_dentries(&self, names: Names) {
         if !names.is_empty() {
-            self.drop_names(names, Why::Doubted);
+            self.invalidate_dentries(names, DentryAction::Expire);
         }
     }
 
     /// Drops the pages of a file or directory that is open, if others have changed its contents.
-    async fn drop_old_pages(&self, core: &Core, inode: InodeId) {
-        if core.dir_cache.handle_changed(inode) {
-            core.drop_pages(inode).await;
+    async fn invalidate_changed_pages(&self, state: &MountState, inode: InodeId) {
+        if state.dir_cache.handle_changed(inode) {
+            state.invalidate_pages(inode).await;
         }
-        let open = core.client.shared_if_open(inode);
-        let Some(file) = open.filter(|_| core.inodes.pages(inode) != Pages::None) else {
+        let open = state.client.shared_if_open(inode);
+        let Some(file) = open.filter(|_| state.inodes.pages(inode) != PageState::None) else {
             return;
         };
-        match timeout(PATIENCE, file.attr_placed()).await {
-            Ok(Ok(attr)) => core.fit_pages(&attr).await,
+        match timeout(INVALIDATE_TIMEOUT, file.attr_placed()).await {
+            Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
             // It is gone, or the metaserver is: nobody knows.
             Ok(Err(_)) | Err(_) => {
-                core.inodes.note_pages(inode, Pages::Mixed);
-                core.drop_pages(inode).await;
+                state.inodes.set_page_state(inode, PageState::Mixed);
+                state.invalidate_pages(inode).await;
             }
         }
     }
 
     /// Drops attributes, also of an inode of which the kernel has not taken notice yet.
-    async fn drop_attributes(&self, core: &Core, inode: InodeId) {
-        let number = core.inodes.number(inode);
-        core.inodes.note_believed(inode, None);
+    async fn invalidate_attrs(&self, state: &MountState, inode: InodeId) {
+        let number = state.inodes.number(inode);
+        state.inodes.set_cached_dentry(inode, None);
         loop {
             match self.notifier.inval_attributes(number) {
-                Ok(false) if core.inodes.is_told_lately(inode) => sleep(LOOK_AGAIN).await,
+                Ok(false) if state.inodes.was_just_reported(inode) => sleep(RETRY_INTERVAL).await,
                 Ok(_) => return,
                 Err(error) => return tracing::debug!("inode {inode}: {error}"),
             }
@@ -126,23 +126,23 @@ impl Kernel {
 
     /// Has names looked up again, one directory after the other. Those in directories that this
     /// mount is changing come later: a thread that waits for the lock of one can not be killed, and nobody unmounts meanwhile.
-    fn drop_names(&self, mut names: Names, why: Why) -> JoinHandle<()> {
-        if let Some(core) = self.core.upgrade() {
+    fn invalidate_dentries(&self, mut names: Names, action: DentryAction) -> JoinHandle<()> {
+        if let Some(state) = self.state.upgrade() {
             let is_busy = |(parent, _): &(INodeNo, _)| {
-                let dir = core.inodes.inode(*parent);
-                core.busy.contains(dir)
+                let dir = state.inodes.inode(*parent);
+                state.busy_dirs.contains(dir)
             };
-            let (busy, free) = names.into_iter().partition(is_busy);
+            let (busy_dirs, free) = names.into_iter().partition(is_busy);
             names = free;
-            self.drop_names_later(busy, why.clone());
+            self.defer_dentries(busy_dirs, action.clone());
         }
         let notifier = self.notifier.clone();
         self.runtime.spawn_blocking(move || {
             for (parent, name) in names {
                 let name = OsStr::from_bytes(&name);
-                let dropped = match &why {
-                    Why::Wrong { .. } => notifier.inval_entry(parent, name),
-                    Why::Doubted => notifier.expire_entry(parent, name),
+                let dropped = match &action {
+                    DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
+                    DentryAction::Expire => notifier.expire_entry(parent, name),
                 };
                 if let Err(error) = dropped {
                     // Above all that it is no directory any more, or that the mount has ended.
@@ -152,17 +152,17 @@ impl Kernel {
         })
     }
 
-    fn drop_names_later(&self, names: Names, why: Why) {
+    fn defer_dentries(&self, names: Names, action: DentryAction) {
         let mut dirs: HashMap<INodeNo, Names> = HashMap::new();
         for (parent, name) in names {
             dirs.entry(parent).or_default().push((parent, name));
         }
         for (parent, names) in dirs {
-            let (kernel, why) = (self.clone(), why.clone());
+            let (invalidator, action) = (self.clone(), action.clone());
             self.runtime.spawn(async move {
-                if let Some(core) = kernel.core.upgrade() {
-                    core.busy.cleared(core.inodes.inode(parent)).await;
-                    kernel.drop_names(names, why);
+                if let Some(state) = invalidator.state.upgrade() {
+                    state.busy_dirs.cleared(state.inodes.inode(parent)).await;
+                    invalidator.invalidate_dentries(names, action);
                 }
             });
         }
@@ -170,33 +170,39 @@ impl Kernel {
 
     /// The same of one directory, until it is done or the directory is locked by a request that may wait for others to be told,
     /// who may wait for us: then it is done when that has ended.
-    pub async fn drop_names_in(&self, core: &Core, dir: InodeId, names: Names, why: Why) {
-        let mut dropping = self.drop_names(names, why);
+    pub async fn invalidate_dentries_in(
+        &self,
+        state: &MountState,
+        dir: InodeId,
+        names: Names,
+        action: DentryAction,
+    ) {
+        let mut dropping = self.invalidate_dentries(names, action);
         let begun = Instant::now();
-        while timeout(LOOK_AGAIN, &mut dropping).await.is_err() {
-            if core.busy.contains(dir) || begun.elapsed() > PATIENCE {
+        while timeout(RETRY_INTERVAL, &mut dropping).await.is_err() {
+            if state.busy_dirs.contains(dir) || begun.elapsed() > INVALIDATE_TIMEOUT {
                 return;
             }
         }
     }
 
-    /// The same of names that others have changed. If that has to wait, so do paths through the directory ([`Core::wait_for_names`]).
-    async fn drop_wrong_names(&self, core: &Core, dir: InodeId, names: Names) {
+    /// The same of names that others have changed. If that has to wait, so do paths through the directory ([`MountState::wait_for_stale_dentries`]).
+    async fn remove_dentries(&self, state: &MountState, dir: InodeId, names: Names) {
         let mark = Arc::new(OnceLock::new());
         let _mark = mark.clone();
-        self.drop_names_in(core, dir, names, Why::Wrong { _mark })
+        self.invalidate_dentries_in(state, dir, names, DentryAction::Remove { _mark })
             .await;
-        if Arc::strong_count(&mark) > 1 && core.rights.are_the_kernels() {
-            mark.get_or_init(|| core.outdated.mark(dir, None));
-            self.drop_attributes(core, dir).await;
+        if Arc::strong_count(&mark) > 1 && state.permissions.kernel_checks() {
+            mark.get_or_init(|| state.stale_dirs.mark(dir, None));
+            self.invalidate_attrs(state, dir).await;
         }
     }
 
     /// Drops everything: these names, listings, and the attributes of all inodes.
-    async fn drop_all(&self, core: &Core, known: &KnownNames) {
+    async fn invalidate_all(&self, state: &MountState, known: &KnownNames) {
         let notifier = self.notifier.clone();
-        let inodes = core.inodes.all().into_iter();
-        let numbers: Vec<INodeNo> = inodes.map(|inode| core.inodes.number(inode)).collect();
+        let inodes = state.inodes.all().into_iter();
+        let numbers: Vec<INodeNo> = inodes.map(|inode| state.inodes.number(inode)).collect();
         let attributes = self.runtime.spawn_blocking(move || {
             for number in numbers {
                 if let Err(error) = notifier.inval_attributes(number) {
@@ -204,13 +210,14 @@ impl Kernel {
                 }
             }
         });
-        for dir in core.dir_cache.claimed() {
-            self.drop_old_pages(core, dir).await;
+        for dir in state.dir_cache.claimed() {
+            self.invalidate_changed_pages(state, dir).await;
         }
         for (dir, names) in known {
-            let parent = core.inodes.number(*dir);
+            let parent = state.inodes.number(*dir);
             let names = names.iter().map(|name| (parent, name.to_vec())).collect();
-            self.drop_names_in(core, *dir, names, Why::Doubted).await;
+            self.invalidate_dentries_in(state, *dir, names, DentryAction::Expire)
+                .await;
         }
         if let Err(error) = attributes.await {
             tracing::warn!("what the kernel believes was not dropped: {error}");
@@ -218,80 +225,83 @@ impl Kernel {
     }
 }
 
-impl Watcher for Kernel {
+impl Watcher for Invalidator {
     fn changed(&self, changes: Changes) -> Doing<'_> {
         Box::pin(async move {
-            let Some(core) = self.core.upgrade() else {
+            let Some(state) = self.state.upgrade() else {
                 return;
             };
             for inode in &changes.inodes {
                 // The pages first: the kernel is to find new ones when it hears of a new length.
-                self.drop_old_pages(&core, *inode).await;
-                self.drop_attributes(&core, *inode).await;
+                self.invalidate_changed_pages(&state, *inode).await;
+                self.invalidate_attrs(&state, *inode).await;
             }
             let mut dirs: HashMap<InodeId, Names> = HashMap::new();
             for (dir, name) in changes.names {
                 if name == SEARCH_RIGHT {
-                    core.check_search_right(dir).await;
+                    state.recheck_search_permission(dir).await;
                     // Once more, as when all has changed.
-                    let core = core.clone();
+                    let state = state.clone();
                     self.runtime.spawn(async move {
-                        sleep(WAKES_WITHIN).await;
-                        core.check_search_right(dir).await;
+                        sleep(REPLY_GRACE).await;
+                        state.recheck_search_permission(dir).await;
                     });
                     continue;
                 }
-                let parent = core.inodes.number(dir);
+                let parent = state.inodes.number(dir);
                 dirs.entry(dir).or_default().push((parent, name));
             }
             for (dir, names) in dirs {
-                self.drop_old_pages(&core, dir).await;
-                self.drop_wrong_names(&core, dir, names).await;
+                self.invalidate_changed_pages(&state, dir).await;
+                self.remove_dentries(&state, dir, names).await;
             }
         })
     }
 
     fn changed_here(&self, own: &[OwnChange]) {
-        let Some(core) = self.core.upgrade() else {
+        let Some(state) = self.state.upgrade() else {
             return;
         };
         for change in own {
             if let Some((from, to)) = change.contents {
-                core.inodes.handle_written(change.inode, from, to);
+                state.inodes.handle_written(change.inode, from, to);
             }
-            core.forget_attributes(change.inode);
-            if core.dir_cache.handle_changed(change.inode) {
+            state.invalidate_attrs(change.inode);
+            if state.dir_cache.handle_changed(change.inode) {
                 // The kernel knows by itself that the listing is old, unless whoever changed it was killed before the answer.
-                let (core, dir) = (core.clone(), change.inode);
+                let (state, dir) = (state.clone(), change.inode);
                 self.runtime
-                    .spawn(async move { core.drop_pages(dir).await });
+                    .spawn(async move { state.invalidate_pages(dir).await });
             }
         }
     }
 
     fn forgotten(&self, names: KnownNames) {
-        let Some(core) = self.core.upgrade() else {
+        let Some(state) = self.state.upgrade() else {
             return;
         };
-        core.inodes.handle_names_taken();
+        state.inodes.handle_dentries_evicted();
         let of_dir = |(dir, names): (InodeId, Vec<Box<[u8]>>)| {
-            let parent = core.inodes.number(dir);
+            let parent = state.inodes.number(dir);
             names.into_iter().map(move |name| (parent, name.into()))
         };
-        self.drop_names(names.into_iter().flat_map(of_dir).collect(), Why::Doubted);
+        self.invalidate_dentries(
+            names.into_iter().flat_map(of_dir).collect(),
+            DentryAction::Expire,
+        );
     }
 
     fn all_changed(&self, names: KnownNames) -> Doing<'_> {
         Box::pin(async move {
-            let Some(core) = self.core.upgrade() else {
+            let Some(state) = self.state.upgrade() else {
                 return;
             };
-            self.drop_all(&core, &names).await;
+            self.invalidate_all(&state, &names).await;
             // Once more, when everybody has taken up what was answered before: that would count again.
             let again = self.clone();
             self.runtime.spawn(async move {
-                sleep(WAKES_WITHIN).await;
-                again.drop_all(&core, &names).await;
+                sleep(REPLY_GRACE).await;
+                again.invalidate_all(&state, &names).await;
             });
         })
     }

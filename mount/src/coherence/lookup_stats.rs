@@ -8,46 +8,46 @@ use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
 /// So many names are remembered, and directories: 500 KB.
-const REMEMBERED_MAX: usize = 1 << 14;
+const TRACKED_MAX: usize = 1 << 14;
 
 /// As many entries are listed while one name is looked up.
-const LISTED_MEANWHILE: u64 = 32;
+const ENTRIES_PER_LOOKUP: u64 = 32;
 
 /// What was looked for lately.
 #[derive(Debug, Default)]
-pub struct Looks {
+pub struct LookupStats {
     hasher: RandomState,
     /// Names that were not there, and are not known one by one.
     missed: Mutex<HashSet<u64>>,
     /// How many names of a directory were asked for since all were.
-    asked: Mutex<HashMap<InodeId, u64>>,
+    lookups: Mutex<HashMap<InodeId, u64>>,
 }
 
-impl Looks {
+impl LookupStats {
     /// A name is not there: whether that is new. That two share a number costs a question.
     pub fn is_new(&self, parent: InodeId, name: &[u8]) -> bool {
         let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
-        if missed.len() >= REMEMBERED_MAX {
+        if missed.len() >= TRACKED_MAX {
             missed.clear();
         }
         missed.insert(self.hasher.hash_one((parent, name)))
     }
 
     /// A name in a directory with so many entries is to be asked for: whether so many were that all are better asked for at once.
-    pub fn are_many(&self, dir: InodeId, entries: u64) -> bool {
-        let mut dirs = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        if dirs.len() >= REMEMBERED_MAX {
+    pub fn should_list(&self, dir: InodeId, entries: u64) -> bool {
+        let mut dirs = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
+        if dirs.len() >= TRACKED_MAX {
             dirs.clear();
         }
-        let asked = dirs.entry(dir).or_default();
-        *asked += 1;
-        let are_many = *asked > 1
-            && *asked * LISTED_MEANWHILE > entries
+        let lookups = dirs.entry(dir).or_default();
+        *lookups += 1;
+        let should_list = *lookups > 1
+            && *lookups * ENTRIES_PER_LOOKUP > entries
             && entries <= u64::from(PAGE_ENTRIES.1);
-        if are_many {
-            *asked = 0;
+        if should_list {
+            *lookups = 0;
         }
-        are_many
+        should_list
     }
 }
 
@@ -57,11 +57,11 @@ mod tests {
 
     #[test]
     fn a_name_is_new_once_and_again_after_many_others() {
-        let looks = Looks::default();
-        let is_new = |name: &str| looks.is_new(InodeId::ROOT, name.as_bytes());
+        let lookup_stats = LookupStats::default();
+        let is_new = |name: &str| lookup_stats.is_new(InodeId::ROOT, name.as_bytes());
         assert!(is_new("a") && !is_new("a") && is_new("b"));
-        assert!(looks.is_new(InodeId(7), b"a"));
-        for number in 0..REMEMBERED_MAX {
+        assert!(lookup_stats.is_new(InodeId(7), b"a"));
+        for number in 0..TRACKED_MAX {
             is_new(&number.to_string());
         }
         assert!(is_new("a"));
@@ -69,10 +69,14 @@ mod tests {
 
     #[test]
     fn all_names_are_asked_for_when_as_much_was_spent_on_single_ones() {
-        let looks = Looks::default();
-        let singly = |dir, entries| (0..).take_while(|_| !looks.are_many(dir, entries)).count();
+        let lookup_stats = LookupStats::default();
+        let singly = |dir, entries| {
+            (0..)
+                .take_while(|_| !lookup_stats.should_list(dir, entries))
+                .count()
+        };
         assert_eq!([singly(InodeId(1), 3), singly(InodeId(1), 3)], [1, 1]);
         assert_eq!(singly(InodeId(2), 640), 20);
-        assert!((0..1_000).all(|_| !looks.are_many(InodeId(3), 1 << 20)));
+        assert!((0..1_000).all(|_| !lookup_stats.should_list(InodeId(3), 1 << 20)));
     }
 }

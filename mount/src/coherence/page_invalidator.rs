@@ -4,7 +4,7 @@
 //! ever where nobody has the chunk, and nobody can unmount meanwhile (`killsb` in fs/fuse of Linux 6.18). So all others are dropped at
 //! once, and those when they have been read.
 
-use crate::coherence::inodes::Inodes;
+use crate::coherence::inodes::InodeTable;
 use fuser::Notifier;
 use quarry_common::ids::InodeId;
 use std::collections::HashMap;
@@ -27,15 +27,15 @@ const END: u64 = i64::MAX as u64;
 const LOCKED_BEFORE_END: u64 = 64 << 20;
 
 /// Drops pages, in order with reads that are under way.
-pub struct Dropper {
-    inodes: Arc<Inodes>,
+pub struct PageInvalidator {
+    inodes: Arc<InodeTable>,
     notifier: OnceLock<Notifier>,
     reads: Mutex<Reads>,
 }
 
 #[derive(Debug, Default)]
 struct Reads {
-    under_way: HashMap<InodeId, Vec<Read>>,
+    in_flight: HashMap<InodeId, Vec<Read>>,
     next: u64,
 }
 
@@ -44,22 +44,22 @@ struct Read {
     number: u64,
     range: Range<u64>,
     /// Its pages are to be dropped: what it brings may be old.
-    is_outdated: bool,
+    is_stale: bool,
     /// Who waits until they are.
-    waiting: Vec<Waiting>,
+    waiting: Vec<Waiter>,
 }
 
 /// Dropped when the pages are.
-type Waiting = oneshot::Sender<()>;
+type Waiter = oneshot::Sender<()>;
 
 impl Reads {
     fn begin(&mut self, inode: InodeId, offset: u64, len: u32) -> u64 {
         self.next += 1;
         let end = (offset + u64::from(len)).next_multiple_of(PAGE_LEN);
-        self.under_way.entry(inode).or_default().push(Read {
+        self.in_flight.entry(inode).or_default().push(Read {
             number: self.next,
             range: offset - offset % PAGE_LEN..end,
-            is_outdated: false,
+            is_stale: false,
             waiting: Vec::new(),
         });
         self.next
@@ -67,35 +67,35 @@ impl Reads {
 
     /// Whether the page at an offset is being read.
     fn cover(&self, inode: InodeId, offset: u64) -> bool {
-        let mut reads = self.under_way.get(&inode).into_iter().flatten();
+        let mut reads = self.in_flight.get(&inode).into_iter().flatten();
         reads.any(|read| read.range.contains(&offset))
     }
 
     /// Returns its pages if they are to be dropped, and who waits for that.
-    fn end(&mut self, inode: InodeId, number: u64) -> Option<(Range<u64>, Vec<Waiting>)> {
-        let reads = self.under_way.get_mut(&inode)?;
+    fn end(&mut self, inode: InodeId, number: u64) -> Option<(Range<u64>, Vec<Waiter>)> {
+        let reads = self.in_flight.get_mut(&inode)?;
         let at = reads.iter().position(|read| read.number == number)?;
         let read = reads.swap_remove(at);
         if reads.is_empty() {
-            self.under_way.remove(&inode);
+            self.in_flight.remove(&inode);
         }
-        read.is_outdated.then_some((read.range, read.waiting))
+        read.is_stale.then_some((read.range, read.waiting))
     }
 
     /// What of a range can be dropped now. The rest is being read and follows; each receiver ends then.
-    fn outdate(
+    fn mark_stale(
         &mut self,
         inode: InodeId,
         range: &Range<u64>,
     ) -> (Vec<Range<u64>>, Vec<oneshot::Receiver<()>>) {
         let (mut later, mut ends) = (Vec::new(), Vec::new());
-        for read in self.under_way.get_mut(&inode).into_iter().flatten() {
+        for read in self.in_flight.get_mut(&inode).into_iter().flatten() {
             if read.range.start < range.end && range.start < read.range.end {
                 let (waiting, end) = oneshot::channel();
                 // There may be many over time who have given up.
                 read.waiting.retain(|waiting| !waiting.is_closed());
                 read.waiting.push(waiting);
-                read.is_outdated = true;
+                read.is_stale = true;
                 later.push(read.range.clone());
                 ends.push(end);
             }
@@ -116,33 +116,33 @@ impl Reads {
 }
 
 /// The kernel is reading until this is dropped, when it has its answer.
-pub struct Reading {
-    dropper: Arc<Dropper>,
+pub struct ReadGuard {
+    page_invalidator: Arc<PageInvalidator>,
     inode: InodeId,
     number: u64,
 }
 
-impl Drop for Reading {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
-        let ended = self.dropper.reads().end(self.inode, self.number);
+        let ended = self.page_invalidator.reads().end(self.inode, self.number);
         // There is none any more when the mount ends, nor pages.
         if let Some((range, waiting)) = ended
             && Handle::try_current().is_ok()
         {
-            let (dropper, inode) = (self.dropper.clone(), self.inode);
+            let (page_invalidator, inode) = (self.page_invalidator.clone(), self.inode);
             tokio::spawn(async move {
                 // Somebody else may be reading them by now.
-                dropper.drop_pages(inode, range, true).await;
+                page_invalidator.invalidate_pages(inode, range, true).await;
                 drop(waiting);
             });
         }
     }
 }
 
-impl Dropper {
+impl PageInvalidator {
     /// One that can not reach the kernel yet.
-    pub fn new(inodes: Arc<Inodes>) -> Dropper {
-        Dropper {
+    pub fn new(inodes: Arc<InodeTable>) -> PageInvalidator {
+        PageInvalidator {
             inodes,
             notifier: OnceLock::new(),
             reads: Mutex::default(),
@@ -159,21 +159,21 @@ impl Dropper {
     }
 
     /// The kernel wants to read.
-    pub fn read(self: &Arc<Self>, inode: InodeId, offset: u64, len: u32) -> Reading {
-        Reading {
-            dropper: self.clone(),
+    pub fn read(self: &Arc<Self>, inode: InodeId, offset: u64, len: u32) -> ReadGuard {
+        ReadGuard {
+            page_invalidator: self.clone(),
             inode,
             number: self.reads().begin(inode, offset, len),
         }
     }
 
     /// Tells the kernel, in a thread, where it waits for who uses the pages. Whether it knows the file.
-    fn tell(&self, inode: InodeId, ranges: Vec<Range<u64>>, is_noted: bool) -> JoinHandle<bool> {
+    fn notify(&self, inode: InodeId, ranges: Vec<Range<u64>>, record: bool) -> JoinHandle<bool> {
         let (notifier, inodes) = (self.notifier.get().cloned(), self.inodes.clone());
         spawn_blocking(move || {
             let note = || {
-                if is_noted {
-                    inodes.note_dropped(inode);
+                if record {
+                    inodes.record_invalidation(inode);
                 }
             };
             let Some(notifier) = notifier else {
@@ -196,10 +196,10 @@ impl Dropper {
     }
 
     /// Drops pages of a file, after those who use them; false if the kernel does not know it. Who does not wait for the end has them dropped all
-    /// the same. `is_noted`: bytes that are written into them meanwhile may be lost from there ([`Inodes::were_dropped`]).
-    pub async fn drop_pages(&self, inode: InodeId, range: Range<u64>, is_noted: bool) -> bool {
-        let (now, later) = self.reads().outdate(inode, &range);
-        let is_known = self.tell(inode, now, is_noted).await.unwrap_or(false);
+    /// the same. `record`: bytes that are written into them meanwhile may be lost from there ([`InodeTable::invalidation_raced`]).
+    pub async fn invalidate_pages(&self, inode: InodeId, range: Range<u64>, record: bool) -> bool {
+        let (now, later) = self.reads().mark_stale(inode, &range);
+        let is_known = self.notify(inode, now, record).await.unwrap_or(false);
         for end in later {
             // That it is closed says that they are dropped.
             end.await.ok();
@@ -212,12 +212,14 @@ impl Dropper {
         let Some(notifier) = self.notifier.get().filter(|_| len > 0).cloned() else {
             return true;
         };
-        let (dropper, at) = (self.clone(), len.saturating_sub(LOCKED_BEFORE_END));
+        let (page_invalidator, at) = (self.clone(), len.saturating_sub(LOCKED_BEFORE_END));
         let growing = spawn_blocking(move || {
-            if dropper.reads().cover(inode, at) {
+            if page_invalidator.reads().cover(inode, at) {
                 return false;
             }
-            if let Err(error) = notifier.grow(dropper.inodes.number(inode), at, (len - at) as u32) {
+            if let Err(error) =
+                notifier.grow(page_invalidator.inodes.number(inode), at, (len - at) as u32)
+            {
                 // Above all that it has forgotten the file.
                 tracing::debug!("length of inode {inode}: {error}");
             }
@@ -237,10 +239,10 @@ mod tests {
     #[test]
     fn pages_that_are_being_read_are_dropped_when_they_have_been() {
         let mut reads = Reads::default();
-        assert_eq!(reads.outdate(FILE, &ALL).0, [ALL]);
+        assert_eq!(reads.mark_stale(FILE, &ALL).0, [ALL]);
         let first = reads.begin(FILE, 3 * PAGE_LEN, 2 * PAGE_LEN as u32);
         let second = reads.begin(FILE, 8 * PAGE_LEN, 100);
-        let (now, mut ends) = reads.outdate(FILE, &ALL);
+        let (now, mut ends) = reads.mark_stale(FILE, &ALL);
         let page = |at: u64| at * PAGE_LEN;
         assert_eq!(now, [0..page(3), page(5)..page(8), page(9)..END]);
         let (range, waiting) = reads.end(FILE, first).unwrap();
@@ -250,12 +252,12 @@ mod tests {
         assert!(ends[0].try_recv() == Err(oneshot::error::TryRecvError::Closed));
         // What is read elsewhere does not matter.
         let third = reads.begin(FILE, 0, 1);
-        assert_eq!(reads.outdate(FILE, &(10..20)).0, []);
-        let (second_page, _) = reads.outdate(FILE, &(page(1)..page(2)));
+        assert_eq!(reads.mark_stale(FILE, &(10..20)).0, []);
+        let (second_page, _) = reads.mark_stale(FILE, &(page(1)..page(2)));
         assert!(second_page.len() == 1 && second_page[0] == (page(1)..page(2)));
         assert!(reads.end(FILE, second).is_some());
         assert!(reads.end(FILE, third).is_some());
         let after = reads.begin(FILE, 0, 1);
-        assert!(reads.end(FILE, after).is_none() && reads.under_way.is_empty());
+        assert!(reads.end(FILE, after).is_none() && reads.in_flight.is_empty());
     }
 }

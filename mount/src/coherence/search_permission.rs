@@ -4,20 +4,20 @@
 //! directories that the metaserver has said the user may search, and they are taken from it when that may have changed
 //! ([`SEARCH_RIGHT`]).
 
-use crate::coherence::invalidator::Why;
-use crate::permissions::access::Want;
-use crate::state::Core;
+use crate::coherence::invalidator::DentryAction;
+use crate::permissions::access::AccessMask;
+use crate::state::MountState;
 use quarry_client::Known;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::SEARCH_RIGHT;
 use std::time::Instant;
 
-impl Core {
+impl MountState {
     /// Whether what is known of the names in a directory may be used without asking the metaserver.
-    pub fn keeps_names_in(&self, known: &Known, dir: InodeId) -> bool {
-        self.keeps_names()
-            && (self.rights.are_an_admins()
+    pub fn caches_dentries_in(&self, known: &Known, dir: InodeId) -> bool {
+        self.caches_dentries()
+            && (self.permissions.is_admin()
                 || known.name(dir, SEARCH_RIGHT, Instant::now()).is_some())
     }
 
@@ -25,13 +25,16 @@ impl Core {
     ///
     /// # Errors
     /// As any read; not that it may not, which is said of each name.
-    pub async fn learn_search_right(&self, dir: InodeId) -> Result<()> {
-        let is_wanted = self.keeps_names() && {
+    pub async fn fetch_search_permission(&self, dir: InodeId) -> Result<()> {
+        let is_wanted = self.caches_dentries() && {
             let known = self.client.known();
-            !self.keeps_names_in(&known, dir) && known.watch(Instant::now()).is_some()
+            !self.caches_dentries_in(&known, dir) && known.watch(Instant::now()).is_some()
         };
         if is_wanted
-            && let Err(error) = self.client.check_access(dir, Want::SEARCH.bits()).await
+            && let Err(error) = self
+                .client
+                .check_access(dir, AccessMask::SEARCH.bits())
+                .await
             && error.code != Code::AccessDenied
         {
             return Err(error);
@@ -43,13 +46,13 @@ impl Core {
     ///
     /// Within a request that changes the directory this is done only after the answer, since the kernel has it locked. But it looks a
     /// directory up again whose mode it has changed, and that waits for the same.
-    pub async fn check_search_right(&self, dir: InodeId) {
-        let Some(kernel) = self.kernel.get().filter(|_| self.keeps_names()) else {
+    pub async fn recheck_search_permission(&self, dir: InodeId) {
+        let Some(invalidator) = self.invalidator.get().filter(|_| self.caches_dentries()) else {
             return;
         };
         let names: Vec<_> = {
             let (known, parent) = (self.client.known(), self.inodes.number(dir));
-            if self.keeps_names_in(&known, dir) {
+            if self.caches_dentries_in(&known, dir) {
                 return;
             }
             known
@@ -58,7 +61,9 @@ impl Core {
                 .collect()
         };
         if !names.is_empty() {
-            kernel.drop_names_in(self, dir, names, Why::Doubted).await;
+            invalidator
+                .invalidate_dentries_in(self, dir, names, DentryAction::Expire)
+                .await;
         }
     }
 }

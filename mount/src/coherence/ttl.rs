@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 /// How long that is believed of which the metaserver would tell that others change it: the kernel is told then.
-pub const IF_TOLD: Duration = Duration::from_secs(3_600);
+pub const LEASED: Duration = Duration::from_secs(3_600);
 
 /// How long names and attributes in a snapshot are believed: they never change, but the snapshot may be deleted.
-pub const IN_SNAPSHOT: Duration = Duration::from_secs(5);
+pub const SNAPSHOT_TTL: Duration = Duration::from_secs(5);
 
 /// How long names and attributes are believed by the clock alone, where nobody tells what others change: while there is no
 /// watch, and of a file with bytes that are not committed. What a change has overtaken is not believed at all.
@@ -43,7 +43,7 @@ impl Ttl {
     }
 
     /// Whether names and attributes that nobody asked for yet are worth being told: they are forgotten at once otherwise.
-    pub fn keeps_names(&self) -> bool {
+    pub fn caches_dentries(&self) -> bool {
         !self.names.is_zero()
     }
 }

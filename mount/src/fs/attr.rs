@@ -1,10 +1,10 @@
 //! Attributes: reading and setting them.
 
 use super::names::permissions;
-use crate::fuse::errno::Answer;
-use crate::permissions::access::Want;
-use crate::permissions::requester::Asker;
-use crate::state::Core;
+use crate::fuse::errno::FsResult;
+use crate::permissions::access::AccessMask;
+use crate::permissions::requester::Requester;
+use crate::state::MountState;
 use fuser::{FileHandle, INodeNo, TimeOrNow};
 use quarry_common::error::Code;
 use quarry_common::ids::{Gid, InodeId, Uid};
@@ -65,18 +65,18 @@ impl Change {
     }
 }
 
-impl Core {
-    pub async fn getattr(&self, number: INodeNo) -> Answer<Attr> {
+impl MountState {
+    pub async fn getattr(&self, number: INodeNo) -> FsResult<Attr> {
         let inode = self.inodes.inode(number);
-        if let Some(then) = self.past.known.get(number) {
-            let attr = then.check(0).await?;
+        if let Some(snap) = self.snapshots.inodes.get(number) {
+            let attr = snap.check(0).await?;
             return Ok(Attr { inode, ..attr });
         }
-        self.wait_for_names(inode).await;
+        self.wait_for_stale_dentries(inode).await;
         Ok(match self.client.shared_if_open(inode) {
             Some(file) => {
                 let attr = file.attr().await?;
-                self.fit_pages(&attr).await;
+                self.revalidate_pages(&attr).await;
                 attr
             }
             None => self.client.stat_inode(inode).await?,
@@ -85,43 +85,43 @@ impl Core {
 
     pub async fn setattr(
         &self,
-        asker: Asker,
+        requester: Requester,
         number: INodeNo,
         handle: Option<FileHandle>,
         change: Change,
-    ) -> Answer<Attr> {
-        let _changing = self.changing(number, None);
-        let inode = self.present(number)?;
-        let mut client = self.rights.client(&self.client, asker);
-        if self.rights.are_the_kernels_alone() && change.is_an_owners() {
-            let owner = self.as_owner(asker, inode).await?;
+    ) -> FsResult<Attr> {
+        let _busy = self.mark_busy(number, None);
+        let inode = self.live_inode(number)?;
+        let mut client = self.permissions.client(&self.client, requester);
+        if self.permissions.only_kernel_checks() && change.is_an_owners() {
+            let owner = self.as_owner(requester, inode).await?;
             if !change.is_chown() {
                 client = owner;
             }
         }
         let mut attr = None;
         if let Some(size) = change.size {
-            attr = Some(self.set_size(asker, inode, handle, size).await?);
+            attr = Some(self.set_size(requester, inode, handle, size).await?);
         }
-        let set = self.rights.meant(change.attributes());
+        let set = self.permissions.meant(change.attributes());
         match attr {
             Some(attr) if set == SetAttr::default() => Ok(attr),
             _ => {
                 let file = self.client.shared_if_open(inode);
                 if let Some(file) = &file
-                    && self.rights.is_trusted(asker)
+                    && self.permissions.is_trusted(requester)
                     && let Some(attr) = file.set_attr_later(&set).await?
                 {
                     return Ok(attr);
                 }
                 self.settle(inode).await?;
-                if self.rights.are_the_kernels_alone() && change.is_chown() {
+                if self.permissions.only_kernel_checks() && change.is_chown() {
                     // The cluster would leave as much of the set-id bits as it leaves to root.
-                    self.wrote(asker, inode).await?;
+                    self.wrote(requester, inode).await?;
                 }
                 // A time that is set is not to be changed by bytes that were written before.
                 let attr = match (set.mtime, file) {
-                    (Some(_), Some(file)) if self.writes_as_itself(asker, inode) => {
+                    (Some(_), Some(file)) if self.writes_as_itself(requester, inode) => {
                         file.set_attr_as(client, set).await?
                     }
                     (Some(_), Some(file)) => {
@@ -130,14 +130,14 @@ impl Core {
                     }
                     _ => client.set_attr_inode(inode, set).await?,
                 };
-                self.check_search_right(inode).await;
-                Ok(self.with_written(attr).await?)
+                self.recheck_search_permission(inode).await;
+                Ok(self.with_pending_writes(attr).await?)
             }
         }
     }
 
     /// Attributes of an open file that were to be set later are set: before the cluster looks at them for somebody.
-    pub async fn settle(&self, inode: InodeId) -> Answer<()> {
+    pub async fn settle(&self, inode: InodeId) -> FsResult<()> {
         if let Some(file) = self.client.shared_if_open(inode) {
             file.settle().await?;
         }
@@ -146,44 +146,44 @@ impl Core {
 
     /// Whether it makes no difference as whom what was written is committed: it takes set-id bits away unless that is root, or the
     /// mount itself.
-    fn writes_as_itself(&self, asker: Asker, inode: InodeId) -> bool {
+    fn writes_as_itself(&self, requester: Requester, inode: InodeId) -> bool {
         let mode = self.inodes.mode(inode, self.ttl.attributes);
         let has_none = mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0);
-        let is_root = asker.is_root() && !self.rights.are_the_kernels_alone();
-        is_root || !self.rights.are_the_kernels() || has_none
+        let is_root = requester.is_root() && !self.permissions.only_kernel_checks();
+        is_root || !self.permissions.kernel_checks() || has_none
     }
 
     /// Cuts or extends a file. One that is open to be written to may be, whatever its mode says by now.
     async fn set_size(
         &self,
-        asker: Asker,
+        requester: Requester,
         inode: InodeId,
         handle: Option<FileHandle>,
         size: u64,
-    ) -> Answer<Attr> {
-        let keeps_set_id = asker.keeps_set_id();
+    ) -> FsResult<Attr> {
+        let keeps_set_id = requester.keeps_set_id();
         let open = handle.map(|handle| self.files.get(handle)).transpose()?;
         let file = match open.filter(|open| open.is_written) {
             Some(open) => open.file.clone(),
             None => {
-                let want = Want::WRITE.bits();
+                let want = AccessMask::WRITE.bits();
                 self.client.open_shared_to(inode, want).await?.0
             }
         };
         let attr = file.set_len(size).await?;
         match keeps_set_id {
             true => Ok(attr),
-            false => self.without_privileges(asker, attr).await,
+            false => self.without_privileges(requester, attr).await,
         }
     }
 
     /// A file whose contents were changed without CAP_FSETID runs as another user or group no more. The cluster sees to
     /// that where it knows who wrote; contents of a mount for everybody are written by the mount.
-    pub async fn without_privileges(&self, asker: Asker, mut attr: Attr) -> Answer<Attr> {
+    pub async fn without_privileges(&self, requester: Requester, mut attr: Attr) -> FsResult<Attr> {
         let inode = attr.inode;
-        while attr.kind == FileKind::File && self.rights.are_the_kernels() {
+        while attr.kind == FileKind::File && self.permissions.kernel_checks() {
             let mut mode = attr.mode & !SET_UID;
-            if mode & SET_GID != 0 && (mode & GROUP_RUNS != 0 || !asker.is_in(attr.gid)) {
+            if mode & SET_GID != 0 && (mode & GROUP_RUNS != 0 || !requester.is_in(attr.gid)) {
                 mode &= !SET_GID;
             }
             if mode == attr.mode {
@@ -212,27 +212,27 @@ impl Core {
 
     /// The same before a write, which asks the cluster only if the file had such bits when the kernel was last told, or that is
     /// long ago.
-    pub async fn wrote(&self, asker: Asker, inode: InodeId) -> Answer<()> {
+    pub async fn wrote(&self, requester: Requester, inode: InodeId) -> FsResult<()> {
         let known = self
             .client
             .known()
             .attr(inode, Instant::now())
             .map(|attr| attr.mode);
         let mode = known.or_else(|| self.inodes.mode(inode, self.ttl.attributes));
-        if mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) || asker.keeps_set_id() {
+        if mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) || requester.keeps_set_id() {
             return Ok(());
         }
         let attr = self.client.stat_inode(inode).await?;
         self.inodes.note(&attr);
-        self.without_privileges(asker, attr).await.map(drop)
+        self.without_privileges(requester, attr).await.map(drop)
     }
 
-    pub async fn access(&self, asker: Asker, number: INodeNo, mask: i32) -> Answer<()> {
-        let want = Want::of_access(mask).bits();
-        if let Some(then) = self.past.known.get(number) {
-            return then.check(want).await.map(drop);
+    pub async fn access(&self, requester: Requester, number: INodeNo, mask: i32) -> FsResult<()> {
+        let want = AccessMask::of_access(mask).bits();
+        if let Some(snap) = self.snapshots.inodes.get(number) {
+            return snap.check(want).await.map(drop);
         }
-        let client = self.rights.client(&self.client, asker);
+        let client = self.permissions.client(&self.client, requester);
         let inode = self.inodes.inode(number);
         self.settle(inode).await?;
         client.check_access(inode, want).await?;

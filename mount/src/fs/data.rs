@@ -1,10 +1,10 @@
 //! Contents: reading, writing, holes, copies.
 
 use super::open::OpenFile;
-use crate::coherence::inodes::Pages;
-use crate::fuse::errno::Answer;
-use crate::permissions::requester::Asker;
-use crate::state::Core;
+use crate::coherence::inodes::PageState;
+use crate::fuse::errno::FsResult;
+use crate::permissions::requester::Requester;
+use crate::state::MountState;
 use bytes::Bytes;
 use fuser::{Errno, WriteFlags};
 use quarry_client::Reading;
@@ -20,21 +20,21 @@ const COPY_MAX: u64 = 1 << 30;
 const MUCH: u64 = 64 << 20;
 
 /// A read that takes longer gives its room in memory back until it has the bytes.
-const HAS_ROOM_FOR: Duration = Duration::from_secs(5);
+const MEMORY_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// What was read, and its room in memory, which is held until it is answered.
 pub type BytesRead = (Vec<Bytes>, Reading);
 
-impl Core {
-    pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> Answer<BytesRead> {
-        if !open.is_past && self.is_direct.load(Ordering::Relaxed) {
+impl MountState {
+    pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> FsResult<BytesRead> {
+        if !open.in_snapshot && self.is_direct.load(Ordering::Relaxed) {
             // The kernel asks for nothing before such a read, and where the bytes are would be believed for a while.
             open.file.attr_placed().await?;
         }
         let mut room = self.client.room_to_read(len.into()).await;
         let reading = open.file.read_at(offset, len as usize);
         tokio::pin!(reading);
-        let pieces = match timeout(HAS_ROOM_FOR, &mut reading).await {
+        let pieces = match timeout(MEMORY_HOLD_MAX, &mut reading).await {
             Ok(pieces) => pieces?,
             // Nobody may have the bytes for days: others are to read theirs.
             Err(_) => {
@@ -50,46 +50,43 @@ impl Core {
 
     pub async fn write(
         &self,
-        mut asker: Asker,
+        mut requester: Requester,
         open: Arc<OpenFile>,
         offset: u64,
         bytes: Bytes,
         (flags, open_flags): (WriteFlags, i32),
-    ) -> Answer<u32> {
+    ) -> FsResult<u32> {
         let (len, came_at) = (bytes.len() as u32, Instant::now());
         // As it is now: fcntl(2) changes it.
         let appends = open_flags & libc::O_APPEND != 0;
         // Pages of a mapping are where they are, whatever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
         // First: whoever is killed in between has changed nothing. Through an overlay the kernel judges by who mounted that.
-        asker.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
-        if asker.loses_set_id || !is_page && self.rights.are_the_kernels_alone() {
-            self.wrote(asker, open.file.inode()).await?;
+        requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
+        if requester.loses_set_id || !is_page && self.permissions.only_kernel_checks() {
+            self.wrote(requester, open.file.inode()).await?;
         }
         match appends && !is_page {
             true => {
                 let inode = open.file.inode();
-                if self.inodes.pages(inode) != Pages::None {
-                    self.inodes.note_pages(inode, Pages::Mixed);
+                if self.inodes.pages(inode) != PageState::None {
+                    self.inodes.set_page_state(inode, PageState::Mixed);
                 }
-                open.file.check_appended(&open.told_losses)?;
+                open.file.check_appended(&open.reported_losses)?;
                 open.file.append_soon(bytes).await?;
                 // The kernel has put nothing into them: it does not know where the bytes went.
-                if self.inodes.pages(inode) != Pages::None {
-                    self.drop_pages(inode).await;
+                if self.inodes.pages(inode) != PageState::None {
+                    self.invalidate_pages(inode).await;
                 }
             }
             false => {
                 open.file.write_at(offset, bytes).await?;
                 let inode = open.file.inode();
-                match open.writes_past_pages(open_flags) {
+                match open.bypasses_page_cache(open_flags) {
                     // It has them as long as it writes them out.
                     _ if is_page => {}
-                    true => self.handle_written_past(inode, offset, len).await,
-                    false => {
-                        self.handle_written_through(inode, offset, len, came_at)
-                            .await
-                    }
+                    true => self.after_direct_write(inode, offset, len).await,
+                    false => self.after_buffered_write(inode, offset, len, came_at).await,
                 }
             }
         }
@@ -98,20 +95,20 @@ impl Core {
 
     pub async fn fallocate(
         &self,
-        asker: Asker,
+        requester: Requester,
         open: Arc<OpenFile>,
         offset: u64,
         len: u64,
         mode: i32,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)?;
-        self.wrote(asker, open.file.inode()).await?;
+        self.wrote(requester, open.file.inode()).await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         // Whoever wants so much wants to know whether it is there.
         let is_much = len >= MUCH && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
-        if is_much && len > self.room.get(&self.client).await?.free {
+        if is_much && len > self.space.get(&self.client).await?.free {
             let size = open.file.attr().await?.size;
-            if end.saturating_sub(size) > self.room.get(&self.client).await?.free {
+            if end.saturating_sub(size) > self.space.get(&self.client).await?.free {
                 return Err(Errno::ENOSPC.into());
             }
         }
@@ -131,7 +128,7 @@ impl Core {
     }
 
     /// `whence` is SEEK_DATA or SEEK_HOLE; all others are the kernel's.
-    pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> Answer<i64> {
+    pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> FsResult<i64> {
         let from = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
         let found = match whence {
             libc::SEEK_DATA => open.file.next_data(from).await?,
@@ -144,13 +141,13 @@ impl Core {
 
     pub async fn copy(
         &self,
-        asker: Asker,
+        requester: Requester,
         (from, from_offset): (Arc<OpenFile>, u64),
         (to, to_offset): (Arc<OpenFile>, u64),
         len: u64,
-    ) -> Answer<u32> {
+    ) -> FsResult<u32> {
         let len = len.min(COPY_MAX);
-        self.wrote(asker, to.file.inode()).await?;
+        self.wrote(requester, to.file.inode()).await?;
         let copied = to
             .file
             .clone_range_from(to_offset, &from.file, from_offset, len)

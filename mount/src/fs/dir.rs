@@ -1,13 +1,13 @@
 //! Listing directories.
 
-use super::Refusable;
-use crate::coherence::dir_cache::{Claim, Stamp};
-use crate::coherence::ttl::{IF_TOLD, IN_SNAPSHOT};
+use super::ErrorReply;
+use crate::coherence::dir_cache::{Claim, DirVersion};
+use crate::coherence::ttl::{LEASED, SNAPSHOT_TTL};
 use crate::fuse::attributes::{file_type, no_attr};
-use crate::fuse::errno::Answer;
-use crate::permissions::access::Want;
+use crate::fuse::errno::FsResult;
+use crate::permissions::access::AccessMask;
 use crate::state::listing::{Entries, Listing, PAGE_ENTRIES};
-use crate::state::{Core, Named};
+use crate::state::{Dentry, MountState};
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus,
 };
@@ -78,12 +78,12 @@ pub struct Entry<'a> {
 }
 
 /// A reply that entries are written into until it is full.
-pub trait Room: Refusable {
+pub trait DirReply: ErrorReply {
     /// Whether attributes go along.
     const WITH_ATTRS: bool;
 
     /// Writes one; true if it did not fit.
-    fn add_entry(&mut self, core: &Core, known: &Known, entry: &Entry<'_>) -> bool;
+    fn add_entry(&mut self, state: &MountState, known: &Known, entry: &Entry<'_>) -> bool;
 
     /// Writes a name; the kernel learns of the inode by it if attributes go along. True if it did not fit.
     fn add_name(
@@ -99,10 +99,10 @@ pub trait Room: Refusable {
     fn send(self);
 }
 
-impl Room for ReplyDirectory {
+impl DirReply for ReplyDirectory {
     const WITH_ATTRS: bool = false;
 
-    fn add_entry(&mut self, _core: &Core, _known: &Known, entry: &Entry<'_>) -> bool {
+    fn add_entry(&mut self, _core: &MountState, _known: &Known, entry: &Entry<'_>) -> bool {
         self.add_name(entry.number, entry.position, entry.kind, entry.name, None)
     }
 
@@ -122,27 +122,27 @@ impl Room for ReplyDirectory {
     }
 }
 
-impl Room for ReplyDirectoryPlus {
+impl DirReply for ReplyDirectoryPlus {
     const WITH_ATTRS: bool = true;
 
-    fn add_entry(&mut self, core: &Core, known: &Known, entry: &Entry<'_>) -> bool {
+    fn add_entry(&mut self, state: &MountState, known: &Known, entry: &Entry<'_>) -> bool {
         let Some(attr) = entry.attr else {
             return self.add_name(entry.number, entry.position, entry.kind, entry.name, None);
         };
-        let (name, shown) = (OsStr::from_bytes(entry.name), core.file_attr(attr));
-        let named = Named {
+        let (name, shown) = (OsStr::from_bytes(entry.name), state.file_attr(attr));
+        let named = Dentry {
             parent: entry.dir,
             name: entry.name,
         };
         // The reply has one time for both.
-        let ttl = core.beliefs(known, Some(named), attr);
+        let ttl = state.ttl_for(known, Some(named), attr);
         let (ttl, unused) = (ttl.names.min(ttl.attributes), Generation(0));
-        let watch = known.watch(Instant::now()).filter(|_| ttl == IF_TOLD);
-        let by = watch.map(|watch| core.inodes.name_number(watch, entry.dir, entry.name));
+        let watch = known.watch(Instant::now()).filter(|_| ttl == LEASED);
+        let by = watch.map(|watch| state.inodes.dentry_key(watch, entry.dir, entry.name));
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, unused);
         if !full && !matches!(entry.name, b"." | b"..") {
-            core.inodes.add_lookup(attr);
-            core.inodes.note_believed(attr.inode, by);
+            state.inodes.add_lookup(attr);
+            state.inodes.set_cached_dentry(attr.inode, by);
         }
         full
     }
@@ -158,7 +158,7 @@ impl Room for ReplyDirectoryPlus {
         // Without attributes the kernel looks it up when it is used.
         let attr = attr.unwrap_or(FileAttr { kind, ..no_attr() });
         let (name, unused) = (OsStr::from_bytes(name), Generation(0));
-        self.add(number, position, name, &IN_SNAPSHOT, &attr, unused)
+        self.add(number, position, name, &SNAPSHOT_TTL, &attr, unused)
     }
 
     fn send(self) {
@@ -167,31 +167,35 @@ impl Room for ReplyDirectoryPlus {
 }
 
 /// Answers with the entries that were read.
-pub fn listed<R: Room>(core: &Core, mut reply: R, listed: Listed) {
-    let known = core.client.known();
-    core.fill(&listed, &known, &mut reply);
+pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
+    let known = state.client.known();
+    state.fill(&listed, &known, &mut reply);
     reply.send();
 }
 
 /// The state of a directory that had these attributes when it was opened, if it is known and `..` is the same.
-fn stamp(known: &Known, opened: &Attr) -> Option<Stamp> {
+fn stamp(known: &Known, opened: &Attr) -> Option<DirVersion> {
     let now = Instant::now();
     let dir = known
         .attr(opened.inode, now)
         .filter(|dir| dir.parent == opened.parent)?;
-    Some(Stamp {
+    Some(DirVersion {
         watch: known.watch(now)?,
         modified_at: dir.modified_at,
     })
 }
 
-impl Core {
-    pub async fn opendir(&self, number: INodeNo) -> Answer<OpenDir> {
+impl MountState {
+    pub async fn opendir(&self, number: INodeNo) -> FsResult<OpenDir> {
         let inode = self.inodes.inode(number);
-        let (client, dir) = match self.rights.are_an_admins() {
+        let (client, dir) = match self.permissions.is_admin() {
             // The kernel has checked other callers, and an admin may go on whatever becomes of the mode.
             true => (self.client.clone(), self.client.stat_inode(inode).await?),
-            false => self.client.having_open(inode, Want::READ.bits()).await?,
+            false => {
+                self.client
+                    .having_open(inode, AccessMask::READ.bits())
+                    .await?
+            }
         };
         if dir.kind != FileKind::Directory {
             return Err(Errno::ENOTDIR.into());
@@ -200,7 +204,7 @@ impl Core {
             true => inode,
             false => dir.parent,
         };
-        let with_attrs = self.tells_more();
+        let with_attrs = self.uses_readdirplus();
         let mut open = OpenDir {
             reading: client.reading(&dir),
             client,
@@ -232,7 +236,7 @@ impl Core {
         if let Some(entries) = kept {
             // It may list them without a word.
             if self.atimes.directories && self.client.note_read(&open.reading, None) {
-                self.forget_attributes(dir);
+                self.invalidate_attrs(dir);
             }
             open.client.handle_listed(dir, entries.all(), true);
             open.listing.take_whole(entries);
@@ -241,16 +245,16 @@ impl Core {
     }
 
     /// Tells the claim of an open directory how that is now, and drops its pages if it says so.
-    async fn fit_listing(
+    async fn revalidate_listing(
         &self,
         open: &OpenDir,
-        is_old: impl FnOnce(&Claim, Option<Stamp>) -> bool,
+        is_old: impl FnOnce(&Claim, Option<DirVersion>) -> bool,
     ) {
         let dir = open.dir.inode;
         // What is known is held, as above.
         let is_old = |claim| is_old(claim, stamp(&self.client.known(), &open.dir));
         if open.claim.as_ref().is_some_and(is_old) {
-            self.drop_pages(dir).await;
+            self.invalidate_pages(dir).await;
         }
     }
 
@@ -259,10 +263,10 @@ impl Core {
         open: Arc<OpenDir>,
         position: u64,
         with_attrs: bool,
-    ) -> Answer<Listed> {
+    ) -> FsResult<Listed> {
         if position == 0 {
-            self.learn_search_right(open.dir.inode).await?;
-            self.fit_listing(&open, Claim::handle_begun).await;
+            self.fetch_search_permission(open.dir.inode).await?;
+            self.revalidate_listing(&open, Claim::handle_begun).await;
             open.listing.rewind().await;
             if self.atimes.directories {
                 self.client.note_read(&open.reading, None);
@@ -273,7 +277,7 @@ impl Core {
         let (entries, are_new) = found.unzip();
         if entries.is_none() && position >= DOTS {
             let whole = open.listing.whole().await;
-            self.fit_listing(&open, |claim, now| claim.handle_ended(now, whole))
+            self.revalidate_listing(&open, |claim, now| claim.handle_ended(now, whole))
                 .await;
         }
         let mut written = HashMap::new();
@@ -281,7 +285,7 @@ impl Core {
             for (_, entry) in entries.from(number).take(WITH_ATTRS_MAX) {
                 if let Some(file) = self.client.shared_if_open(entry.inode) {
                     let attr = file.attr().await?;
-                    self.fit_pages(&attr).await;
+                    self.revalidate_pages(&attr).await;
                     written.insert(entry.inode, attr);
                 }
             }
@@ -296,7 +300,7 @@ impl Core {
     }
 
     /// Writes what was listed into a reply, as far as there is room.
-    fn fill<R: Room>(&self, listed: &Listed, known: &Known, reply: &mut R) {
+    fn fill<R: DirReply>(&self, listed: &Listed, known: &Known, reply: &mut R) {
         let open = &listed.open;
         let dots: [(&[u8], InodeId); 2] = [(b".", open.dir.inode), (b"..", open.parent)];
         for (position, (name, inode)) in (1..).zip(dots) {
@@ -326,9 +330,9 @@ impl Core {
         let number = listed.position.saturating_sub(DOTS);
         let watch = known.watch(Instant::now());
         // Told again the kernel would forget what it has found out since: that there are no access control lists, say.
-        let is_believed = |found: &DirEntry| {
-            let by = watch.map(|watch| self.inodes.name_number(watch, open.dir.inode, &found.name));
-            by.is_some_and(|by| self.inodes.is_believed(found.inode, by))
+        let is_dentry_cached = |found: &DirEntry| {
+            let by = watch.map(|watch| self.inodes.dentry_key(watch, open.dir.inode, &found.name));
+            by.is_some_and(|by| self.inodes.is_dentry_cached(found.inode, by))
         };
         for (number, found) in entries.from(number).take(most) {
             let written = listed.written.get(&found.inode);
@@ -340,7 +344,7 @@ impl Core {
                 position: number + DOTS + 1,
                 kind: file_type(found.kind),
                 name: &found.name,
-                attr: attr.filter(|_| !is_believed(found) && listed.is_as_found(known, found)),
+                attr: attr.filter(|_| !is_dentry_cached(found) && listed.is_as_found(known, found)),
             };
             if reply.add_entry(self, known, &entry) {
                 return;

@@ -1,7 +1,7 @@
 //! What is agreed with the kernel before its first request.
 
 use crate::coherence::ttl::Ttl;
-use crate::state::Core;
+use crate::state::MountState;
 use fuser::{InitFlags, KernelConfig, Version};
 use std::sync::atomic::Ordering;
 
@@ -35,14 +35,14 @@ const WANTED: [InitFlags; 8] = [
 ];
 
 /// Tells the kernel what it is to do and how much at a time.
-pub fn init(core: &Core, config: &mut KernelConfig) -> std::io::Result<()> {
+pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()> {
     let mut wanted = WANTED.to_vec();
-    if core.rights.are_the_kernels() {
+    if state.permissions.kernel_checks() {
         // With it the kernel checks permissions itself.
         wanted.push(InitFlags::FUSE_POSIX_ACL);
         wanted.push(InitFlags::FUSE_SETXATTR_EXT);
     }
-    if core.rights.are_the_kernels_alone() {
+    if state.permissions.only_kernel_checks() {
         if config.kernel_abi() < CHECKS_ALL_SINCE {
             return Err(std::io::Error::other(
                 "-o containers takes Linux 6.1 or newer",
@@ -55,18 +55,19 @@ pub fn init(core: &Core, config: &mut KernelConfig) -> std::io::Result<()> {
     let can_expire = config
         .capabilities()
         .contains(InitFlags::FUSE_HAS_EXPIRE_ONLY);
-    core.set_keeps_names(can_expire);
+    state.set_caches_dentries(can_expire);
     let can_map = config
         .capabilities()
         .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);
-    core.is_direct
-        .store(core.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
-    wanted.push(match core.is_told {
+    state
+        .is_direct
+        .store(state.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
+    wanted.push(match state.uses_invalidations {
         true => InitFlags::FUSE_EXPLICIT_INVAL_DATA,
         // Pages go when size or time of a file show that another client wrote to it.
         false => InitFlags::FUSE_AUTO_INVAL_DATA,
     });
-    if core.tells_more() {
+    if state.uses_readdirplus() {
         // Always: who lists a directory mostly looks at what is in it.
         wanted.push(InitFlags::FUSE_DO_READDIRPLUS);
     }

@@ -1,9 +1,9 @@
 //! Locks: fcntl(2), lockf(3) and flock(2).
 
 use super::open::OpenFile;
-use crate::coherence::inodes::Pages;
-use crate::fuse::errno::Answer;
-use crate::state::Core;
+use crate::coherence::inodes::PageState;
+use crate::fuse::errno::FsResult;
+use crate::state::MountState;
 use fuser::{Errno, FileHandle, LockOwner};
 use quarry_client::SharedFile;
 use quarry_common::ids::{self, Version};
@@ -15,7 +15,7 @@ use tokio::sync::oneshot;
 
 /// What a program asks for, in the kernel's words.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct LockRequest {
     kind: LockKind,
     owner: ids::LockOwner,
     start: u64,
@@ -26,7 +26,7 @@ pub struct Wanted {
 
 /// What F_GETLK tells: a lock, or that there is none.
 #[derive(Clone, Copy, Debug)]
-pub struct Told {
+pub struct LockInfo {
     pub start: u64,
     /// The last byte.
     pub end: u64,
@@ -34,10 +34,10 @@ pub struct Told {
     pub pid: u32,
 }
 
-impl Wanted {
+impl LockRequest {
     /// A range with its last byte.
-    pub fn range(owner: LockOwner, (start, last): (u64, u64), mode: i32, pid: u32) -> Wanted {
-        Wanted {
+    pub fn range(owner: LockOwner, (start, last): (u64, u64), mode: i32, pid: u32) -> LockRequest {
+        LockRequest {
             kind: LockKind::Ranges,
             owner: ids::LockOwner(owner.0),
             start,
@@ -48,10 +48,10 @@ impl Wanted {
     }
 
     /// The file as a whole.
-    pub fn whole(owner: LockOwner, mode: i32, pid: u32) -> Wanted {
-        Wanted {
+    pub fn whole(owner: LockOwner, mode: i32, pid: u32) -> LockRequest {
+        LockRequest {
             kind: LockKind::Whole,
-            ..Wanted::range(owner, (0, END), mode, pid)
+            ..LockRequest::range(owner, (0, END), mode, pid)
         }
     }
 
@@ -84,8 +84,8 @@ impl OpenFile {
     pub fn close_locks(
         &self,
         owner: Option<LockOwner>,
-    ) -> impl Future<Output = Answer<()>> + Send + 'static {
-        let owner = owner.filter(|_| !self.is_past);
+    ) -> impl Future<Output = FsResult<()>> + Send + 'static {
+        let owner = owner.filter(|_| !self.in_snapshot);
         let whole = owner.map(|owner| (LockKind::Whole, ids::LockOwner(owner.0)));
         let ranges = std::mem::take(&mut *self.lockers());
         let ranges = ranges.into_iter().map(|owner| (LockKind::Ranges, owner));
@@ -103,16 +103,16 @@ impl OpenFile {
     }
 }
 
-impl Core {
+impl MountState {
     /// Locks or unlocks; with `signalled` it waits until then.
     pub async fn lock(
         &self,
         handle: FileHandle,
-        wanted: Wanted,
+        wanted: LockRequest,
         signalled: Option<oneshot::Receiver<()>>,
-    ) -> Answer<()> {
+    ) -> FsResult<()> {
         let open = self.files.get(handle)?;
-        if open.is_past {
+        if open.in_snapshot {
             // Nobody has one alone, so who shares one has it.
             return match wanted.mode {
                 libc::F_WRLCK => Err(Errno::EROFS.into()),
@@ -138,31 +138,31 @@ impl Core {
         if lock.kind == LockKind::Ranges {
             open.lockers().insert(lock.owner);
         }
-        self.drop_older(&open.file, &attr).await;
+        self.revalidate_for_lock(&open.file, &attr).await;
         Ok(())
     }
 
     /// The kernel drops its pages of a file and asks for its attributes if the file has changed since it did so last: whoever has a
     /// lock sees the newest. Not otherwise: it does not believe attributes that it had asked for before such an order, so that
     /// another one that has the lock as well might read what was there before.
-    async fn drop_older(&self, file: &Arc<SharedFile>, attr: &Attr) {
+    async fn revalidate_for_lock(&self, file: &Arc<SharedFile>, attr: &Attr) {
         let mut cached = file.cached().lock().await;
         if attr.data_version <= *cached {
             return;
         }
-        let contents = Pages::Of(self.contents(attr));
-        let is_told = self.client.known().watch(Instant::now()).is_some();
-        if is_told && self.inodes.pages(attr.inode) == contents {
+        let contents = PageState::Of(self.contents(attr));
+        let has_invalidations = self.client.known().watch(Instant::now()).is_some();
+        if has_invalidations && self.inodes.pages(attr.inode) == contents {
             // Only this machine has changed it, and the kernel knows of no other length; but the one that it was told when it heard
             // of the file may have been old by then. Nobody else here has a lock yet.
             if *cached == Version::default() {
-                self.forget_attributes(attr.inode);
+                self.invalidate_attrs(attr.inode);
             }
             *cached = attr.data_version;
             return;
         }
         // After those that are being read, however long that takes.
-        if self.renew_pages(attr).await {
+        if self.refresh_pages(attr).await {
             *cached = attr.data_version;
         } else {
             let inode = attr.inode;
@@ -172,8 +172,8 @@ impl Core {
 
     /// A process has closed a descriptor: what was written is committed, and its locks of ranges go, also those that it has
     /// through others.
-    pub async fn flush(&self, open: Arc<OpenFile>, owner: LockOwner) -> Answer<()> {
-        if open.is_past {
+    pub async fn flush(&self, open: Arc<OpenFile>, owner: LockOwner) -> FsResult<()> {
+        if open.in_snapshot {
             return Ok(());
         }
         let owner = ids::LockOwner(owner.0);
@@ -185,14 +185,14 @@ impl Core {
     }
 
     /// What keeps somebody from a lock.
-    pub async fn blocker(&self, open: Arc<OpenFile>, wanted: Wanted) -> Answer<Told> {
+    pub async fn blocker(&self, open: Arc<OpenFile>, wanted: LockRequest) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
-        let blocker = match open.is_past {
+        let blocker = match open.in_snapshot {
             true => None,
             false => open.file.blocker(lock).await?,
         };
         Ok(match blocker {
-            Some((lock, is_here)) => Told {
+            Some((lock, is_here)) => LockInfo {
                 start: lock.start,
                 end: lock.end - 1,
                 mode: match lock.mode {
@@ -202,7 +202,7 @@ impl Core {
                 // A number of another machine would name somebody else here.
                 pid: if is_here { lock.pid } else { 0 },
             },
-            None => Told {
+            None => LockInfo {
                 start: wanted.start,
                 end: wanted.end - 1,
                 mode: libc::F_UNLCK,

@@ -14,15 +14,15 @@ mod xattr;
 pub use xattr::{ORIGIN, PROCESS};
 
 use self::data::BytesRead;
-use self::lock::Wanted;
+use self::lock::LockRequest;
 use self::open::OpenFile;
-use crate::coherence::inodes::Pages;
-use crate::coherence::ttl::{IF_TOLD, Ttl};
+use crate::coherence::inodes::PageState;
+use crate::coherence::ttl::{LEASED, Ttl};
 use crate::fuse::attributes::no_attr;
-use crate::fuse::errno::Answer;
+use crate::fuse::errno::FsResult;
 use crate::fuse::interrupts::Interrupts;
-use crate::permissions::requester::Asker;
-use crate::state::{Core, Named};
+use crate::permissions::requester::Requester;
+use crate::state::{Dentry, MountState};
 use fuser::{
     Errno, FileHandle, Generation, INodeNo, ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory,
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
@@ -44,20 +44,20 @@ const PIECES_MAX: usize = 1_000;
 
 /// The mount as the kernel sees it.
 pub struct FileSystem {
-    core: Arc<Core>,
+    state: Arc<MountState>,
     runtime: Handle,
     interrupts: Arc<Interrupts>,
 }
 
 /// Any reply can be an error instead.
-pub trait Refusable: Send + 'static {
+pub trait ErrorReply: Send + 'static {
     /// Sends it as one.
     fn refuse(self, errno: Errno);
 }
 
-macro_rules! refusable {
+macro_rules! error_reply {
     ($($reply:ident)*) => {$(
-        impl Refusable for $reply {
+        impl ErrorReply for $reply {
             fn refuse(self, errno: Errno) {
                 self.error(errno);
             }
@@ -65,17 +65,17 @@ macro_rules! refusable {
     )*};
 }
 
-refusable! {
+error_reply! {
     ReplyAttr ReplyCreate ReplyData ReplyDirectory ReplyDirectoryPlus ReplyEmpty ReplyEntry ReplyLock ReplyLseek ReplyOpen
     ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
 }
 
 /// What a request does.
-struct Doing {
+struct Operation {
     /// In the log.
     what: &'static str,
     /// It goes on though its caller does not wait any more.
-    goes_on: bool,
+    survives_caller: bool,
     /// What it makes: the kernel goes on believing that there is nothing if its caller is killed before the answer.
     names: Vec<(INodeNo, Vec<u8>)>,
     /// The file whose contents it changes past the kernel's pages: the kernel drops them after the answer, but not if its caller
@@ -83,38 +83,38 @@ struct Doing {
     contents: Option<INodeNo>,
 }
 
-impl From<&'static str> for Doing {
-    fn from(what: &'static str) -> Doing {
-        Doing {
+impl From<&'static str> for Operation {
+    fn from(what: &'static str) -> Operation {
+        Operation {
             what,
-            goes_on: true,
+            survives_caller: true,
             names: Vec::new(),
             contents: None,
         }
     }
 }
 
-impl Doing {
+impl Operation {
     /// What is not to be done any more if its caller is killed before: bytes that waited for room would come after those that
     /// others write meanwhile.
-    fn while_wanted(what: &'static str) -> Doing {
-        Doing {
-            goes_on: false,
+    fn cancellable(what: &'static str) -> Operation {
+        Operation {
+            survives_caller: false,
             ..what.into()
         }
     }
 
     /// What changes the contents of a file past the kernel's pages.
-    fn past_pages(what: &'static str, of: INodeNo) -> Doing {
-        Doing {
+    fn bypassing_pages(what: &'static str, of: INodeNo) -> Operation {
+        Operation {
             contents: Some(of),
             ..what.into()
         }
     }
 
     /// What makes something of this name.
-    fn making(what: &'static str, parent: INodeNo, name: &OsStr) -> Doing {
-        Doing {
+    fn making(what: &'static str, parent: INodeNo, name: &OsStr) -> Operation {
+        Operation {
             names: vec![(parent, name.as_bytes().to_vec())],
             ..what.into()
         }
@@ -123,9 +123,9 @@ impl Doing {
 
 impl FileSystem {
     /// Answers from tasks of a runtime.
-    pub fn new(core: Arc<Core>, runtime: Handle) -> FileSystem {
+    pub fn new(state: Arc<MountState>, runtime: Handle) -> FileSystem {
         FileSystem {
-            core,
+            state,
             runtime,
             interrupts: Arc::default(),
         }
@@ -141,51 +141,51 @@ impl FileSystem {
     }
 
     /// Does what a request asks for and answers it. If its caller is killed the answer is `EINTR`, and what was begun goes on to
-    /// its end, unless it is [`Doing::while_wanted`].
+    /// its end, unless it is [`Operation::cancellable`].
     fn answer<R, T, F>(
         &self,
         request: &Request,
-        doing: impl Into<Doing>,
+        operation: impl Into<Operation>,
         reply: R,
-        work: impl FnOnce(Arc<Core>) -> F,
-        finish: impl FnOnce(&Core, R, T) + Send + 'static,
+        work: impl FnOnce(Arc<MountState>) -> F,
+        finish: impl FnOnce(&MountState, R, T) + Send + 'static,
     ) where
-        R: Refusable,
+        R: ErrorReply,
         T: Send + 'static,
-        F: Future<Output = Answer<T>> + Send + 'static,
+        F: Future<Output = FsResult<T>> + Send + 'static,
     {
-        let Doing {
+        let Operation {
             what,
-            goes_on,
+            survives_caller,
             names,
             contents,
-        } = doing.into();
+        } = operation.into();
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
-        let core = self.core.clone();
-        let work = work(self.core.clone());
+        let state = self.state.clone();
+        let work = work(self.state.clone());
         self.begin(async move {
             tokio::pin!(work);
             tokio::select! {
                 biased;
                 done = &mut work => match done {
-                    Ok(done) => finish(&core, reply, done),
+                    Ok(done) => finish(&state, reply, done),
                     Err(failure) => reply.refuse(failure.errno(what)),
                 },
                 () = asked.is_given_up() => {
                     reply.refuse(Errno::EINTR);
                     // With what it holds until there is an answer.
                     drop(finish);
-                    if !goes_on {
+                    if !survives_caller {
                         return;
                     }
                     if let Err(failure) = work.await {
                         failure.errno(what);
                     }
-                    if let Some(kernel) = core.kernel.get() {
-                        kernel.look_up_again(names);
+                    if let Some(invalidator) = state.invalidator.get() {
+                        invalidator.expire_dentries(names);
                     }
                     if let Some(number) = contents {
-                        core.drop_mixed_pages(core.inodes.inode(number)).await;
+                        state.invalidate_stale_pages(state.inodes.inode(number)).await;
                     }
                 }
             }
@@ -198,15 +198,15 @@ impl FileSystem {
         &self,
         request: &Request,
         handle: FileHandle,
-        wanted: Wanted,
+        wanted: LockRequest,
         waits: bool,
         reply: ReplyEmpty,
     ) {
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
         let (tell, signalled) = oneshot::channel();
-        let core = self.core.clone();
+        let state = self.state.clone();
         self.runtime.spawn(async move {
-            let work = core.lock(handle, wanted, waits.then_some(signalled));
+            let work = state.lock(handle, wanted, waits.then_some(signalled));
             tokio::pin!(work);
             let given_up = async {
                 asked.is_signalled().await;
@@ -235,102 +235,109 @@ impl FileSystem {
 fn under<T>(
     parent: INodeNo,
     name: &OsStr,
-    tell: fn(&Core, ReplyEntry, Named<'_>, T),
-) -> impl FnOnce(&Core, ReplyEntry, T) + Send + use<T> {
+    tell: fn(&MountState, ReplyEntry, Dentry<'_>, T),
+) -> impl FnOnce(&MountState, ReplyEntry, T) + Send + use<T> {
     let name = name.as_bytes().to_vec();
-    move |core, reply, found| {
-        let parent = core.inodes.inode(parent);
-        let named = Named {
+    move |state, reply, found| {
+        let parent = state.inodes.inode(parent);
+        let named = Dentry {
             parent,
             name: &name,
         };
-        tell(core, reply, named, found);
+        tell(state, reply, named, found);
     }
 }
 
 /// How long the kernel may believe the answer to a request that makes a name. Of an inode that it knew before it takes the
 /// attributes also if it was told meanwhile that they are old (fs/fuse/dir.c, `create_new_entry`).
-fn beliefs_of_made(core: &Core, known: &Known, named: Option<Named<'_>>, attr: &Attr) -> Ttl {
-    let mut ttl = core.beliefs(known, named, attr);
-    if !core.inodes.add_lookup(attr) && core.is_told {
+fn ttl_for_created(
+    state: &MountState,
+    known: &Known,
+    named: Option<Dentry<'_>>,
+    attr: &Attr,
+) -> Ttl {
+    let mut ttl = state.ttl_for(known, named, attr);
+    if !state.inodes.add_lookup(attr) && state.uses_invalidations {
         ttl.attributes = Duration::ZERO;
     }
     ttl
 }
 
-fn made(core: &Core, reply: ReplyEntry, named: Named<'_>, attr: Attr) {
-    let known = core.client.known();
-    let ttl = beliefs_of_made(core, &known, Some(named), &attr);
-    let shown = core.file_attr(&attr);
+fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
+    let known = state.client.known();
+    let ttl = ttl_for_created(state, &known, Some(named), &attr);
+    let shown = state.file_attr(&attr);
     reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
 }
 
 /// The answer to a lookup, which may be that there is nothing, and stays so.
-fn found(core: &Core, reply: ReplyEntry, named: Named<'_>, attr: Option<Attr>) {
-    let known = core.client.known();
+fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
+    let known = state.client.known();
     if let Some(attr) = attr {
-        core.inodes.add_lookup(&attr);
-        let ttl = core.beliefs(&known, Some(named), &attr);
-        let shown = core.file_attr(&attr);
+        state.inodes.add_lookup(&attr);
+        let ttl = state.ttl_for(&known, Some(named), &attr);
+        let shown = state.file_attr(&attr);
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
     }
-    match core.is_absent(&known, named) {
-        true => reply.entry_with_ttls(&IF_TOLD, &IF_TOLD, &no_attr(), Generation(0)),
+    match state.caches_negative(&known, named) {
+        true => reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0)),
         false => reply.error(Errno::ENOENT),
     }
 }
 
-fn attributes(core: &Core, reply: ReplyAttr, attr: Attr) {
-    core.inodes.note(&attr);
-    let known = core.client.known();
-    let ttl = core.beliefs(&known, None, &attr);
-    reply.attr(&ttl.attributes, &core.file_attr(&attr));
+fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
+    state.inodes.note(&attr);
+    let known = state.client.known();
+    let ttl = state.ttl_for(&known, None, &attr);
+    reply.attr(&ttl.attributes, &state.file_attr(&attr));
 }
 
 /// Older kernels take attributes that were set also if they were told meanwhile that these are old (`fuse_do_setattr`).
-fn attributes_set(core: &Core, reply: ReplyAttr, attr: Attr) {
-    core.inodes.note_owners(&attr);
-    core.inodes.note(&attr);
-    let ttl = match core.is_told {
+fn attributes_set(state: &MountState, reply: ReplyAttr, attr: Attr) {
+    state.inodes.note_owners(&attr);
+    state.inodes.note(&attr);
+    let ttl = match state.uses_invalidations {
         true => Duration::ZERO,
-        false => core.ttl.attributes,
+        false => state.ttl.attributes,
     };
-    reply.attr(&ttl, &core.file_attr(&attr));
+    reply.attr(&ttl, &state.file_attr(&attr));
 }
 
-fn nothing(_core: &Core, reply: ReplyEmpty, (): ()) {
+fn nothing(_core: &MountState, reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
 /// The kernel believes of the new names what it believed of the old ones, so they are dropped if that is not known any more.
-fn renamed(core: &Core, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)>) {
+fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)>) {
     reply.ok();
-    if !core.keeps_names() {
+    if !state.caches_dentries() {
         return;
     }
-    let known = core.client.known();
+    let known = state.client.known();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
-        let (dir, now) = (core.inodes.inode(*parent), Instant::now());
-        !core.keeps_names_in(&known, dir) || known.name(dir, name, now).is_none()
+        let (dir, now) = (state.inodes.inode(*parent), Instant::now());
+        !state.caches_dentries_in(&known, dir) || known.name(dir, name, now).is_none()
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
-    if let Some(kernel) = core.kernel.get() {
-        kernel.look_up_again(unknown);
+    if let Some(invalidator) = state.invalidator.get() {
+        invalidator.expire_dentries(unknown);
     }
 }
 
 fn created(
-    core: &Core,
+    state: &MountState,
     reply: ReplyCreate,
-    named: Option<Named<'_>>,
+    named: Option<Dentry<'_>>,
     (attr, open): (Attr, OpenFile),
 ) {
     let (version, flags) = (open.version, open.flags());
-    let handle = core.files.add(open);
-    let known = core.client.known();
-    let ttl = beliefs_of_made(core, &known, named, &attr);
-    core.inodes.note_pages(attr.inode, Pages::Of(version));
-    let shown = core.file_attr(&attr);
+    let handle = state.files.add(open);
+    let known = state.client.known();
+    let ttl = ttl_for_created(state, &known, named, &attr);
+    state
+        .inodes
+        .set_page_state(attr.inode, PageState::Of(version));
+    let shown = state.file_attr(&attr);
     reply.created_with_ttls(
         &ttl.attributes,
         &ttl.names,
@@ -341,11 +348,11 @@ fn created(
     );
 }
 
-fn written(_core: &Core, reply: ReplyWrite, len: u32) {
+fn written(_core: &MountState, reply: ReplyWrite, len: u32) {
     reply.written(len);
 }
 
-fn read(_core: &Core, reply: ReplyData, (pieces, _room): BytesRead) {
+fn read(_core: &MountState, reply: ReplyData, (pieces, _room): BytesRead) {
     if pieces.len() > PIECES_MAX {
         return reply.data(&pieces.concat());
     }

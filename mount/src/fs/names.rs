@@ -1,9 +1,9 @@
 //! Names: looking them up, making, moving and removing what they lead to.
 
 use crate::fuse::attributes::node_kind;
-use crate::fuse::errno::Answer;
-use crate::permissions::requester::Asker;
-use crate::state::Core;
+use crate::fuse::errno::FsResult;
+use crate::permissions::requester::Requester;
+use crate::state::MountState;
 use crate::state::listing::PAGE_ENTRIES;
 use fuser::{Errno, INodeNo, RenameFlags};
 use quarry_common::error::Code;
@@ -25,9 +25,9 @@ pub fn new_mode(mode: u32, umask: u32) -> NewMode {
     }
 }
 
-impl Core {
+impl MountState {
     /// What a name leads to, if it leads to anything.
-    pub async fn lookup(&self, parent: INodeNo, name: &[u8]) -> Answer<Option<Attr>> {
+    pub async fn lookup(&self, parent: INodeNo, name: &[u8]) -> FsResult<Option<Attr>> {
         let found = self.find(parent, name).await;
         match found.map_err(|failure| failure.errno("lookup")) {
             Ok(attr) => Ok(Some(attr)),
@@ -36,23 +36,25 @@ impl Core {
         }
     }
 
-    async fn find(&self, parent: INodeNo, name: &[u8]) -> Answer<Attr> {
+    async fn find(&self, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
         let parent = self.inodes.inode(parent);
-        self.learn_search_right(parent).await?;
+        self.fetch_search_permission(parent).await?;
         let attr = match self.known_attr(parent, name)? {
             Some(attr) => attr,
             None => self.ask_for(parent, name).await?,
         };
         if attr.kind == FileKind::Directory {
-            self.check_search_right(attr.inode).await;
+            self.recheck_search_permission(attr.inode).await;
         }
-        Ok(self.with_written(attr).await?)
+        Ok(self.with_pending_writes(attr).await?)
     }
 
     /// Who looks at many files of a directory, one after the other, gets all of them with one question.
-    async fn ask_for(&self, parent: InodeId, name: &[u8]) -> Answer<Attr> {
+    async fn ask_for(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
         let dir = self.client.known().attr(parent, Instant::now()).cloned();
-        if dir.is_some_and(|dir| self.keeps_names() && self.looks.are_many(parent, dir.size)) {
+        if dir.is_some_and(|dir| {
+            self.caches_dentries() && self.lookup_stats.should_list(parent, dir.size)
+        }) {
             let most = PAGE_ENTRIES.1;
             // A user may be allowed to search it and not to list it.
             if let Err(error) = self.client.list_page(parent, None, most, true).await
@@ -73,7 +75,7 @@ impl Core {
     /// `ENOENT`: it is known that there is nothing.
     fn known_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
         let (known, now) = (self.client.known(), Instant::now());
-        if !self.keeps_names_in(&known, parent) {
+        if !self.caches_dentries_in(&known, parent) {
             return Ok(None);
         }
         match known.name(parent, name, now) {
@@ -83,7 +85,7 @@ impl Core {
             // for it again is better asked for.
             None if known.is_whole(parent, now)
                 && name.len() <= NAME_LEN_MAX
-                && self.looks.is_new(parent, name) =>
+                && self.lookup_stats.is_new(parent, name) =>
             {
                 Err(Errno::ENOENT)
             }
@@ -91,9 +93,9 @@ impl Core {
         }
     }
 
-    pub async fn readlink(&self, number: INodeNo) -> Answer<Vec<u8>> {
-        if let Some(then) = self.past.known.get(number) {
-            let (client, inode) = then.seen();
+    pub async fn readlink(&self, number: INodeNo) -> FsResult<Vec<u8>> {
+        if let Some(snap) = self.snapshots.inodes.get(number) {
+            let (client, inode) = snap.seen();
             return Ok(client.read_link_inode(inode).await?);
         }
         let inode = self.inodes.inode(number);
@@ -106,14 +108,14 @@ impl Core {
 
     pub async fn mknod(
         &self,
-        asker: Asker,
+        requester: Requester,
         (parent, name): (INodeNo, &[u8]),
         (mode, bits): (u32, NewMode),
         device: u32,
-    ) -> Answer<Attr> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
+    ) -> FsResult<Attr> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
         Ok(match node_kind(mode, device) {
             Some(kind) => client.make_node_in(parent, name, bits, kind).await?,
             None => client.create_in(parent, name, bits, true).await?,
@@ -122,80 +124,93 @@ impl Core {
 
     pub async fn mkdir(
         &self,
-        asker: Asker,
+        requester: Requester,
         (parent, name): (INodeNo, &[u8]),
         mode: NewMode,
-    ) -> Answer<Attr> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
+    ) -> FsResult<Attr> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
         Ok(client.mkdir_in(parent, name, mode).await?)
     }
 
     pub async fn symlink(
         &self,
-        asker: Asker,
+        requester: Requester,
         (parent, name): (INodeNo, &[u8]),
         target: &[u8],
-    ) -> Answer<Attr> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
+    ) -> FsResult<Attr> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
         Ok(client.symlink_in(target, parent, name).await?)
     }
 
     pub async fn link(
         &self,
-        asker: Asker,
+        requester: Requester,
         number: INodeNo,
         (parent, name): (INodeNo, &[u8]),
-    ) -> Answer<Attr> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
+    ) -> FsResult<Attr> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
         // As where snapshots are file systems of their own: who can copy instead does.
-        let inode = self.present(number).map_err(|_| Errno::EXDEV)?;
+        let inode = self.live_inode(number).map_err(|_| Errno::EXDEV)?;
         let attr = client.link_in(inode, parent, name).await?;
-        Ok(self.with_written(attr).await?)
+        Ok(self.with_pending_writes(attr).await?)
     }
 
-    pub async fn unlink(&self, asker: Asker, (parent, name): (INodeNo, &[u8])) -> Answer<()> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
-        self.settle_named(asker, parent, name).await?;
+    pub async fn unlink(
+        &self,
+        requester: Requester,
+        (parent, name): (INodeNo, &[u8]),
+    ) -> FsResult<()> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
+        self.settle_named(requester, parent, name).await?;
         Ok(client.unlink_in(parent, name).await?)
     }
 
     /// The cluster looks at whose file it is before a name goes from a directory in which each removes only what is his own.
-    async fn settle_named(&self, asker: Asker, parent: InodeId, name: &[u8]) -> Answer<()> {
+    async fn settle_named(
+        &self,
+        requester: Requester,
+        parent: InodeId,
+        name: &[u8],
+    ) -> FsResult<()> {
         let found = self.client.known().name(parent, name, Instant::now());
         match found.flatten() {
-            Some(inode) if !self.rights.is_trusted(asker) => self.settle(inode).await,
+            Some(inode) if !self.permissions.is_trusted(requester) => self.settle(inode).await,
             _ => Ok(()),
         }
     }
 
-    pub async fn rmdir(&self, asker: Asker, (parent, name): (INodeNo, &[u8])) -> Answer<()> {
-        let _changing = self.changing(parent, None);
-        let client = self.rights.client(&self.client, asker);
-        let parent = self.present_dir(parent, name)?;
+    pub async fn rmdir(
+        &self,
+        requester: Requester,
+        (parent, name): (INodeNo, &[u8]),
+    ) -> FsResult<()> {
+        let _busy = self.mark_busy(parent, None);
+        let client = self.permissions.client(&self.client, requester);
+        let parent = self.live_dir(parent, name)?;
         Ok(client.rmdir_in(parent, name).await?)
     }
 
     pub async fn rename(
         &self,
-        asker: Asker,
+        requester: Requester,
         (from, from_name): (INodeNo, &[u8]),
         (to, to_name): (INodeNo, &[u8]),
         flags: RenameFlags,
-    ) -> Answer<()> {
-        let _changing = self.changing(from, Some(to));
-        let client = self.rights.client(&self.client, asker);
-        let from = self.present_dir(from, from_name)?;
-        let to = self.present_dir(to, to_name)?;
-        self.settle_named(asker, from, from_name).await?;
-        self.settle_named(asker, to, to_name).await?;
+    ) -> FsResult<()> {
+        let _busy = self.mark_busy(from, Some(to));
+        let client = self.permissions.client(&self.client, requester);
+        let from = self.live_dir(from, from_name)?;
+        let to = self.live_dir(to, to_name)?;
+        self.settle_named(requester, from, from_name).await?;
+        self.settle_named(requester, to, to_name).await?;
         let leaves_whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
         let mode = match flags - RenameFlags::RENAME_WHITEOUT {
             none if none.is_empty() => RenameMode::Replace,
@@ -208,7 +223,7 @@ impl Core {
                 .rename_in((from, from_name), (to, to_name), mode)
                 .await?);
         }
-        asker.check_mapped()?;
+        requester.check_mapped()?;
         // What overlayfs shows nothing for: a character device 0:0 in the place of what was moved, in the same step.
         let rename = Op::Rename {
             from,

@@ -1,15 +1,15 @@
 //! What each request of the kernel is, taken apart and handed on.
 
 use super::attr::Change;
-use super::dir::{Room, listed};
+use super::dir::{DirReply, listed};
 use super::init::init;
-use super::lock::Wanted;
+use super::lock::LockRequest;
 use super::names::new_mode;
 use super::{
-    Asker, Core, Doing, FileSystem, Named, attributes, attributes_set, created, found, made,
-    nothing, read, renamed, under, written, xattr,
+    Dentry, FileSystem, MountState, Operation, Requester, attributes, attributes_set, created,
+    found, made, nothing, read, renamed, under, written, xattr,
 };
-use crate::coherence::inodes::Pages;
+use crate::coherence::inodes::PageState;
 use crate::fuse::interrupts::has_ended;
 use crate::snapshots;
 use bytes::Bytes;
@@ -35,7 +35,7 @@ fn owned(name: &OsStr) -> Vec<u8> {
 }
 
 impl FileSystem {
-    fn list<R: Room>(
+    fn list<R: DirReply>(
         &self,
         request: &Request,
         number: INodeNo,
@@ -43,15 +43,17 @@ impl FileSystem {
         position: u64,
         reply: R,
     ) {
-        if self.core.past.known.contains(number) {
-            let work = move |core: Arc<Core>| async move {
-                core.list_back(handle, position, R::WITH_ATTRS).await
+        if self.state.snapshots.inodes.contains(number) {
+            let work = move |state: Arc<MountState>| async move {
+                state
+                    .snapshot_readdir(handle, position, R::WITH_ATTRS)
+                    .await
             };
             return self.answer(request, "readdir", reply, work, snapshots::listed);
         }
-        let work = move |core: Arc<Core>| async move {
-            let open = core.dirs.get(handle)?;
-            core.readdir(open, position, R::WITH_ATTRS).await
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.dirs.get(handle)?;
+            state.readdir(open, position, R::WITH_ATTRS).await
         };
         self.answer(request, "readdir", reply, work, listed);
     }
@@ -59,7 +61,7 @@ impl FileSystem {
 
 impl Filesystem for FileSystem {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> std::io::Result<()> {
-        init(&self.core, config)
+        init(&self.state, config)
     }
 
     fn interrupt(&self, _request: &Request, unique: RequestId) {
@@ -67,19 +69,20 @@ impl Filesystem for FileSystem {
     }
 
     fn lookup(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
-        if self.core.leads_back(parent, name.as_bytes()) {
+        if self.state.is_snapshot_path(parent, name.as_bytes()) {
             let name = owned(name);
-            let work = |core: Arc<Core>| async move { core.look_back(parent, &name).await };
+            let work =
+                |state: Arc<MountState>| async move { state.snapshot_lookup(parent, &name).await };
             return self.answer(request, "lookup", reply, work, snapshots::found);
         }
         let (finish, name) = (under(parent, name, found), owned(name));
-        let work = |core: Arc<Core>| async move { core.lookup(parent, &name).await };
+        let work = |state: Arc<MountState>| async move { state.lookup(parent, &name).await };
         self.answer(request, "lookup", reply, work, finish);
     }
 
     fn forget(&self, _request: &Request, number: INodeNo, lookups: u64) {
-        self.core.inodes.forget(number, lookups);
-        self.core.past.known.forget(number, lookups);
+        self.state.inodes.forget(number, lookups);
+        self.state.snapshots.inodes.forget(number, lookups);
     }
 
     fn getattr(
@@ -89,22 +92,22 @@ impl Filesystem for FileSystem {
         handle: Option<FileHandle>,
         reply: ReplyAttr,
     ) {
-        let work = move |core: Arc<Core>| async move {
+        let work = move |state: Arc<MountState>| async move {
             if let Some(handle) = handle {
-                core.files.get(handle)?.file.check()?;
+                state.files.get(handle)?.file.check()?;
             }
-            core.getattr(number).await
+            state.getattr(number).await
         };
         self.answer(request, "getattr", reply, work, attributes);
     }
 
     fn statx(&self, request: &Request, number: INodeNo, reply: ReplyStatx) {
-        let work = |core: Arc<Core>| async move { core.getattr(number).await };
-        self.answer(request, "statx", reply, work, |core, reply, attr| {
-            core.inodes.note(&attr);
-            let known = core.client.known();
-            let ttl = core.beliefs(&known, None, &attr);
-            reply.attr(&ttl.attributes, &core.file_attr(&attr));
+        let work = |state: Arc<MountState>| async move { state.getattr(number).await };
+        self.answer(request, "statx", reply, work, |state, reply, attr| {
+            state.inodes.note(&attr);
+            let known = state.client.known();
+            let ttl = state.ttl_for(&known, None, &attr);
+            reply.attr(&ttl.attributes, &state.file_attr(&attr));
         });
     }
 
@@ -126,7 +129,7 @@ impl Filesystem for FileSystem {
         _flags: Option<BsdFileFlags>,
         reply: ReplyAttr,
     ) {
-        let asker = Asker::of(request);
+        let requester = Requester::of(request);
         let change = Change {
             mode,
             uid,
@@ -135,17 +138,18 @@ impl Filesystem for FileSystem {
             atime,
             mtime,
         };
-        let work =
-            move |core: Arc<Core>| async move { core.setattr(asker, number, handle, change).await };
-        let doing = match size {
-            Some(_) => Doing::past_pages("setattr", number),
+        let work = move |state: Arc<MountState>| async move {
+            state.setattr(requester, number, handle, change).await
+        };
+        let operation = match size {
+            Some(_) => Operation::bypassing_pages("setattr", number),
             None => "setattr".into(),
         };
-        self.answer(request, doing, reply, work, attributes_set);
+        self.answer(request, operation, reply, work, attributes_set);
     }
 
     fn readlink(&self, request: &Request, number: INodeNo, reply: ReplyData) {
-        let work = |core: Arc<Core>| async move { core.readlink(number).await };
+        let work = |state: Arc<MountState>| async move { state.readlink(number).await };
         self.answer(request, "readlink", reply, work, |_, reply, target| {
             reply.data(&target)
         });
@@ -162,14 +166,15 @@ impl Filesystem for FileSystem {
         reply: ReplyEntry,
     ) {
         let finish = under(parent, name, made);
-        let doing = Doing::making("mknod", parent, name);
-        let (asker, name) = (Asker::of(request), owned(name));
-        let work = move |core: Arc<Core>| async move {
+        let operation = Operation::making("mknod", parent, name);
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
             let bits = new_mode(mode, umask);
-            core.mknod(asker, (parent, &name), (mode, bits), device)
+            state
+                .mknod(requester, (parent, &name), (mode, bits), device)
                 .await
         };
-        self.answer(request, doing, reply, work, finish);
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn mkdir(
@@ -182,23 +187,28 @@ impl Filesystem for FileSystem {
         reply: ReplyEntry,
     ) {
         let finish = under(parent, name, made);
-        let doing = Doing::making("mkdir", parent, name);
-        let (asker, name) = (Asker::of(request), owned(name));
+        let operation = Operation::making("mkdir", parent, name);
+        let (requester, name) = (Requester::of(request), owned(name));
         let mode = new_mode(mode, umask);
-        let work =
-            move |core: Arc<Core>| async move { core.mkdir(asker, (parent, &name), mode).await };
-        self.answer(request, doing, reply, work, finish);
+        let work = move |state: Arc<MountState>| async move {
+            state.mkdir(requester, (parent, &name), mode).await
+        };
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn unlink(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (asker, name) = (Asker::of(request), owned(name));
-        let work = move |core: Arc<Core>| async move { core.unlink(asker, (parent, &name)).await };
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
+            state.unlink(requester, (parent, &name)).await
+        };
         self.answer(request, "unlink", reply, work, nothing);
     }
 
     fn rmdir(&self, request: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (asker, name) = (Asker::of(request), owned(name));
-        let work = move |core: Arc<Core>| async move { core.rmdir(asker, (parent, &name)).await };
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
+            state.rmdir(requester, (parent, &name)).await
+        };
         self.answer(request, "rmdir", reply, work, nothing);
     }
 
@@ -211,13 +221,13 @@ impl Filesystem for FileSystem {
         reply: ReplyEntry,
     ) {
         let finish = under(parent, name, made);
-        let doing = Doing::making("symlink", parent, name);
-        let (asker, name) = (Asker::of(request), owned(name));
+        let operation = Operation::making("symlink", parent, name);
+        let (requester, name) = (Requester::of(request), owned(name));
         let target = owned(target.as_os_str());
-        let work = move |core: Arc<Core>| async move {
-            core.symlink(asker, (parent, &name), &target).await
+        let work = move |state: Arc<MountState>| async move {
+            state.symlink(requester, (parent, &name), &target).await
         };
-        self.answer(request, doing, reply, work, finish);
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn rename(
@@ -230,22 +240,22 @@ impl Filesystem for FileSystem {
         flags: RenameFlags,
         reply: ReplyEmpty,
     ) {
-        let asker = Asker::of(request);
+        let requester = Requester::of(request);
         let (from_name, to_name) = (owned(from_name), owned(to_name));
         let mut places = vec![(to, to_name.clone())];
         if flags.contains(RenameFlags::RENAME_EXCHANGE) {
             places.push((from, from_name.clone()));
         }
-        let doing = Doing {
+        let operation = Operation {
             names: places.clone(),
-            ..Doing::from("rename")
+            ..Operation::from("rename")
         };
-        let work = move |core: Arc<Core>| async move {
+        let work = move |state: Arc<MountState>| async move {
             let (from, to) = ((from, &from_name[..]), (to, &to_name[..]));
-            core.rename(asker, from, to, flags).await
+            state.rename(requester, from, to, flags).await
         };
-        let finish = |core: &Core, reply, ()| renamed(core, reply, places);
-        self.answer(request, doing, reply, work, finish);
+        let finish = |state: &MountState, reply, ()| renamed(state, reply, places);
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn link(
@@ -257,36 +267,37 @@ impl Filesystem for FileSystem {
         reply: ReplyEntry,
     ) {
         let finish = under(parent, name, made);
-        let doing = Doing::making("link", parent, name);
-        let (asker, name) = (Asker::of(request), owned(name));
-        let work =
-            move |core: Arc<Core>| async move { core.link(asker, number, (parent, &name)).await };
-        self.answer(request, doing, reply, work, finish);
+        let operation = Operation::making("link", parent, name);
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
+            state.link(requester, number, (parent, &name)).await
+        };
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn open(&self, request: &Request, number: INodeNo, flags: OpenFlags, reply: ReplyOpen) {
-        let work = move |core: Arc<Core>| async move { core.open(number, flags.0).await };
-        self.answer(request, "open", reply, work, move |core, reply, open| {
+        let work = move |state: Arc<MountState>| async move { state.open(number, flags.0).await };
+        self.answer(request, "open", reply, work, move |state, reply, open| {
             let (flags, version) = (open.flags(), open.version);
-            let inode = core.inodes.inode(number);
-            let handle = core.files.add(open);
+            let inode = state.inodes.inode(number);
+            let handle = state.files.add(open);
             // Held, so that a change that is told meanwhile finds this noted.
-            let (known, now) = (core.client.known(), Instant::now());
+            let (known, now) = (state.client.known(), Instant::now());
             let version_now = known.attr(inode, now).map(|attr| attr.data_version);
             let is_old = known.watch(now).is_some() && version_now != Some(version.version);
             let pages = match is_old {
-                true => Pages::Mixed,
-                false => Pages::Of(version),
+                true => PageState::Mixed,
+                false => PageState::Of(version),
             };
-            let is_first = core.inodes.pages(inode) == Pages::None;
+            let is_first = state.inodes.pages(inode) == PageState::None;
             if !is_first && !flags.contains(FopenFlags::FOPEN_KEEP_CACHE) {
-                core.inodes.note_dropped(inode);
+                state.inodes.record_invalidation(inode);
             }
-            core.inodes.note_pages(inode, pages);
+            state.inodes.set_page_state(inode, pages);
             drop(known);
-            if is_first && !core.inodes.is_told_of(inode, version.version) {
+            if is_first && !state.inodes.has_seen_only(inode, version.version) {
                 // It may believe a length that was old when it heard of the file.
-                core.forget_attributes(inode);
+                state.invalidate_attrs(inode);
             }
             reply.opened(handle, flags);
         });
@@ -302,17 +313,17 @@ impl Filesystem for FileSystem {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let doing = Doing::making("create", parent, name);
-        let (asker, name, told) = (Asker::of(request), owned(name), owned(name));
-        let work = move |core: Arc<Core>| async move {
+        let operation = Operation::making("create", parent, name);
+        let (requester, name, told) = (Requester::of(request), owned(name), owned(name));
+        let work = move |state: Arc<MountState>| async move {
             let mode = new_mode(mode, umask);
-            core.create(asker, (parent, &name), mode, flags).await
+            state.create(requester, (parent, &name), mode, flags).await
         };
-        let finish = move |core: &Core, reply, new| {
-            let (parent, name) = (core.inodes.inode(parent), &told[..]);
-            created(core, reply, Some(Named { parent, name }), new);
+        let finish = move |state: &MountState, reply, new| {
+            let (parent, name) = (state.inodes.inode(parent), &told[..]);
+            created(state, reply, Some(Dentry { parent, name }), new);
         };
-        self.answer(request, doing, reply, work, finish);
+        self.answer(request, operation, reply, work, finish);
     }
 
     fn tmpfile(
@@ -324,10 +335,11 @@ impl Filesystem for FileSystem {
         flags: i32,
         reply: ReplyCreate,
     ) {
-        let (asker, mode) = (Asker::of(request), new_mode(mode, umask));
-        let work =
-            move |core: Arc<Core>| async move { core.tmpfile(asker, parent, mode, flags).await };
-        let finish = |core: &Core, reply, new| created(core, reply, None, new);
+        let (requester, mode) = (Requester::of(request), new_mode(mode, umask));
+        let work = move |state: Arc<MountState>| async move {
+            state.tmpfile(requester, parent, mode, flags).await
+        };
+        let finish = |state: &MountState, reply, new| created(state, reply, None, new);
         self.answer(request, "tmpfile", reply, work, finish);
     }
 
@@ -342,25 +354,29 @@ impl Filesystem for FileSystem {
         owner: Option<LockOwner>,
         reply: ReplyData,
     ) {
-        let open = match self.core.files.get(handle) {
+        let open = match self.state.files.get(handle) {
             Ok(open) => open,
             Err(errno) => return reply.error(errno),
         };
         // Only reads past the pages have an owner. The flags do not tell: any file may be mapped.
-        let has_pages = !open.is_past && owner.is_none();
-        let begin = || self.core.dropper.read(open.file.inode(), offset, len);
+        let has_pages = !open.in_snapshot && owner.is_none();
+        let begin = || {
+            self.state
+                .page_invalidator
+                .read(open.file.inode(), offset, len)
+        };
         let under_way = has_pages.then(begin);
         let reader = request.pid();
-        let work = move |core: Arc<Core>| async move {
+        let work = move |state: Arc<MountState>| async move {
             tokio::select! {
                 biased;
-                found = core.read(open, offset, len) => found,
+                found = state.read(open, offset, len) => found,
                 // Nobody interrupts what is read ahead, and its pages stay locked. Who else waits for them reads them anew.
                 () = has_ended(reader), if has_pages => Err(Errno::EINTR.into()),
             }
         };
-        self.answer(request, "read", reply, work, move |core, reply, found| {
-            read(core, reply, found);
+        self.answer(request, "read", reply, work, move |state, reply, found| {
+            read(state, reply, found);
             drop(under_way);
         });
     }
@@ -377,20 +393,26 @@ impl Filesystem for FileSystem {
         _owner: Option<LockOwner>,
         reply: ReplyWrite,
     ) {
-        let (asker, bytes) = (Asker::of(request), Bytes::copy_from_slice(data));
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
+        let (requester, bytes) = (Requester::of(request), Bytes::copy_from_slice(data));
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
             let open_flags = open_flags.0;
-            let written = core.write(asker, open.clone(), offset, bytes, (flags, open_flags));
+            let written = state.write(requester, open.clone(), offset, bytes, (flags, open_flags));
             let written = written.await?;
             // The kernel itself syncs what it waits for in its cache, but not what is written past it: by libaio and io_uring, and at
             // the end of a file.
-            if open.writes_past_pages(open_flags) && open_flags & libc::O_DSYNC != 0 {
-                core.sync(open).await?;
+            if open.bypasses_page_cache(open_flags) && open_flags & libc::O_DSYNC != 0 {
+                state.sync(open).await?;
             }
             Ok(written)
         };
-        self.answer(request, Doing::while_wanted("write"), reply, work, written);
+        self.answer(
+            request,
+            Operation::cancellable("write"),
+            reply,
+            work,
+            written,
+        );
     }
 
     fn flush(
@@ -401,9 +423,9 @@ impl Filesystem for FileSystem {
         owner: LockOwner,
         reply: ReplyEmpty,
     ) {
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
-            core.flush(open, owner).await
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
+            state.flush(open, owner).await
         };
         self.answer(request, "close", reply, work, nothing);
     }
@@ -418,15 +440,15 @@ impl Filesystem for FileSystem {
         _flush: bool,
         reply: ReplyEmpty,
     ) {
-        let open = self.core.files.remove(handle);
+        let open = self.state.files.remove(handle);
         // Before the next request is read: whoever wants a lock after this close waits for what it gives back.
         let unlocked = open.as_ref().map(|open| open.close_locks(owner));
-        let work = move |core: Arc<Core>| async move {
+        let work = move |state: Arc<MountState>| async move {
             if let Some(unlocked) = unlocked {
                 unlocked.await?;
             }
             match open {
-                Some(open) => core.release(open).await,
+                Some(open) => state.release(open).await,
                 None => Ok(()),
             }
         };
@@ -445,10 +467,10 @@ impl Filesystem for FileSystem {
         pid: u32,
         reply: ReplyLock,
     ) {
-        let wanted = Wanted::range(owner, (start, end), mode, pid);
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
-            core.blocker(open, wanted).await
+        let wanted = LockRequest::range(owner, (start, end), mode, pid);
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
+            state.blocker(open, wanted).await
         };
         self.answer(request, "getlk", reply, work, |_, reply, told| {
             reply.locked(told.start, told.end, told.mode, told.pid);
@@ -468,7 +490,7 @@ impl Filesystem for FileSystem {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let wanted = Wanted::range(owner, (start, end), mode, pid);
+        let wanted = LockRequest::range(owner, (start, end), mode, pid);
         self.lock(request, handle, wanted, waits, reply);
     }
 
@@ -483,7 +505,7 @@ impl Filesystem for FileSystem {
         waits: bool,
         reply: ReplyEmpty,
     ) {
-        let wanted = Wanted::whole(owner, mode, pid);
+        let wanted = LockRequest::whole(owner, mode, pid);
         self.lock(request, handle, wanted, waits, reply);
     }
 
@@ -495,22 +517,24 @@ impl Filesystem for FileSystem {
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
-            core.sync(open).await
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
+            state.sync(open).await
         };
         self.answer(request, "fsync", reply, work, nothing);
     }
 
     fn opendir(&self, request: &Request, number: INodeNo, _flags: OpenFlags, reply: ReplyOpen) {
-        if let Some(then) = self.core.past.known.get(number) {
-            let work = move |core: Arc<Core>| async move { core.open_back(number, then).await };
+        if let Some(snap) = self.state.snapshots.inodes.get(number) {
+            let work = move |state: Arc<MountState>| async move {
+                state.snapshot_opendir(number, snap).await
+            };
             return self.answer(request, "opendir", reply, work, snapshots::opened);
         }
-        let work = |core: Arc<Core>| async move { core.opendir(number).await };
-        self.answer(request, "opendir", reply, work, |core, reply, open| {
+        let work = |state: Arc<MountState>| async move { state.opendir(number).await };
+        self.answer(request, "opendir", reply, work, |state, reply, open| {
             let flags = open.flags;
-            reply.opened(core.dirs.add(open), flags)
+            reply.opened(state.dirs.add(open), flags)
         });
     }
 
@@ -545,8 +569,8 @@ impl Filesystem for FileSystem {
         reply: ReplyEmpty,
     ) {
         // No two have one number. The kernel may have forgotten by now which of them it is of.
-        self.core.past.dirs.remove(handle);
-        self.core.dirs.remove(handle);
+        self.state.snapshots.dirs.remove(handle);
+        self.state.dirs.remove(handle);
         reply.ok();
     }
 
@@ -563,7 +587,8 @@ impl Filesystem for FileSystem {
     }
 
     fn statfs(&self, request: &Request, _number: INodeNo, reply: ReplyStatfs) {
-        let work = |core: Arc<Core>| async move { Ok(core.room.get(&core.client).await?) };
+        let work =
+            |state: Arc<MountState>| async move { Ok(state.space.get(&state.client).await?) };
         self.answer(request, "statfs", reply, work, |_, reply, space| {
             let (total, free) = (space.total / SPACE_UNIT, space.free / SPACE_UNIT);
             let (files, files_free) = (space.files, space.files_free);
@@ -583,10 +608,12 @@ impl Filesystem for FileSystem {
         kill_sgid: bool,
         reply: ReplyEmpty,
     ) {
-        let (mut asker, name, value) = (Asker::of(request), owned(name), value.to_vec());
-        asker.loses_set_id = kill_sgid;
-        let work = move |core: Arc<Core>| async move {
-            core.setxattr(asker, number, &name, &value, flags).await
+        let (mut requester, name, value) = (Requester::of(request), owned(name), value.to_vec());
+        requester.loses_set_id = kill_sgid;
+        let work = move |state: Arc<MountState>| async move {
+            state
+                .setxattr(requester, number, &name, &value, flags)
+                .await
         };
         self.answer(request, "setxattr", reply, work, nothing);
     }
@@ -599,35 +626,38 @@ impl Filesystem for FileSystem {
         room: u32,
         reply: ReplyXattr,
     ) {
-        if self.core.lacks_xattr(number, name.as_bytes()) {
+        if self.state.lacks_xattr(number, name.as_bytes()) {
             return reply.error(Errno::ENODATA);
         }
         let name = owned(name);
-        let work = |core: Arc<Core>| async move { core.getxattr(number, &name).await };
+        let work = |state: Arc<MountState>| async move { state.getxattr(number, &name).await };
         self.answer(request, "getxattr", reply, work, move |_, reply, value| {
             xattr::answer(reply, &value, room)
         });
     }
 
     fn listxattr(&self, request: &Request, number: INodeNo, room: u32, reply: ReplyXattr) {
-        let asker = Asker::of(request);
-        let work = move |core: Arc<Core>| async move { core.listxattr(asker, number).await };
+        let requester = Requester::of(request);
+        let work =
+            move |state: Arc<MountState>| async move { state.listxattr(requester, number).await };
         self.answer(request, "listxattr", reply, work, move |_, reply, names| {
             xattr::answer(reply, &names, room)
         });
     }
 
     fn removexattr(&self, request: &Request, number: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        let (asker, name) = (Asker::of(request), owned(name));
-        let work =
-            move |core: Arc<Core>| async move { core.removexattr(asker, number, &name).await };
+        let (requester, name) = (Requester::of(request), owned(name));
+        let work = move |state: Arc<MountState>| async move {
+            state.removexattr(requester, number, &name).await
+        };
         self.answer(request, "removexattr", reply, work, nothing);
     }
 
     fn access(&self, request: &Request, number: INodeNo, mask: AccessFlags, reply: ReplyEmpty) {
-        let asker = Asker::of(request);
-        let work =
-            move |core: Arc<Core>| async move { core.access(asker, number, mask.bits()).await };
+        let requester = Requester::of(request);
+        let work = move |state: Arc<MountState>| async move {
+            state.access(requester, number, mask.bits()).await
+        };
         self.answer(request, "access", reply, work, nothing);
     }
 
@@ -670,13 +700,13 @@ impl Filesystem for FileSystem {
         mode: i32,
         reply: ReplyEmpty,
     ) {
-        let asker = Asker::of(request);
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
-            core.fallocate(asker, open, offset, len, mode).await
+        let requester = Requester::of(request);
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
+            state.fallocate(requester, open, offset, len, mode).await
         };
-        let doing = Doing::past_pages("fallocate", number);
-        self.answer(request, doing, reply, work, nothing);
+        let operation = Operation::bypassing_pages("fallocate", number);
+        self.answer(request, operation, reply, work, nothing);
     }
 
     fn lseek(
@@ -688,9 +718,9 @@ impl Filesystem for FileSystem {
         whence: i32,
         reply: ReplyLseek,
     ) {
-        let work = move |core: Arc<Core>| async move {
-            let open = core.files.get(handle)?;
-            core.lseek(open, offset, whence).await
+        let work = move |state: Arc<MountState>| async move {
+            let open = state.files.get(handle)?;
+            state.lseek(open, offset, whence).await
         };
         self.answer(request, "lseek", reply, work, |_, reply, offset| {
             reply.offset(offset);
@@ -710,13 +740,13 @@ impl Filesystem for FileSystem {
         _flags: CopyFileRangeFlags,
         reply: ReplyWrite,
     ) {
-        let asker = Asker::of(request);
-        let work = move |core: Arc<Core>| async move {
-            let from = (core.files.get(from_handle)?, from_offset);
-            let to = (core.files.get(to_handle)?, to_offset);
-            core.copy(asker, from, to, len).await
+        let requester = Requester::of(request);
+        let work = move |state: Arc<MountState>| async move {
+            let from = (state.files.get(from_handle)?, from_offset);
+            let to = (state.files.get(to_handle)?, to_offset);
+            state.copy(requester, from, to, len).await
         };
-        let doing = Doing::past_pages("copy_file_range", to_number);
-        self.answer(request, doing, reply, work, written);
+        let operation = Operation::bypassing_pages("copy_file_range", to_number);
+        self.answer(request, operation, reply, work, written);
     }
 }

@@ -2,9 +2,9 @@
 
 use crate::SUBTYPE;
 use crate::coherence::inodes::HasXattrs;
-use crate::fuse::errno::Answer;
-use crate::permissions::requester::Asker;
-use crate::state::Core;
+use crate::fuse::errno::FsResult;
+use crate::permissions::requester::Requester;
+use crate::state::MountState;
 use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
@@ -50,11 +50,11 @@ pub fn answer(reply: ReplyXattr, value: &[u8], room: u32) {
     }
 }
 
-impl Core {
+impl MountState {
     /// Whether an inode is known to have none, so that nobody needs to be asked.
     fn lacks_xattrs(&self, number: INodeNo) -> bool {
-        if let Some(then) = self.past.known.get(number) {
-            return !then.xattrs.any;
+        if let Some(snap) = self.snapshots.inodes.get(number) {
+            return !snap.xattrs.any;
         }
         let known = self.client.known();
         let attr = known.attr(self.inodes.inode(number), Instant::now());
@@ -69,10 +69,10 @@ impl Core {
         if !is_asked && !is_acl(name) {
             return false;
         }
-        let (then, now) = (self.past.known.get(number), Instant::now());
+        let (snap, now) = (self.snapshots.inodes.get(number), Instant::now());
         let known = self.client.known();
-        let has = match then {
-            Some(then) => Some(then.xattrs),
+        let has = match snap {
+            Some(snap) => Some(snap.xattrs),
             None if known.watch(now).is_some() => known.attr(inode, now).map(HasXattrs::of),
             None => self.inodes.xattrs(inode, self.ttl.attributes),
         };
@@ -81,38 +81,38 @@ impl Core {
 
     /// What an inode is asked of, and what it is there.
     fn seen(&self, number: INodeNo) -> (Client, InodeId) {
-        match self.past.known.get(number) {
-            Some(then) => then.seen(),
+        match self.snapshots.inodes.get(number) {
+            Some(snap) => snap.seen(),
             None => (self.client.clone(), self.inodes.inode(number)),
         }
     }
 
     /// Whether an inode has an access control list, for the kernel. That keeps a list, or that there is none, until it is told to
     /// drop the attributes: so it is told now where nobody would do so at the next change.
-    async fn has_acl(&self, inode: InodeId) -> Answer<bool> {
+    async fn has_acl(&self, inode: InodeId) -> FsResult<bool> {
         let attr = self.client.stat_inode(inode).await?;
-        let ttl = self.beliefs(&self.client.known(), None, &attr);
+        let ttl = self.ttl_for(&self.client.known(), None, &attr);
         if ttl.attributes.is_zero() {
-            self.forget_attributes(inode);
+            self.invalidate_attrs(inode);
         }
         Ok(attr.has_acl)
     }
 
-    pub async fn getxattr(&self, number: INodeNo, name: &[u8]) -> Answer<Vec<u8>> {
+    pub async fn getxattr(&self, number: INodeNo, name: &[u8]) -> FsResult<Vec<u8>> {
         if name == PROCESS && number == INodeNo::ROOT {
             return Ok(std::process::id().to_string().into_bytes());
         }
         if name == ORIGIN {
-            let (cluster, inode) = (self.client.file().cluster, self.present(number)?);
+            let (cluster, inode) = (self.client.file().cluster, self.live_inode(number)?);
             return Ok(format!("{cluster} {}", inode.0).into_bytes());
         }
         let (client, inode) = self.seen(number);
         if is_acl(name) {
-            if !self.past.known.contains(number) && !self.has_acl(inode).await? {
+            if !self.snapshots.inodes.contains(number) && !self.has_acl(inode).await? {
                 return Err(Errno::ENODATA.into());
             }
             let acl = client.get_xattr_inode(inode, name).await?;
-            return Ok(self.rights.acl(&acl)?);
+            return Ok(self.permissions.acl(&acl)?);
         }
         // Who lists a directory asks for labels once, if it hears that there is no such thing.
         let is_no_label = name == LABEL && self.lacks_xattrs(number);
@@ -128,63 +128,70 @@ impl Core {
         Ok(client.get_xattr_inode(inode, name).await?)
     }
 
-    pub async fn listxattr(&self, asker: Asker, number: INodeNo) -> Answer<Vec<u8>> {
+    pub async fn listxattr(&self, requester: Requester, number: INodeNo) -> FsResult<Vec<u8>> {
         if self.lacks_xattrs(number) {
             return Ok(Vec::new());
         }
         let (client, inode) = self.seen(number);
         let names = client.list_xattr_inode(inode).await?;
         let seen = names.iter().filter(|name| {
-            !name.starts_with(TRUSTED) || asker.is_root() || asker.has(CapabilitySet::SYS_ADMIN)
+            !name.starts_with(TRUSTED)
+                || requester.is_root()
+                || requester.has(CapabilitySet::SYS_ADMIN)
         });
         Ok(seen.flat_map(|name| [name, &b"\0"[..]].concat()).collect())
     }
 
     /// The client that sets or removes an attribute for a caller.
-    async fn setting(&self, asker: Asker, inode: InodeId, name: &[u8]) -> Answer<Client> {
-        let is_alone = self.rights.are_the_kernels_alone();
-        if is_acl(name) && (is_alone || asker.is_root() && asker.loses_set_id) {
-            return self.as_owner(asker, inode).await;
+    async fn setting(&self, requester: Requester, inode: InodeId, name: &[u8]) -> FsResult<Client> {
+        let is_alone = self.permissions.only_kernel_checks();
+        if is_acl(name) && (is_alone || requester.is_root() && requester.loses_set_id) {
+            return self.as_owner(requester, inode).await;
         }
         if name == CAPABILITIES && is_alone {
-            self.as_owner(asker, inode).await?;
+            self.as_owner(requester, inode).await?;
         }
-        Ok(self.rights.client(&self.client, asker))
+        Ok(self.permissions.client(&self.client, requester))
     }
 
     pub async fn setxattr(
         &self,
-        asker: Asker,
+        requester: Requester,
         number: INodeNo,
         name: &[u8],
         value: &[u8],
         flags: i32,
-    ) -> Answer<()> {
-        let _changing = self.changing(number, None);
+    ) -> FsResult<()> {
+        let _busy = self.mark_busy(number, None);
         let mode = match flags {
             libc::XATTR_CREATE => XattrMode::Create,
             libc::XATTR_REPLACE => XattrMode::Replace,
             0 => XattrMode::Set,
             _ => return Err(Errno::EINVAL.into()),
         };
-        let inode = self.present(number)?;
-        let client = self.setting(asker, inode, name).await?;
+        let inode = self.live_inode(number)?;
+        let client = self.setting(requester, inode, name).await?;
         let acl = match is_acl(name) {
-            true => Some(self.rights.acl(value)?),
+            true => Some(self.permissions.acl(value)?),
             false => None,
         };
         let value = acl.as_deref().unwrap_or(value);
         self.settle(inode).await?;
         client.set_xattr_inode(inode, name, value, mode).await?;
-        self.check_search_right(inode).await;
-        self.inodes.forget_noted(inode);
+        self.recheck_search_permission(inode).await;
+        self.inodes.expire_reported(inode);
         Ok(())
     }
 
-    pub async fn removexattr(&self, asker: Asker, number: INodeNo, name: &[u8]) -> Answer<()> {
-        let _changing = self.changing(number, None);
-        let inode = self.present(number)?;
-        let client = self.setting(asker, inode, name).await?;
+    pub async fn removexattr(
+        &self,
+        requester: Requester,
+        number: INodeNo,
+        name: &[u8],
+    ) -> FsResult<()> {
+        let _busy = self.mark_busy(number, None);
+        let inode = self.live_inode(number)?;
+        let client = self.setting(requester, inode, name).await?;
         self.settle(inode).await?;
         match client.remove_xattr_inode(inode, name).await {
             // The kernel removes them as whoever writes, cuts or gives away the file, and goes on only after this answer
@@ -194,8 +201,8 @@ impl Core {
             }
             removed => removed?,
         }
-        self.check_search_right(inode).await;
-        self.inodes.forget_noted(inode);
+        self.recheck_search_permission(inode).await;
+        self.inodes.expire_reported(inode);
         Ok(())
     }
 }

@@ -4,35 +4,35 @@ use fuser::Errno;
 use quarry_common::error::{Error, Kind};
 
 /// The answer to a request of the kernel.
-pub type Answer<T> = Result<T, Failure>;
+pub type FsResult<T> = Result<T, FsError>;
 
 /// Why there is no better answer.
 #[derive(Debug)]
-pub enum Failure {
+pub enum FsError {
     /// What the cluster said.
     Cluster(Error),
     /// What the mount itself refuses, with words that only system calls have.
     Refused(Errno),
 }
 
-impl From<Error> for Failure {
-    fn from(error: Error) -> Failure {
-        Failure::Cluster(error)
+impl From<Error> for FsError {
+    fn from(error: Error) -> FsError {
+        FsError::Cluster(error)
     }
 }
 
-impl From<Errno> for Failure {
-    fn from(errno: Errno) -> Failure {
-        Failure::Refused(errno)
+impl From<Errno> for FsError {
+    fn from(errno: Errno) -> FsError {
+        FsError::Refused(errno)
     }
 }
 
-impl Failure {
+impl FsError {
     /// The errno that the program gets; `doing` is for the log.
     pub fn errno(&self, doing: &'static str) -> Errno {
         match self {
-            Failure::Cluster(error) => of(doing, error),
-            Failure::Refused(errno) => *errno,
+            FsError::Cluster(error) => of(doing, error),
+            FsError::Refused(errno) => *errno,
         }
     }
 }

@@ -13,13 +13,13 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 /// How often it is looked whether a caller that got a signal is being killed.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const KILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How often it is looked whether one is still there for whom the kernel reads ahead.
-const ENDED_LOOK_EVERY: Duration = Duration::from_secs(2);
+const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A caller whose process can not be seen from here, as one in a container with another /proc, waits so long after a signal.
-const UNSEEN_PATIENCE: Duration = Duration::from_secs(10);
+const HIDDEN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Signals may be told before the request, which another thread has read, is known here. So many are kept.
 const EARLY_MAX: usize = 256;
@@ -39,7 +39,7 @@ struct Table {
 
 /// A request that is being answered.
 #[derive(Debug)]
-pub struct Asked {
+pub struct PendingRequest {
     interrupts: Arc<Interrupts>,
     unique: u64,
     pid: u32,
@@ -52,7 +52,7 @@ impl Interrupts {
     }
 
     /// A request of a thread begins. To be called before the next one is read.
-    pub fn begin(self: &Arc<Self>, unique: RequestId, pid: u32) -> Asked {
+    pub fn begin(self: &Arc<Self>, unique: RequestId, pid: u32) -> PendingRequest {
         let (send, signalled) = oneshot::channel();
         let mut table = self.table();
         match table.early.iter().position(|early| *early == unique.0) {
@@ -65,7 +65,7 @@ impl Interrupts {
                 table.waiting.insert(unique.0, send);
             }
         }
-        Asked {
+        PendingRequest {
             interrupts: self.clone(),
             unique: unique.0,
             pid,
@@ -91,13 +91,13 @@ impl Interrupts {
     }
 }
 
-impl Drop for Asked {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         self.interrupts.table().waiting.remove(&self.unique);
     }
 }
 
-impl Asked {
+impl PendingRequest {
     /// Waits until the caller is being killed. Cancel-safe, but not to be called again after it has ended.
     pub async fn is_given_up(&mut self) {
         self.is_signalled().await;
@@ -114,10 +114,10 @@ impl Asked {
     /// Waits until the caller, which got a signal, is being killed.
     pub async fn is_killed(&self) {
         if self.pid == 0 {
-            return tokio::time::sleep(UNSEEN_PATIENCE).await;
+            return tokio::time::sleep(HIDDEN_CALLER_TIMEOUT).await;
         }
         while !is_being_killed(self.pid) {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(KILL_POLL_INTERVAL).await;
         }
     }
 }
@@ -126,7 +126,7 @@ impl Asked {
 pub async fn has_ended(thread: u32) {
     let thread = Pid::from_raw(thread.cast_signed());
     loop {
-        tokio::time::sleep(ENDED_LOOK_EVERY).await;
+        tokio::time::sleep(EXIT_POLL_INTERVAL).await;
         // Not by /proc, which may hide it.
         if thread.is_some_and(|thread| test_kill_process(thread) == Err(Errno::SRCH)) {
             return;

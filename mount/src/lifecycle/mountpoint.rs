@@ -12,7 +12,7 @@ const DEVICE: &str = "/dev/fuse";
 /// The program that mounts for whoever is not root.
 pub const HELPER: &str = "fusermount3";
 
-fn unfit(text: String) -> Error {
+fn config_error(text: String) -> Error {
     Error::new(Code::Configuration, text)
 }
 
@@ -121,30 +121,31 @@ fn is_installed(program: &str) -> bool {
 pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf, Option<String>)> {
     let shown = place.display();
     if !Path::new(DEVICE).exists() {
-        return Err(unfit(format!(
+        return Err(config_error(format!(
             "there is no {DEVICE}: load FUSE with 'modprobe fuse', or give a container the device and the right to mount \
              ('--device {DEVICE} --cap-add SYS_ADMIN')"
         )));
     }
     let is_root = rustix::process::geteuid().is_root();
     if !is_root && !is_installed(HELPER) {
-        return Err(unfit(format!(
+        return Err(config_error(format!(
             "only root mounts without '{HELPER}', which is not installed: install the package fuse3"
         )));
     }
     if options.allow_other && !is_root {
-        return Err(unfit(
+        return Err(config_error(
             "--allow-other (and so -o containers) is for mounts by root: others would act as the user of the client file"
                 .to_owned(),
         ));
     }
     let place = resolved(place).map_err(|error| missing(place, &error))?;
     let mounted = mounted_at(&place);
-    let mounted = mounted.map_err(|error| unfit(format!("/proc/self/mountinfo: {error}")))?;
+    let mounted =
+        mounted.map_err(|error| config_error(format!("/proc/self/mountinfo: {error}")))?;
     if let Some(there) = mounted {
         // As a directory of its own a file system may be used as a place, but not twice by us.
         if there.is_ours() {
-            return Err(unfit(format!(
+            return Err(config_error(format!(
                 "{shown}: {} is mounted there already: 'quarry umount {shown}' first",
                 there.source
             )));
@@ -152,12 +153,12 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
     }
     let about = std::fs::metadata(&place).map_err(|error| missing(&place, &error))?;
     if !about.is_dir() {
-        return Err(unfit(format!(
+        return Err(config_error(format!(
             "{shown}: is no directory: a mount goes to one"
         )));
     }
     let mut entries = std::fs::read_dir(&place)
-        .map_err(|error| unfit(format!("{shown}: can not be read: {error}")))?;
+        .map_err(|error| config_error(format!("{shown}: can not be read: {error}")))?;
     let hides = entries.next().is_some();
     let note = hides
         .then(|| format!("{shown}: is not empty: what is in it is hidden until it is umounted"));
@@ -166,7 +167,7 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
 
 fn missing(place: &Path, error: &std::io::Error) -> Error {
     let shown = place.display();
-    unfit(match error.raw_os_error() {
+    config_error(match error.raw_os_error() {
         Some(libc::ENOENT) => format!("{shown}: is not there: make it with 'mkdir -p {shown}'"),
         Some(libc::ENOTCONN) => {
             format!("{shown}: what was mounted there has died: 'quarry umount {shown}' first")

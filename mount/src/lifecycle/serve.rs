@@ -1,20 +1,20 @@
 //! The life of a mount: connect, mount, answer until it is umounted, write out what is left.
 
-use crate::coherence::eviction::keep_few;
-use crate::coherence::inodes::Inodes;
-use crate::coherence::invalidator::Kernel;
-use crate::coherence::lookup_stats::Looks;
-use crate::coherence::page_invalidator::Dropper;
-use crate::coherence::pages::look_after;
+use crate::coherence::eviction::evict_inodes;
+use crate::coherence::inodes::InodeTable;
+use crate::coherence::invalidator::Invalidator;
+use crate::coherence::lookup_stats::LookupStats;
+use crate::coherence::page_invalidator::PageInvalidator;
+use crate::coherence::pages::poll_open_files;
 use crate::fs::FileSystem;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
-use crate::lifecycle::syncfs::{self, Listening};
+use crate::lifecycle::syncfs::{self, SyncGuard};
 use crate::options::MountOptions;
-use crate::permissions::Rights;
-use crate::snapshots::Past;
+use crate::permissions::PermissionMode;
+use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
-use crate::state::space::Room;
-use crate::state::{Atimes, Core};
+use crate::state::space::SpaceCache;
+use crate::state::{Atimes, MountState};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::error::{Code, Error, Result};
@@ -41,14 +41,14 @@ const LAST_SYNC: Duration = Duration::from_secs(60);
 
 /// The kernel tells a mount that a file was closed and does not wait: for so long it may count as open.
 const JUST_CLOSED: Duration = Duration::from_secs(1);
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A mount that answers.
 pub struct Mounted {
-    core: Arc<Core>,
+    state: Arc<MountState>,
     place: PathBuf,
     unmounter: SessionUnmounter,
-    syncs: Option<Listening>,
+    syncs: Option<SyncGuard>,
     answering: JoinHandle<std::io::Result<()>>,
 }
 
@@ -57,7 +57,7 @@ pub struct Mounted {
 /// # Errors
 /// As [`Client::connect_with`]; it waits without end for a cluster that is slow to answer.
 async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
-    let patience = options.timeout.unwrap_or(FOR_EVER);
+    let stall_timeout = options.timeout.unwrap_or(FOR_EVER);
     let disk_cache = options.cache_dir.as_ref().map(|cache| {
         let size = cache.size().map_err(|error| {
             let text = format!("the cache directory {}: {error}", cache.dir.display());
@@ -68,8 +68,8 @@ async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
     let options = Options {
         memory_max: options.bytes_max(),
         disk_cache: disk_cache.transpose()?,
-        meta_deadline: patience,
-        data_deadline: patience,
+        meta_deadline: stall_timeout,
+        data_deadline: stall_timeout,
         ..Options::default()
     };
     Client::connect_with(file, options).await
@@ -90,11 +90,11 @@ pub async fn mount(
         rustix::process::geteuid().as_raw(),
         rustix::process::getegid().as_raw(),
     );
-    let rights = match Rights::find(&client, local).await? {
-        Rights::Callers if options.containers => Rights::Containers,
-        rights => rights,
+    let permissions = match PermissionMode::find(&client, local).await? {
+        PermissionMode::Callers if options.containers => PermissionMode::Containers,
+        permissions => permissions,
     };
-    if options.allow_other && !rights.are_the_kernels() {
+    if options.allow_other && !permissions.kernel_checks() {
         let text = format!(
             "--allow-other (and so -o containers) takes an admin's client file, since each caller acts as itself; '{}' is no admin: mount it without, \
              or with another client file (--cluster FILE)",
@@ -112,60 +112,64 @@ pub async fn mount(
         return Err(Error::new(Code::NotDirectory, text));
     }
     let reads_count = !options.no_atime && options.read_only != Some(true);
-    let inodes = Arc::new(Inodes::new(root.inode));
+    let inodes = Arc::new(InodeTable::new(root.inode));
     // The kernel knows it without asking.
     inodes.add_lookup(&root);
-    let core = Arc::new(Core {
+    let state = Arc::new(MountState {
         client,
-        rights,
-        dropper: Arc::new(Dropper::new(inodes.clone())),
+        permissions,
+        page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
         inodes,
         files: Handles::default(),
         dirs: Handles::default(),
         dir_cache: Arc::default(),
-        past: Past::default(),
+        snapshots: SnapshotView::default(),
         ttl: options.ttl.unwrap_or_default(),
-        is_told: options.ttl.is_none(),
-        keeps_names: AtomicBool::default(),
+        uses_invalidations: options.ttl.is_none(),
+        caches_dentries: AtomicBool::default(),
         is_direct: AtomicBool::default(),
-        looks: Looks::default(),
-        busy: Arc::default(),
-        outdated: Arc::default(),
-        kernel: OnceLock::new(),
-        room: Room::default(),
+        lookup_stats: LookupStats::default(),
+        busy_dirs: Arc::default(),
+        stale_dirs: Arc::default(),
+        invalidator: OnceLock::new(),
+        space: SpaceCache::default(),
         atimes: Atimes {
             files: reads_count,
             directories: reads_count && !options.no_dir_atime,
         },
         notifier: OnceLock::new(),
     });
-    let syncs = listen_to_sync(&core, options).await;
-    let system = FileSystem::new(core.clone(), Handle::current());
-    let config = config(&core, source, options);
+    let syncs = listen_to_sync(&state, options).await;
+    let system = FileSystem::new(state.clone(), Handle::current());
+    let config = config(&state, source, options);
     let at = place.to_owned();
     // It waits for the kernel's first request.
     let session = tokio::task::spawn_blocking(move || Session::new(system, &at, &config)).await;
     let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
     let mut session = session.map_err(|error| refused(place, &error))?;
-    core.notifier.get_or_init(|| session.notifier());
-    core.dropper.begin(session.notifier());
+    state.notifier.get_or_init(|| session.notifier());
+    state.page_invalidator.begin(session.notifier());
     read_ahead(place);
-    if core.is_told {
-        let kernel = Kernel::new(Arc::downgrade(&core), session.notifier(), Handle::current());
-        core.client.watch(Arc::new(kernel.clone()));
-        core.kernel.get_or_init(|| kernel);
+    if state.uses_invalidations {
+        let invalidator = Invalidator::new(
+            Arc::downgrade(&state),
+            session.notifier(),
+            Handle::current(),
+        );
+        state.client.watch(Arc::new(invalidator.clone()));
+        state.invalidator.get_or_init(|| invalidator);
     }
-    if core.is_told || core.is_direct.load(Ordering::Relaxed) {
-        tokio::spawn(look_after(core.clone()));
+    if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
+        tokio::spawn(poll_open_files(state.clone()));
     }
-    tokio::spawn(keep_few(
-        core.clone(),
+    tokio::spawn(evict_inodes(
+        state.clone(),
         session.notifier(),
         options.inodes_max(),
     ));
     Ok(Mounted {
         syncs,
-        core,
+        state,
         place: place.to_owned(),
         unmounter: session.unmount_callable(),
         answering: tokio::task::spawn_blocking(move || session.run()),
@@ -173,9 +177,10 @@ pub async fn mount(
 }
 
 /// Has sync(2) wait for this mount, where the system allows that.
-async fn listen_to_sync(core: &Core, options: &MountOptions) -> Option<Listening> {
-    let (client, patience) = (core.client.clone(), options.timeout.unwrap_or(FOR_EVER));
-    let listening = tokio::task::spawn_blocking(move || syncfs::listen(client, patience)).await;
+async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<SyncGuard> {
+    let (client, stall_timeout) = (state.client.clone(), options.timeout.unwrap_or(FOR_EVER));
+    let listening =
+        tokio::task::spawn_blocking(move || syncfs::listen(client, stall_timeout)).await;
     let listening = listening.unwrap_or_else(|error| Err(error.into()));
     if let Err(error) = &listening {
         tracing::info!(
@@ -185,7 +190,7 @@ async fn listen_to_sync(core: &Core, options: &MountOptions) -> Option<Listening
     listening.ok()
 }
 
-fn config(core: &Core, source: &str, options: &MountOptions) -> Config {
+fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
     let mut config = Config::default();
     config.acl = match options.allow_other {
         true => SessionACL::All,
@@ -198,7 +203,7 @@ fn config(core: &Core, source: &str, options: &MountOptions) -> Config {
         // The kernel's own word: the type is shown as fuse.quarry, and the source as it was given.
         MountOption::CUSTOM(format!("subtype={}", crate::SUBTYPE)),
     ];
-    let everybodys = core.rights.are_the_kernels();
+    let everybodys = state.permissions.kernel_checks();
     for (option, is_set) in [
         (MountOption::DefaultPermissions, everybodys),
         (MountOption::RO, options.read_only == Some(true)),
@@ -231,7 +236,7 @@ impl Mounted {
     /// The connection to the kernel broke.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<()> {
         let Mounted {
-            core,
+            state,
             place,
             mut unmounter,
             syncs: _syncs,
@@ -241,15 +246,15 @@ impl Mounted {
             ended = &mut answering => ended,
             () = stop => {
                 let at = place.clone();
-                let leaving = tokio::task::spawn_blocking(move || leave(&mut unmounter, &at)).await;
+                let leaving = tokio::task::spawn_blocking(move || unmount_or_detach(&mut unmounter, &at)).await;
                 if let Ok(Err(error)) = leaving {
                     tracing::warn!("{}: can not be umounted: {error}", place.display());
                 }
                 answering.await
             }
         };
-        write_out(&core).await;
-        core.client.close().await?;
+        write_out(&state).await;
+        state.client.close().await?;
         let ended =
             ended.map_err(|error| Error::bug("a mount's task failed").with_source(error))?;
         ended.map_err(|error| {
@@ -286,7 +291,7 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
     loop {
         match rustix::mount::mount_remount(&at, flags, c"") {
             Ok(()) => return Ok(()),
-            Err(Errno::BUSY) if begun.elapsed() < JUST_CLOSED => std::thread::sleep(LOOK_AGAIN),
+            Err(Errno::BUSY) if begun.elapsed() < JUST_CLOSED => std::thread::sleep(RETRY_INTERVAL),
             Err(Errno::BUSY) => {
                 return Err(failed(format!(
                     "files are open for writing there, or were removed and are open: 'fuser -vm {}' shows by whom",
@@ -310,7 +315,7 @@ fn read_ahead(place: &Path) {
 }
 
 /// Umounts; what is in use is out of sight at once and goes with its last user.
-fn leave(unmounter: &mut SessionUnmounter, place: &Path) -> std::io::Result<()> {
+fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io::Result<()> {
     match unmounter.unmount() {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
             tracing::warn!(
@@ -325,8 +330,8 @@ fn leave(unmounter: &mut SessionUnmounter, place: &Path) -> std::io::Result<()> 
 }
 
 /// Writes out what is still open, or is being closed: nobody waits for it any more.
-async fn write_out(core: &Core) {
-    for (inode, error) in core.client.sync_shared(LAST_SYNC).await {
+async fn write_out(state: &MountState) {
+    for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
         tracing::error!("inode {inode}: what was written last is lost: {error}");
     }
 }

@@ -27,14 +27,14 @@ use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// The protocol of Linux 6.18.
-const TOLD_SINCE: Version = Version(7, 45);
+const SYNCFS_SINCE: Version = Version(7, 45);
 
 /// Others may take a loop device that was free a moment ago: so many are tried.
 const ATTEMPTS: u32 = 16;
 
 /// sync(2) is heard until this is dropped.
 #[derive(Debug)]
-pub struct Listening {
+pub struct SyncGuard {
     /// Dropped first: the file system does not end while a sync(2) waits in it.
     _ending: DropGuard,
     _mount: OwnedFd,
@@ -42,7 +42,7 @@ pub struct Listening {
 
 struct Listener {
     client: Client,
-    patience: Duration,
+    stall_timeout: Duration,
     ending: CancellationToken,
     runtime: Handle,
     interrupts: Arc<Interrupts>,
@@ -50,7 +50,7 @@ struct Listener {
 
 impl Filesystem for Listener {
     fn init(&mut self, _request: &Request, config: &mut KernelConfig) -> io::Result<()> {
-        match config.kernel_abi() >= TOLD_SINCE {
+        match config.kernel_abi() >= SYNCFS_SINCE {
             true => Ok(()),
             false => Err(rustix::io::Errno::NOSYS.into()),
         }
@@ -62,11 +62,11 @@ impl Filesystem for Listener {
 
     fn syncfs(&self, request: &Request, reply: ReplyEmpty) {
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
-        let (client, patience) = (self.client.clone(), self.patience);
+        let (client, stall_timeout) = (self.client.clone(), self.stall_timeout);
         let ending = self.ending.clone();
         self.runtime.spawn(async move {
             tokio::select! {
-                failed = client.sync_shared(patience) => {
+                failed = client.sync_shared(stall_timeout) => {
                     // sync(2) has no errors. Who has the files open is told.
                     for (inode, error) in failed {
                         tracing::warn!("sync: inode {inode}: {error}");
@@ -80,18 +80,18 @@ impl Filesystem for Listener {
     }
 }
 
-/// From now on sync(2) waits for the open files of a client, for `patience` at most. Blocks; to be called within a runtime.
+/// From now on sync(2) waits for the open files of a client, for `stall_timeout` at most. Blocks; to be called within a runtime.
 ///
 /// # Errors
 /// This process is not root's or has no loop devices; the kernel is too old.
-pub fn listen(client: Client, patience: Duration) -> io::Result<Listening> {
+pub fn listen(client: Client, stall_timeout: Duration) -> io::Result<SyncGuard> {
     let requests = open("/dev/fuse")?;
     let mount = mount(&requests)?;
     let ending = CancellationToken::new();
     let listener = Listener {
         ending: ending.clone(),
         client,
-        patience,
+        stall_timeout,
         runtime: Handle::current(),
         interrupts: Arc::default(),
     };
@@ -103,7 +103,7 @@ pub fn listen(client: Client, patience: Duration) -> io::Result<Listening> {
     )?;
     // Its thread ends with the file system.
     session.spawn()?;
-    Ok(Listening {
+    Ok(SyncGuard {
         _ending: ending.drop_guard(),
         _mount: mount,
     })

@@ -10,13 +10,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// A mount that answers tells its process within this.
-const ASK_PATIENCE: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A mount that was umounted still writes out what was left in mappings: it is waited for so long.
-const END_PATIENCE: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How often it is looked whether it has ended.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Where the kernel shows each mount of FUSE.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
@@ -91,10 +91,10 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
 }
 
 /// The mount, or its cluster, does not answer.
-struct Silent;
+struct Unresponsive;
 
 /// The process that answers for a mount, if that can be known.
-fn process_of(place: &Path) -> std::result::Result<Option<u32>, Silent> {
+fn process_of(place: &Path) -> std::result::Result<Option<u32>, Unresponsive> {
     let (send, answer) = std::sync::mpsc::channel();
     let place = place.to_owned();
     std::thread::spawn(move || {
@@ -102,7 +102,9 @@ fn process_of(place: &Path) -> std::result::Result<Option<u32>, Silent> {
         // Nobody may wait for it any more.
         send.send(xattr::get(place, name)).ok();
     });
-    let answer = answer.recv_timeout(ASK_PATIENCE).map_err(|_| Silent)?;
+    let answer = answer
+        .recv_timeout(QUERY_TIMEOUT)
+        .map_err(|_| Unresponsive)?;
     // One that is dead has none.
     let value = answer.ok().flatten().unwrap_or_default();
     Ok(String::from_utf8(value)
@@ -114,10 +116,10 @@ fn process_of(place: &Path) -> std::result::Result<Option<u32>, Silent> {
 fn ends(process: u32) -> bool {
     let begun = Instant::now();
     while is_running(process) {
-        if begun.elapsed() > END_PATIENCE {
+        if begun.elapsed() > EXIT_TIMEOUT {
             return false;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
     true
 }

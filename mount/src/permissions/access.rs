@@ -2,15 +2,15 @@
 
 /// What is wanted: bits of a class of a mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Want(u8);
+pub struct AccessMask(u8);
 
-impl Want {
+impl AccessMask {
     /// To read.
-    pub const READ: Want = Want(4);
+    pub const READ: AccessMask = AccessMask(4);
     /// To write.
-    pub const WRITE: Want = Want(2);
+    pub const WRITE: AccessMask = AccessMask(2);
     /// To walk through a directory.
-    pub const SEARCH: Want = Want(1);
+    pub const SEARCH: AccessMask = AccessMask(1);
 
     /// The bits.
     pub fn bits(self) -> u8 {
@@ -18,20 +18,20 @@ impl Want {
     }
 
     /// What access(2) asks for.
-    pub fn of_access(mask: i32) -> Want {
-        Want((mask & 7) as u8)
+    pub fn of_access(mask: i32) -> AccessMask {
+        AccessMask((mask & 7) as u8)
     }
 
     /// What opening with these flags takes.
-    pub fn of_open(flags: i32) -> Want {
+    pub fn of_open(flags: i32) -> AccessMask {
         let access = match flags & libc::O_ACCMODE {
-            libc::O_RDONLY => Want::READ,
-            libc::O_WRONLY => Want::WRITE,
-            _ => Want(6),
+            libc::O_RDONLY => AccessMask::READ,
+            libc::O_WRONLY => AccessMask::WRITE,
+            _ => AccessMask(6),
         };
         match flags & libc::O_TRUNC {
             0 => access,
-            _ => Want(access.0 | Want::WRITE.0),
+            _ => AccessMask(access.0 | AccessMask::WRITE.0),
         }
     }
 }
@@ -48,8 +48,11 @@ mod tests {
             (libc::O_RDWR, 6),
             (libc::O_RDONLY | libc::O_TRUNC, 6),
         ] {
-            assert_eq!(Want::of_open(flags).bits(), bits);
+            assert_eq!(AccessMask::of_open(flags).bits(), bits);
         }
-        assert_eq!(Want::of_access(libc::R_OK | libc::X_OK), Want(5));
+        assert_eq!(
+            AccessMask::of_access(libc::R_OK | libc::X_OK),
+            AccessMask(5)
+        );
     }
 }

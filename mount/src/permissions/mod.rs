@@ -3,7 +3,7 @@
 pub mod access;
 pub mod requester;
 
-use crate::permissions::requester::Asker;
+use crate::permissions::requester::Requester;
 use quarry_client::Client;
 use quarry_common::acl::Acl;
 use quarry_common::error::Result;
@@ -12,7 +12,7 @@ use quarry_common::wire::meta::{Attr, Caller, SetAttr, User};
 
 /// Whose rights count.
 #[derive(Clone, Debug)]
-pub enum Rights {
+pub enum PermissionMode {
     /// Each request is its caller's, as root mounts with an admin's client file: uids and gids are the same here as in the
     /// cluster, the kernel checks permissions, and the cluster checks changes once more.
     Callers,
@@ -20,21 +20,21 @@ pub enum Rights {
     /// refuse what rests on capabilities, user namespaces, id-mapped mounts, or on the rights of who mounted an overlay.
     Containers,
     /// Whoever uses the mount acts as the user of the client file, and the cluster checks its permissions.
-    One(One),
+    SingleUser(SingleUser),
 }
 
 /// The user of a client file, and who that is here.
 #[derive(Clone, Debug)]
-pub struct One {
+pub struct SingleUser {
     user: Caller,
     local: (u32, u32),
 }
 
-impl Rights {
+impl PermissionMode {
     /// Those of a mount by a local user.
-    pub fn new(user: &User, (uid, gid): (u32, u32)) -> Rights {
+    pub fn new(user: &User, (uid, gid): (u32, u32)) -> PermissionMode {
         if user.admin && uid == 0 {
-            return Rights::Callers;
+            return PermissionMode::Callers;
         }
         let user = Caller {
             uid: user.uid,
@@ -42,7 +42,7 @@ impl Rights {
             superuser: user.admin,
             opened: Vec::new(),
         };
-        Rights::One(One {
+        PermissionMode::SingleUser(SingleUser {
             user,
             local: (uid, gid),
         })
@@ -52,62 +52,62 @@ impl Rights {
     ///
     /// # Errors
     /// As any call to the metaservers; `AccessDenied` if the cluster does not know the user.
-    pub async fn find(client: &Client, local: (u32, u32)) -> Result<Rights> {
+    pub async fn find(client: &Client, local: (u32, u32)) -> Result<PermissionMode> {
         // That its certificate is accepted shows a stat.
         client.stat_inode(InodeId::ROOT).await?;
-        Ok(Rights::new(&client.user().await?, local))
+        Ok(PermissionMode::new(&client.user().await?, local))
     }
 
     /// Whether the kernel is to check permissions by the modes and owners that it is told.
-    pub fn are_the_kernels(&self) -> bool {
-        matches!(self, Rights::Callers | Rights::Containers)
+    pub fn kernel_checks(&self) -> bool {
+        matches!(self, PermissionMode::Callers | PermissionMode::Containers)
     }
 
     /// Whether nobody checks them again.
-    pub fn are_the_kernels_alone(&self) -> bool {
-        matches!(self, Rights::Containers)
+    pub fn only_kernel_checks(&self) -> bool {
+        matches!(self, PermissionMode::Containers)
     }
 
     /// Whether a caller is a superuser to the cluster, once the kernel has let it pass.
-    pub fn is_trusted(&self, asker: Asker) -> bool {
-        self.are_the_kernels_alone() || self.are_the_kernels() && asker.is_root()
+    pub fn is_trusted(&self, requester: Requester) -> bool {
+        self.only_kernel_checks() || self.kernel_checks() && requester.is_root()
     }
 
     /// Whether the cluster lets the mount itself do everything: it need not be asked who may read what.
-    pub fn are_an_admins(&self) -> bool {
+    pub fn is_admin(&self) -> bool {
         match self {
-            Rights::Callers | Rights::Containers => true,
-            Rights::One(one) => one.user.superuser,
+            PermissionMode::Callers | PermissionMode::Containers => true,
+            PermissionMode::SingleUser(one) => one.user.superuser,
         }
     }
 
     /// The client that changes something as whoever asks for it.
-    pub fn client(&self, client: &Client, asker: Asker) -> Client {
+    pub fn client(&self, client: &Client, requester: Requester) -> Client {
         match self {
-            Rights::Callers => client.act_as(asker.caller()),
-            Rights::Containers => client.act_as(Caller {
-                uid: Uid(asker.uid),
-                gids: vec![Gid(asker.gid)],
+            PermissionMode::Callers => client.act_as(requester.caller()),
+            PermissionMode::Containers => client.act_as(Caller {
+                uid: Uid(requester.uid),
+                gids: vec![Gid(requester.gid)],
                 superuser: true,
                 opened: Vec::new(),
             }),
-            Rights::One(_) => client.clone(),
+            PermissionMode::SingleUser(_) => client.clone(),
         }
     }
 
     /// The owner and the group as they are shown on this machine.
     pub fn shown(&self, attr: &Attr) -> (u32, u32) {
         match self {
-            Rights::Callers | Rights::Containers => (attr.uid.0, attr.gid.0),
-            Rights::One(one) => (one.uid(attr.uid.0), one.gid(attr.gid.0)),
+            PermissionMode::Callers | PermissionMode::Containers => (attr.uid.0, attr.gid.0),
+            PermissionMode::SingleUser(one) => (one.uid(attr.uid.0), one.gid(attr.gid.0)),
         }
     }
 
     /// Owners to be set, which were named as they are on this machine.
     pub fn meant(&self, set: SetAttr) -> SetAttr {
         match self {
-            Rights::Callers | Rights::Containers => set,
-            Rights::One(one) => SetAttr {
+            PermissionMode::Callers | PermissionMode::Containers => set,
+            PermissionMode::SingleUser(one) => SetAttr {
                 uid: set.uid.map(|uid| Uid(one.uid(uid.0))),
                 gid: set.gid.map(|gid| Gid(one.gid(gid.0))),
                 ..set
@@ -120,7 +120,7 @@ impl Rights {
     /// # Errors
     /// `Invalid`: it is none.
     pub fn acl(&self, value: &[u8]) -> Result<Vec<u8>> {
-        let Rights::One(one) = self else {
+        let PermissionMode::SingleUser(one) = self else {
             return Ok(value.to_vec());
         };
         let acl = Acl::parse(value)?;
@@ -130,7 +130,7 @@ impl Rights {
     }
 }
 
-impl One {
+impl SingleUser {
     /// Two users change places, so that each number stands for one user still.
     fn uid(&self, uid: u32) -> u32 {
         swapped(uid, self.user.uid.0, self.local.0)
@@ -168,19 +168,19 @@ mod tests {
 
     #[test]
     fn only_an_admins_mount_by_root_is_everybodys() {
-        assert!(Rights::new(&user(0, true), (0, 0)).are_the_kernels());
-        assert!(!Rights::new(&user(0, true), (1000, 1000)).are_the_kernels());
-        assert!(!Rights::new(&user(1000, false), (0, 0)).are_the_kernels());
+        assert!(PermissionMode::new(&user(0, true), (0, 0)).kernel_checks());
+        assert!(!PermissionMode::new(&user(0, true), (1000, 1000)).kernel_checks());
+        assert!(!PermissionMode::new(&user(1000, false), (0, 0)).kernel_checks());
     }
 
     #[test]
     fn a_users_files_are_its_own_on_a_machine_where_it_has_another_number() {
-        let rights = Rights::new(&user(1000, false), (501, 20));
+        let permissions = PermissionMode::new(&user(1000, false), (501, 20));
         let mut file = attr(2);
-        assert_eq!(rights.shown(&file), (501, 20));
+        assert_eq!(permissions.shown(&file), (501, 20));
         (file.uid, file.gid) = (Uid(501), Gid(4));
         assert_eq!(
-            rights.shown(&file),
+            permissions.shown(&file),
             (1000, 4),
             "another user of the cluster"
         );
@@ -189,7 +189,7 @@ mod tests {
             gid: Some(Gid(4)),
             ..SetAttr::default()
         };
-        let meant = rights.meant(set);
+        let meant = permissions.meant(set);
         assert_eq!((meant.uid, meant.gid), (Some(Uid(1000)), Some(Gid(4))));
     }
 }

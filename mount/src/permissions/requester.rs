@@ -7,13 +7,13 @@ use rustix::thread::CapabilitySet;
 use std::ops::Range;
 
 /// In place of a user or group that the kernel does not tell.
-const UNTOLD: u32 = u32::MAX;
+const UNKNOWN_ID: u32 = u32::MAX;
 
 /// Who makes a system call, as the kernel says it with each request.
 ///
 /// What its thread may do is to be asked before the request waits: once the caller is killed, its number may be a set-user-id program's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asker {
+pub struct Requester {
     /// Its user for files. In a mount for containers the kernel may tell it only where something is made, else `u32::MAX`.
     pub uid: u32,
     /// Its group for files, in the same way.
@@ -24,10 +24,10 @@ pub struct Asker {
     pub loses_set_id: bool,
 }
 
-impl Asker {
+impl Requester {
     /// Of a request.
-    pub fn of(request: &Request) -> Asker {
-        Asker {
+    pub fn of(request: &Request) -> Requester {
+        Requester {
             uid: request.uid(),
             gid: request.gid(),
             pid: request.pid(),
@@ -65,7 +65,7 @@ impl Asker {
     /// # Errors
     /// `EOVERFLOW`: it is nobody in an id-mapped mount.
     pub fn check_mapped(&self) -> Result<(), Errno> {
-        match self.uid == UNTOLD || self.gid == UNTOLD {
+        match self.uid == UNKNOWN_ID || self.gid == UNKNOWN_ID {
             true => Err(Errno::EOVERFLOW),
             false => Ok(()),
         }
@@ -73,7 +73,7 @@ impl Asker {
 
     /// Whether it is root and has a capability, not only in a user namespace of its own. Root that can not be seen has all.
     pub fn has(&self, capability: CapabilitySet) -> bool {
-        if self.uid != UNTOLD && !self.is_root() {
+        if self.uid != UNKNOWN_ID && !self.is_root() {
             return false;
         }
         match capabilities(&status(self.pid)).zip(self.shares_namespace()) {
@@ -190,19 +190,19 @@ mod tests {
     #[test]
     fn a_caller_has_its_own_group_first_and_root_passes() {
         let pid = std::process::id();
-        let asker = |uid, gid| Asker {
+        let requester = |uid, gid| Requester {
             uid,
             gid,
             pid,
             loses_set_id: false,
         };
-        let caller = asker(12, 34).caller();
+        let caller = requester(12, 34).caller();
         assert_eq!((caller.uid, caller.gids[0]), (Uid(12), Gid(34)));
         assert!(!caller.superuser);
-        assert!(asker(0, 0).caller().superuser);
-        let unseen = Asker {
+        assert!(requester(0, 0).caller().superuser);
+        let unseen = Requester {
             pid: 0,
-            ..asker(12, 34)
+            ..requester(12, 34)
         };
         assert_eq!(unseen.caller().gids, [Gid(34)]);
     }

@@ -1,12 +1,12 @@
 //! Listing directories of the past.
 
-use super::{Then, inodes};
-use crate::fs::dir::{DOTS, Room};
+use super::{SnapshotInode, inodes};
+use crate::fs::dir::{DOTS, DirReply};
 use crate::fuse::attributes::file_type;
-use crate::fuse::errno::Answer;
-use crate::permissions::access::Want;
-use crate::state::Core;
-use crate::state::listing::{Entries, PAGE_ENTRIES, Place, Places, page_len};
+use crate::fuse::errno::FsResult;
+use crate::permissions::access::AccessMask;
+use crate::state::MountState;
+use crate::state::listing::{Entries, PAGE_ENTRIES, PageIndex, Place, page_len};
 use fuser::{FileHandle, FileType, FopenFlags, INodeNo, ReplyOpen};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
@@ -17,8 +17,8 @@ use tokio::sync::Mutex;
 /// An open directory.
 pub struct OpenDir {
     number: INodeNo,
-    then: Then,
-    places: Mutex<Places>,
+    snap: SnapshotInode,
+    places: Mutex<PageIndex>,
 }
 
 /// What comes after a position in a directory: more than one reply may have room for.
@@ -28,7 +28,7 @@ pub struct Listed {
     entries: Option<Arc<Entries>>,
 }
 
-impl Then {
+impl SnapshotInode {
     /// Entries after a name. Each has the kernel's number in the place of its inode, which stands in its attributes.
     async fn page(&self, after: Option<&[u8]>, with_attrs: bool) -> Result<Page> {
         let number = |place| InodeId(inodes::usual(place).0);
@@ -56,36 +56,40 @@ impl Then {
     }
 }
 
-impl Core {
+impl MountState {
     /// Opens a directory.
-    pub async fn open_back(&self, number: INodeNo, then: Then) -> Answer<OpenDir> {
-        then.check(Want::READ.bits()).await?;
+    pub async fn snapshot_opendir(
+        &self,
+        number: INodeNo,
+        snap: SnapshotInode,
+    ) -> FsResult<OpenDir> {
+        snap.check(AccessMask::READ.bits()).await?;
         Ok(OpenDir {
             number,
-            then,
-            places: Mutex::new(Places::new()),
+            snap,
+            places: Mutex::new(PageIndex::new()),
         })
     }
 
     /// Lists it from a position on.
-    pub async fn list_back(
+    pub async fn snapshot_readdir(
         &self,
         handle: FileHandle,
         position: u64,
         with_attrs: bool,
-    ) -> Answer<Listed> {
-        let open = self.past.dirs.get(handle)?;
+    ) -> FsResult<Listed> {
+        let open = self.snapshots.dirs.get(handle)?;
         let mut places = open.places.lock().await;
         if position == 0 {
             // Snapshots come and go.
-            *places = Places::new();
+            *places = PageIndex::new();
         }
         let entries = loop {
             match places.of(position.saturating_sub(DOTS)) {
                 Place::Here(entries) => break Some(entries),
                 Place::End => break None,
                 Place::After(name) => {
-                    places.take(open.then.page(name.as_deref(), with_attrs).await?);
+                    places.take(open.snap.page(name.as_deref(), with_attrs).await?);
                 }
             }
         };
@@ -98,9 +102,9 @@ impl Core {
     }
 
     /// Writes what was listed into a reply, as far as there is room.
-    fn fill_back<R: Room>(&self, listed: &Listed, reply: &mut R) {
-        let OpenDir { number, then, .. } = &*listed.open;
-        let dots: [(&[u8], INodeNo); 2] = [(b".", *number), (b"..", then.parent)];
+    fn fill_snapshot_reply<R: DirReply>(&self, listed: &Listed, reply: &mut R) {
+        let OpenDir { number, snap, .. } = &*listed.open;
+        let dots: [(&[u8], INodeNo); 2] = [(b".", *number), (b"..", snap.parent)];
         for (position, (name, number)) in (1..).zip(dots) {
             let is_next = position > listed.position;
             if is_next && reply.add_name(number, position, FileType::Directory, name, None) {
@@ -111,15 +115,15 @@ impl Core {
             return;
         };
         for (at, found) in entries.from(listed.position.saturating_sub(DOTS)) {
-            let told = found.attr.as_ref().filter(|_| R::WITH_ATTRS).map(|attr| {
-                let then = Then::new(then.client.clone(), attr, *number);
-                self.file_attr(&self.tell(then, attr))
+            let reported = found.attr.as_ref().filter(|_| R::WITH_ATTRS).map(|attr| {
+                let snap = SnapshotInode::new(snap.client.clone(), attr, *number);
+                self.file_attr(&self.register(snap, attr))
             });
             let (kind, name) = (file_type(found.kind), &found.name);
-            let number = told.map_or(INodeNo(found.inode.0), |attr| attr.ino);
-            if reply.add_name(number, at + DOTS + 1, kind, name, told) {
-                if told.is_some() {
-                    self.past.known.forget(number, 1);
+            let number = reported.map_or(INodeNo(found.inode.0), |attr| attr.ino);
+            if reply.add_name(number, at + DOTS + 1, kind, name, reported) {
+                if reported.is_some() {
+                    self.snapshots.inodes.forget(number, 1);
                 }
                 return;
             }
@@ -128,12 +132,12 @@ impl Core {
 }
 
 /// Answers that a directory is open.
-pub fn opened(core: &Core, reply: ReplyOpen, open: OpenDir) {
-    reply.opened(core.past.dirs.add(open), FopenFlags::empty());
+pub fn opened(state: &MountState, reply: ReplyOpen, open: OpenDir) {
+    reply.opened(state.snapshots.dirs.add(open), FopenFlags::empty());
 }
 
 /// Answers with the entries that were read.
-pub fn listed<R: Room>(core: &Core, mut reply: R, listed: Listed) {
-    core.fill_back(&listed, &mut reply);
+pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
+    state.fill_snapshot_reply(&listed, &mut reply);
     reply.send();
 }

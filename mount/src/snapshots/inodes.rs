@@ -1,13 +1,13 @@
 //! The numbers by which the kernel knows what is in the past.
 
-use crate::coherence::eviction::Remembered;
+use crate::coherence::eviction::InodeCache;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// An inode in the snapshot of that version; in none (0), the `.snapshot` of a directory.
-pub type Place = (Version, InodeId);
+pub type SnapshotKey = (Version, InodeId);
 
 /// All these numbers have this bit. An inode of the present has it after 140 trillion others of its slot.
 const MARK: u64 = 1 << 47;
@@ -15,40 +15,40 @@ const MARK: u64 = 1 << 47;
 /// What is in the past, by the numbers by which the kernel knows it.
 ///
 /// A number follows from the place: programs tell files apart by it, some for longer than the kernel remembers it.
-pub struct Numbers<T>(Mutex<Remembered<INodeNo, Known<T>>>);
+pub struct SnapshotInodeTable<T>(Mutex<InodeCache<INodeNo, Entry<T>>>);
 
-struct Known<T> {
-    place: Place,
-    thing: T,
+struct Entry<T> {
+    place: SnapshotKey,
+    value: T,
 }
 
-impl<T> Default for Numbers<T> {
-    fn default() -> Numbers<T> {
-        Numbers(Mutex::default())
+impl<T> Default for SnapshotInodeTable<T> {
+    fn default() -> SnapshotInodeTable<T> {
+        SnapshotInodeTable(Mutex::default())
     }
 }
 
 /// The number of a place, unless another place has it already, which nobody will live to see.
-pub fn usual(place: Place) -> INodeNo {
+pub fn usual(place: SnapshotKey) -> INodeNo {
     let mut hasher = DefaultHasher::new();
     place.hash(&mut hasher);
     // Some programs do not expect the highest bit.
     INodeNo(hasher.finish() >> 1 | MARK)
 }
 
-impl<T: Clone> Numbers<T> {
-    fn known(&self) -> MutexGuard<'_, Remembered<INodeNo, Known<T>>> {
+impl<T: Clone> SnapshotInodeTable<T> {
+    fn known(&self) -> MutexGuard<'_, InodeCache<INodeNo, Entry<T>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The kernel is told of a thing at a place, and will forget it as often: returns its number.
-    pub fn add_lookup(&self, place: Place, thing: T) -> INodeNo {
+    pub fn add_lookup(&self, place: SnapshotKey, value: T) -> INodeNo {
         let mut known = self.known();
         let mut number = usual(place);
         while known.get(&number).is_some_and(|other| other.place != place) {
             number = INodeNo((number.0 + 1) | MARK);
         }
-        known.add_lookup(number, Known { place, thing });
+        known.add_lookup(number, Entry { place, value });
         number
     }
 
@@ -63,7 +63,7 @@ impl<T: Clone> Numbers<T> {
             return None;
         }
         let known = self.known();
-        known.get(&number).map(|known| known.thing.clone())
+        known.get(&number).map(|known| known.value.clone())
     }
 
     /// The kernel forgets so many lookups of a number.
@@ -73,9 +73,9 @@ impl<T: Clone> Numbers<T> {
         }
     }
 
-    /// As [`Remembered::surplus`].
-    pub fn surplus(&self, most: usize) -> Vec<INodeNo> {
-        self.known().surplus(most)
+    /// As [`InodeCache::eviction_candidates`].
+    pub fn eviction_candidates(&self, most: usize) -> Vec<INodeNo> {
+        self.known().eviction_candidates(most)
     }
 }
 
@@ -83,11 +83,11 @@ impl<T: Clone> Numbers<T> {
 mod tests {
     use super::*;
 
-    const PLACE: Place = (Version(1_700_000_000_000_000), InodeId(77));
+    const PLACE: SnapshotKey = (Version(1_700_000_000_000_000), InodeId(77));
 
     #[test]
     fn a_number_stands_for_one_place_until_it_was_forgotten_as_often_as_it_was_told() {
-        let numbers = Numbers::default();
+        let numbers = SnapshotInodeTable::default();
         let number = numbers.add_lookup(PLACE, "a");
         assert_eq!(numbers.add_lookup(PLACE, "a"), number);
         let older = numbers.add_lookup((Version(1), PLACE.1), "b");
@@ -104,10 +104,10 @@ mod tests {
 
     #[test]
     fn two_places_never_share_a_number() {
-        let numbers = Numbers::default();
-        let other = Known {
+        let numbers = SnapshotInodeTable::default();
+        let other = Entry {
             place: (Version(5), InodeId(5)),
-            thing: "other",
+            value: "other",
         };
         numbers.known().add_lookup(usual(PLACE), other);
         let number = numbers.add_lookup(PLACE, "a");

@@ -1,19 +1,19 @@
 //! The past: every directory has its snapshots in `.snapshot`, which no listing shows (DESIGN §6).
 //!
-//! An inode has one number in the present and in all snapshots, so the kernel knows what is in the past by [`Numbers`] of their own.
-//! Whatever reads looks there first; whatever changes something asks for an inode of the present ([`Core::present`]).
+//! An inode has one number in the present and in all snapshots, so the kernel knows what is in the past by [`SnapshotInodeTable`] of their own.
+//! Whatever reads looks there first; whatever changes something asks for an inode of the present ([`MountState::live_inode`]).
 
 mod dir;
 mod inodes;
 
 pub use dir::{OpenDir, listed, opened};
 
-use self::inodes::{Numbers, Place};
+use self::inodes::{SnapshotInodeTable, SnapshotKey};
 use crate::coherence::inodes::HasXattrs;
-use crate::coherence::ttl::IN_SNAPSHOT;
-use crate::fuse::errno::Answer;
-use crate::permissions::access::Want;
-use crate::state::Core;
+use crate::coherence::ttl::SNAPSHOT_TTL;
+use crate::fuse::errno::FsResult;
+use crate::permissions::access::AccessMask;
+use crate::state::MountState;
 use crate::state::handles::Handles;
 use fuser::{Errno, Generation, INodeNo, ReplyEntry};
 use quarry_client::{Client, Point, SNAPSHOT_FOLDER, SharedFile, SnapshotWanted};
@@ -25,9 +25,9 @@ use std::time::{Duration, Instant};
 
 /// What the kernel knows and uses in the past.
 #[derive(Default)]
-pub struct Past {
+pub struct SnapshotView {
     /// What it knows.
-    pub known: Numbers<Then>,
+    pub inodes: SnapshotInodeTable<SnapshotInode>,
     /// Open directories.
     pub dirs: Handles<OpenDir>,
     /// Snapshots that were found lately, by directory and name: each path through one asks for it anew.
@@ -35,14 +35,14 @@ pub struct Past {
 }
 
 /// A snapshot, when it was asked for, and the attributes of its directory.
-type Found = (Point, Then, Attr);
+type Found = (Point, SnapshotInode, Attr);
 
 /// So many are remembered.
 const FOUND_MAX: usize = 1_024;
 
 /// Something in the past.
 #[derive(Clone)]
-pub struct Then {
+pub struct SnapshotInode {
     /// Sees the snapshot. Of a `.snapshot`, which is in none, it sees the present.
     client: Client,
     /// The inode; of a `.snapshot`, the directory whose snapshots it has.
@@ -53,9 +53,9 @@ pub struct Then {
     pub xattrs: HasXattrs,
 }
 
-impl Then {
-    fn new(client: Client, attr: &Attr, parent: INodeNo) -> Then {
-        Then {
+impl SnapshotInode {
+    fn new(client: Client, attr: &Attr, parent: INodeNo) -> SnapshotInode {
+        SnapshotInode {
             client,
             inode: attr.inode,
             parent,
@@ -63,7 +63,7 @@ impl Then {
         }
     }
 
-    fn place(&self) -> Place {
+    fn place(&self) -> SnapshotKey {
         match self.client.view() {
             View::Live => (Version(0), self.inode),
             View::Snapshot { at, .. } => (at, self.inode),
@@ -76,12 +76,12 @@ impl Then {
     }
 
     /// Its attributes, if the user of the mount may do that with it: bits as access(2) has them.
-    pub async fn check(&self, want: u8) -> Answer<Attr> {
+    pub async fn check(&self, want: u8) -> FsResult<Attr> {
         check(&self.client, self.inode, want).await
     }
 
-    /// Opens a file; `want` as in [`Then::check`].
-    pub async fn open(&self, want: u8) -> Answer<(Arc<SharedFile>, Attr)> {
+    /// Opens a file; `want` as in [`SnapshotInode::check`].
+    pub async fn open(&self, want: u8) -> FsResult<(Arc<SharedFile>, Attr)> {
         let attr = self.check(want).await?;
         let name = format!("inode {} in a snapshot", self.inode);
         let file = SharedFile::new(self.client.clone(), self.inode, name)?;
@@ -96,14 +96,16 @@ impl Then {
 
 /// [`Client::check_access`]; by a client that sees the present, of the `.snapshot` of a directory: who may search the one may list the
 /// other.
-async fn check(client: &Client, inode: InodeId, want: u8) -> Answer<Attr> {
+async fn check(client: &Client, inode: InodeId, want: u8) -> FsResult<Attr> {
     if client.view() != View::Live {
         return Ok(client.check_access(inode, want).await?);
     }
-    if want & Want::WRITE.bits() != 0 {
+    if want & AccessMask::WRITE.bits() != 0 {
         return Err(Errno::EROFS.into());
     }
-    let dir = client.check_access(inode, Want::SEARCH.bits()).await?;
+    let dir = client
+        .check_access(inode, AccessMask::SEARCH.bits())
+        .await?;
     Ok(Attr {
         mode: 0o555,
         size: 0,
@@ -117,22 +119,22 @@ async fn check(client: &Client, inode: InodeId, want: u8) -> Answer<Attr> {
 }
 
 /// Answers a lookup.
-pub fn found(core: &Core, reply: ReplyEntry, (then, attr): (Then, Attr)) {
-    let names = match then.is_snapshot() {
+pub fn found(state: &MountState, reply: ReplyEntry, (snap, attr): (SnapshotInode, Attr)) {
+    let names = match snap.is_snapshot() {
         true => Duration::ZERO,
-        false => IN_SNAPSHOT,
+        false => SNAPSHOT_TTL,
     };
-    let shown = core.file_attr(&core.tell(then, &attr));
-    reply.entry_with_ttls(&IN_SNAPSHOT, &names, &shown, Generation(0));
+    let shown = state.file_attr(&state.register(snap, &attr));
+    reply.entry_with_ttls(&SNAPSHOT_TTL, &names, &shown, Generation(0));
 }
 
-impl Core {
+impl MountState {
     /// An inode that is to be changed.
     ///
     /// # Errors
     /// `EROFS` in the past.
-    pub fn present(&self, number: INodeNo) -> Result<InodeId, Errno> {
-        match self.past.known.contains(number) {
+    pub fn live_inode(&self, number: INodeNo) -> Result<InodeId, Errno> {
+        match self.snapshots.inodes.contains(number) {
             true => Err(Errno::EROFS),
             false => Ok(self.inodes.inode(number)),
         }
@@ -141,22 +143,26 @@ impl Core {
     /// The directory of a name that is to be made, moved or removed.
     ///
     /// # Errors
-    /// As [`Core::present`]; the same for `.snapshot`.
-    pub fn present_dir(&self, parent: INodeNo, name: &[u8]) -> Result<InodeId, Errno> {
+    /// As [`MountState::live_inode`]; the same for `.snapshot`.
+    pub fn live_dir(&self, parent: INodeNo, name: &[u8]) -> Result<InodeId, Errno> {
         match name {
             SNAPSHOT_FOLDER => Err(Errno::EROFS),
-            _ => self.present(parent),
+            _ => self.live_inode(parent),
         }
     }
 
     /// Whether a name leads into the past, or is there.
-    pub fn leads_back(&self, parent: INodeNo, name: &[u8]) -> bool {
-        name == SNAPSHOT_FOLDER || self.past.known.contains(parent)
+    pub fn is_snapshot_path(&self, parent: INodeNo, name: &[u8]) -> bool {
+        name == SNAPSHOT_FOLDER || self.snapshots.inodes.contains(parent)
     }
 
     /// What such a name leads to.
-    pub async fn look_back(&self, parent: INodeNo, name: &[u8]) -> Answer<(Then, Attr)> {
-        let (client, attr) = match self.past.known.get(parent) {
+    pub async fn snapshot_lookup(
+        &self,
+        parent: INodeNo,
+        name: &[u8],
+    ) -> FsResult<(SnapshotInode, Attr)> {
+        let (client, attr) = match self.snapshots.inodes.get(parent) {
             None => {
                 let attr = check(&self.client, self.inodes.inode(parent), 0).await?;
                 (self.client.clone(), attr)
@@ -169,7 +175,7 @@ impl Core {
                 (dir.client, attr)
             }
         };
-        Ok((Then::new(client, &attr, parent), attr))
+        Ok((SnapshotInode::new(client, &attr, parent), attr))
     }
 
     /// The snapshot of a directory that has a name. Nobody is asked if the metaserver would have told of a change.
@@ -178,9 +184,9 @@ impl Core {
         dir: InodeId,
         parent: INodeNo,
         name: &[u8],
-    ) -> Answer<(Then, Attr)> {
+    ) -> FsResult<(SnapshotInode, Attr)> {
         let found = || {
-            self.past
+            self.snapshots
                 .found
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -188,13 +194,13 @@ impl Core {
         let place = (dir, name.to_vec());
         let known = found().get(&place).cloned();
         let (is_known, asked) = {
-            let (told, now) = (self.client.known(), Instant::now());
-            let is_same = |point| told.is_unchanged(point, dir, now) == Some(true);
+            let (reported, now) = (self.client.known(), Instant::now());
+            let is_same = |point| reported.is_unchanged(point, dir, now) == Some(true);
             let is_known = known.as_ref().is_some_and(|(point, ..)| is_same(*point));
-            (is_known, told.point(now))
+            (is_known, reported.point(now))
         };
-        if let Some((_, then, attr)) = known.filter(|_| is_known) {
-            return Ok((then, attr));
+        if let Some((_, snap, attr)) = known.filter(|_| is_known) {
+            return Ok((snap, attr));
         }
         let all = self.client.snapshots_of(dir).await?;
         let snapshot = SnapshotWanted::named(name).find(&all);
@@ -202,20 +208,20 @@ impl Core {
             .client
             .in_snapshot(snapshot.ok_or(Errno::ENOENT)?, b"/");
         let attr = client.stat_inode(dir).await?;
-        let then = Then::new(client, &attr, parent);
+        let snap = SnapshotInode::new(client, &attr, parent);
         if let Some(asked) = asked {
             let mut found = found();
             if found.len() >= FOUND_MAX {
                 found.clear();
             }
-            found.insert(place, (asked, then.clone(), attr.clone()));
+            found.insert(place, (asked, snap.clone(), attr.clone()));
         }
-        Ok((then, attr))
+        Ok((snap, attr))
     }
 
     /// The kernel is told of something in the past: returns its attributes, with the kernel's number of it.
-    fn tell(&self, then: Then, attr: &Attr) -> Attr {
-        let number = self.past.known.add_lookup(then.place(), then);
+    fn register(&self, snap: SnapshotInode, attr: &Attr) -> Attr {
+        let number = self.snapshots.inodes.add_lookup(snap.place(), snap);
         Attr {
             inode: InodeId(number.0),
             ..attr.clone()

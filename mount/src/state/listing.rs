@@ -23,7 +23,7 @@ pub const PAGE_ENTRIES: (u32, u32) = (4_096, 2_048);
 
 /// Entries of a page whose attributes nobody would say that they changed: what one answer to the kernel has room for, since later they
 /// are not told.
-const UNTOLD_ENTRIES: u32 = 150;
+const UNLEASED_ENTRIES: u32 = 150;
 
 /// Entries of all pages in this process, and how many are enough: 20 MB. No page can be taken from a directory that is open, since its
 /// positions would not stay good. So from then on pages are short.
@@ -49,7 +49,7 @@ pub struct Listing {
 
 #[derive(Debug)]
 struct State {
-    places: Places,
+    places: PageIndex,
     /// The page after a name, which is fetched while the kernel takes the one before it.
     ahead: Option<(Vec<u8>, AbortOnDropHandle<Result<Page>>)>,
 }
@@ -57,7 +57,7 @@ struct State {
 impl State {
     fn new() -> State {
         State {
-            places: Places::new(),
+            places: PageIndex::new(),
             ahead: None,
         }
     }
@@ -101,7 +101,7 @@ impl Entries {
 
 /// What is known of the numbers of entries.
 #[derive(Debug)]
-pub struct Places {
+pub struct PageIndex {
     /// Where pages begin, ascending: the number of the first entry, and the name before it.
     pages: Vec<(u64, Option<Vec<u8>>)>,
     kept: VecDeque<Arc<Entries>>,
@@ -121,10 +121,10 @@ pub enum Place {
     End,
 }
 
-impl Places {
+impl PageIndex {
     /// None is known.
-    pub fn new() -> Places {
-        Places {
+    pub fn new() -> PageIndex {
+        PageIndex {
             pages: Vec::new(),
             kept: VecDeque::new(),
             next: (0, None),
@@ -185,7 +185,7 @@ impl Listing {
 
     /// Takes these for the whole directory, as if they had been listed.
     pub fn take_whole(&mut self, entries: Arc<Entries>) {
-        self.state.get_mut().places = Places {
+        self.state.get_mut().places = PageIndex {
             pages: vec![(0, None)],
             next: (entries.end(), None),
             kept: VecDeque::from([entries]),
@@ -236,7 +236,7 @@ impl Listing {
         let mut state = self.state.lock().await;
         let State { places, ahead } = &mut *state;
         let limit = page_len(match self.with_attrs {
-            true if client.known().watch(Instant::now()).is_none() => UNTOLD_ENTRIES,
+            true if client.known().watch(Instant::now()).is_none() => UNLEASED_ENTRIES,
             true => PAGE_ENTRIES.1,
             false => PAGE_ENTRIES.0,
         });
@@ -269,7 +269,7 @@ impl Listing {
                         client.handle_listed(self.dir, &page.entries, is_first);
                     }
                     if page.more
-                        && limit > UNTOLD_ENTRIES
+                        && limit > UNLEASED_ENTRIES
                         && let Some(last) = page.entries.last()
                     {
                         *ahead = Some((last.name.clone(), self.fetch(client, &last.name, limit)));
@@ -308,7 +308,7 @@ mod tests {
         }
 
         /// The names from a number on, at most `most`.
-        fn read(&self, places: &mut Places, mut number: u64, most: usize) -> Vec<u32> {
+        fn read(&self, places: &mut PageIndex, mut number: u64, most: usize) -> Vec<u32> {
             let mut found = Vec::new();
             while found.len() < most {
                 match places.of(number) {
@@ -330,7 +330,7 @@ mod tests {
     #[test]
     fn every_entry_that_stays_is_seen_once_while_others_come_and_go() {
         let mut dir = Dir((0..500).map(|number| number * 10).collect());
-        let mut places = Places::new();
+        let mut places = PageIndex::new();
         let mut seen = Vec::new();
         while let [first, ..] = dir.read(&mut places, seen.len() as u64, 7)[..] {
             let some = dir.read(&mut places, seen.len() as u64, 7);
@@ -354,7 +354,7 @@ mod tests {
     #[test]
     fn who_goes_back_finds_what_was_there() {
         let dir = Dir((0..200).collect());
-        let mut places = Places::new();
+        let mut places = PageIndex::new();
         assert_eq!(dir.read(&mut places, 0, 1_000).len(), 200);
         for number in [199, 150, 5, 0, 73, 10, 190] {
             let found = dir.read(&mut places, number, 3);
@@ -363,6 +363,6 @@ mod tests {
         assert!(dir.read(&mut places, 200, 1).is_empty());
         assert!(dir.read(&mut places, 5_000, 1).is_empty());
         let empty = Dir(BTreeSet::new());
-        assert!(empty.read(&mut Places::new(), 0, 1).is_empty());
+        assert!(empty.read(&mut PageIndex::new(), 0, 1).is_empty());
     }
 }

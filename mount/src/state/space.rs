@@ -84,9 +84,9 @@ impl Space {
 
 /// The room as it was seconds ago at most.
 #[derive(Debug, Default)]
-pub struct Room(Mutex<Option<(Instant, Space)>>);
+pub struct SpaceCache(Mutex<Option<(Instant, Space)>>);
 
-impl Room {
+impl SpaceCache {
     /// How much there is.
     ///
     /// # Errors
