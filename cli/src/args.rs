@@ -2,7 +2,7 @@
 
 use crate::commands;
 use crate::context::Context;
-use crate::failure;
+use crate::error;
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
 use clap::{Parser, Subcommand};
@@ -122,15 +122,15 @@ impl Arguments {
 
 /// Does what mount(8) asks for.
 #[cfg(feature = "mount")]
-pub fn mount(asked: std::result::Result<crate::mount_helper::Asked, String>) -> ExitCode {
-    use crate::mount_helper::Asked;
+pub fn mount(asked: std::result::Result<crate::os::mount_helper::Asked, String>) -> ExitCode {
+    use crate::os::mount_helper::Asked;
     match asked {
         Ok(Asked::Nothing) => ExitCode::SUCCESS,
         Ok(Asked::Words(words)) => match Arguments::try_parse_from(words) {
             Ok(args) => args.run(),
             Err(said) => say(&said),
         },
-        Err(usage) => failure::report("mount", &failure::Misuse::new(usage).into()),
+        Err(usage) => error::report("mount", &error::Misuse::new(usage).into()),
     }
 }
 
@@ -138,7 +138,7 @@ pub fn mount(asked: std::result::Result<crate::mount_helper::Asked, String>) -> 
 pub fn say(said: &clap::Error) -> ExitCode {
     let printed = said.print().and_then(|()| std::io::stdout().flush());
     if let (Err(error), false) = (printed, said.use_stderr()) {
-        return failure::report(
+        return error::report(
             "help",
             &anyhow::Error::from(error).context("standard output"),
         );
@@ -183,7 +183,7 @@ pub fn client(work: impl Future<Output = Result<()>>) -> Result<()> {
 fn finish(context: &Context, done: Result<()>) -> ExitCode {
     match done {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) => failure::report(context.command, &error),
+        Err(error) => error::report(context.command, &error),
     }
 }
 

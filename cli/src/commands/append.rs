@@ -1,9 +1,9 @@
 //! `quarry append`.
 
 use crate::context::Context;
-use crate::input::standard_input;
-use crate::path::{Remote, escaped, local};
-use crate::size::new_mode;
+use crate::os::stdin::standard_input;
+use crate::output::format::new_mode;
+use crate::parse::path::{Remote, escaped, local};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
 use quarry_client::{File, OpenOptions};

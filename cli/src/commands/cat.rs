@@ -1,9 +1,9 @@
 //! `quarry cat`.
 
 use super::for_each;
-use crate::at::At;
 use crate::context::Context;
-use crate::path::Remote;
+use crate::parse::at::At;
+use crate::parse::path::Remote;
 use anyhow::Result;
 use std::ffi::OsString;
 use tokio::io::AsyncWriteExt;

@@ -2,10 +2,10 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::mode::{ModeChange, parse_mode};
-use crate::path::{Remote, escaped};
-use crate::size::umask;
-use crate::walk::walk;
+use crate::files::walk::walk;
+use crate::output::format::umask;
+use crate::parse::mode::{ModeChange, parse_mode};
+use crate::parse::path::{Remote, escaped};
 use anyhow::Result;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsString;

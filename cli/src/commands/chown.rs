@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::path::{Remote, escaped};
-use crate::walk::walk;
+use crate::error::Misuse;
+use crate::files::walk::walk;
+use crate::parse::path::{Remote, escaped};
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::ids::{Gid, Uid};

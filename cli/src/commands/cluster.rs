@@ -1,12 +1,12 @@
 //! `quarry cluster`.
 
-use crate::account;
-use crate::address::{Address, DATASERVER_PORT, METASERVER_PORT};
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::founding;
-use crate::path::json_object;
-use crate::server_folder::{
+use crate::error::Misuse;
+use crate::os::account;
+use crate::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
+use crate::parse::path::json_object;
+use crate::server::bootstrap;
+use crate::server::config_dir::{
     MetaserverFiles, make_empty, make_private, metaservers_toml, quoted, write,
 };
 use anyhow::{Result, bail};
@@ -56,10 +56,10 @@ struct Init {
     #[arg(long = "disk", value_name = "DIR", default_value = "disk-1")]
     disks: Vec<PathBuf>,
     /// Copies of every chunk [default: 3, or as many as there are dataservers]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(founding::REPLICAS))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(bootstrap::REPLICAS))]
     replicas: Option<u8>,
     /// Writes go on with so many copies [default: 2, or 1 with one copy]
-    #[arg(long, value_parser = clap::value_parser!(u8).range(founding::REPLICAS))]
+    #[arg(long, value_parser = clap::value_parser!(u8).range(bootstrap::REPLICAS))]
     min_members: Option<u8>,
     /// The admin's name [default: whoever runs this]
     #[arg(long, value_name = "NAME")]
@@ -91,10 +91,10 @@ impl Init {
         };
         let replicas = self
             .replicas
-            .unwrap_or_else(|| founding::usual_replicas(count));
+            .unwrap_or_else(|| bootstrap::usual_replicas(count));
         let min_members = self
             .min_members
-            .unwrap_or_else(|| founding::usual_min_members(replicas));
+            .unwrap_or_else(|| bootstrap::usual_min_members(replicas));
         let named = self
             .dataserver
             .iter()
@@ -109,7 +109,7 @@ impl Init {
             }
         }
 
-        let authority = founding::authority()?;
+        let authority = bootstrap::authority()?;
         let mut admin = account::caller(true);
         admin.name = self.admin.clone().unwrap_or(admin.name);
         let known: Vec<(ServerId, String)> = metaservers
@@ -117,12 +117,12 @@ impl Init {
             .map(|(id, address)| (*id, address.text()))
             .collect();
         // First: it refuses a name that can not be.
-        let client = founding::client_file(&authority, &admin.name, &known)?;
+        let client = bootstrap::client_file(&authority, &admin.name, &known)?;
         let seed = ClusterSeed {
             cluster: authority.cluster(),
             replicas,
             min_members,
-            pg_count: founding::pg_count(count * self.disks.len() as u32, replicas),
+            pg_count: bootstrap::pg_count(count * self.disks.len() as u32, replicas),
             dataservers: count,
             metaservers: known.clone(),
             users: vec![admin],
@@ -191,7 +191,7 @@ impl Init {
         let folder = self.dir.join(format!("dataserver-{server}"));
         make_private(&folder)?;
         let name = PeerName::dataserver(authority.cluster(), server);
-        founding::issue_server(authority, &name, &folder.join("identity.pem"))?;
+        bootstrap::issue_server(authority, &name, &folder.join("identity.pem"))?;
         let mut config = format!(
             "# A dataserver: quarry dataserver run --config dataserver.toml\n\
              # Relative paths start at this file's folder.\n\n\

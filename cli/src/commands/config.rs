@@ -2,7 +2,7 @@
 
 use super::{dataserver, metaserver};
 use crate::context::Context;
-use crate::path::json_object;
+use crate::parse::path::json_object;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use quarry_client::ClientFile;
@@ -95,16 +95,16 @@ pub fn check(path: &Path) -> Result<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::founding;
+    use crate::server::bootstrap;
     use quarry_common::ids::ServerId;
 
     #[test]
     fn a_client_file_is_good_only_with_an_identity_that_is_let_in() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("client.toml");
-        let authority = founding::authority().unwrap();
+        let authority = bootstrap::authority().unwrap();
         let metaservers = [(ServerId(1), "m:7410".to_owned())];
-        let mut file = founding::client_file(&authority, "anna", &metaservers).unwrap();
+        let mut file = bootstrap::client_file(&authority, "anna", &metaservers).unwrap();
         file.save(&path).unwrap();
         assert_eq!(check(&path).unwrap(), "client");
         file.identity.truncate(100);

@@ -1,12 +1,12 @@
 //! `quarry cp`.
 
-use crate::at::At;
 use crate::context::Context;
-use crate::copying::{self, Copying};
-use crate::failure::{Misuse, ends_all};
-use crate::path::Remote;
-use crate::size::umask;
-use crate::target::Target;
+use crate::error::{Misuse, ends_all};
+use crate::files::target::Target;
+use crate::files::transfer::{self, Copying};
+use crate::output::format::umask;
+use crate::parse::at::At;
+use crate::parse::path::Remote;
 use anyhow::Result;
 use quarry_client::{Client, Keep, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -72,7 +72,7 @@ impl Cp {
                 Ok(())
             })
             .await;
-        copying::finish(context, begun, done, "copied")
+        transfer::finish(context, begun, done, "copied")
     }
 
     async fn target(&self, client: &Client, from: &[Remote], to: &Remote) -> Result<Target> {

@@ -1,9 +1,9 @@
 //! `quarry disk`.
 
 use crate::context::Context;
-use crate::path::escaped;
-use crate::size::{grouped, human};
-use crate::table::Table;
+use crate::output::format::{grouped, human};
+use crate::output::table::Table;
+use crate::parse::path::escaped;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::limits::kept_from_clients;

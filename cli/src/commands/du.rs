@@ -2,11 +2,11 @@
 
 use super::for_each;
 use super::ls::JsonList;
-use crate::at::At;
 use crate::context::Context;
-use crate::path::{Remote, escaped, json_object};
-use crate::size::{counted, human};
-use crate::table::Table;
+use crate::output::format::{counted, human};
+use crate::output::table::Table;
+use crate::parse::at::At;
+use crate::parse::path::{Remote, escaped, json_object};
 use anyhow::Result;
 use quarry_client::Client;
 use serde_json::{Value, json};

@@ -1,10 +1,10 @@
 //! `quarry get`.
 
-use crate::at::At;
 use crate::context::Context;
-use crate::copying::{self, Copying};
-use crate::failure::Misuse;
-use crate::path::{Remote, escaped, local};
+use crate::error::Misuse;
+use crate::files::transfer::{self, Copying};
+use crate::parse::at::At;
+use crate::parse::path::{Remote, escaped, local};
 use anyhow::{Result, anyhow, bail};
 use quarry_client::{Client, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -78,7 +78,7 @@ impl Get {
                 Ok(())
             })
             .await;
-        copying::finish(context, begun, done, "fetched")
+        transfer::finish(context, begun, done, "fetched")
     }
 
     async fn standard_output(&self, client: &Client, remote: &[Remote]) -> Result<()> {

@@ -1,9 +1,9 @@
 //! `quarry ln`.
 
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::path::Remote;
-use crate::target::Target;
+use crate::error::Misuse;
+use crate::files::target::Target;
+use crate::parse::path::Remote;
 use anyhow::Result;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;

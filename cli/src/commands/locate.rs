@@ -1,9 +1,9 @@
 //! `quarry locate`.
 
-use crate::at::At;
 use crate::context::Context;
-use crate::path::{Remote, json_object};
-use crate::table::Table;
+use crate::output::table::Table;
+use crate::parse::at::At;
+use crate::parse::path::{Remote, json_object};
 use anyhow::Result;
 use quarry_client::{Located, Place, ReplicaAt};
 use quarry_common::wire::data::ReplicaState;

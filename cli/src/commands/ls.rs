@@ -1,11 +1,11 @@
 //! `quarry ls`.
 
 use super::for_each;
-use crate::at::At;
 use crate::context::Context;
-use crate::failure::{Failures, Reported};
-use crate::path::{Remote, escaped, join, json_object};
-use crate::size::{human, kind_word, local, mode_text, rfc3339};
+use crate::error::{Failures, Reported};
+use crate::output::format::{human, kind_word, local, mode_text, rfc3339};
+use crate::parse::at::At;
+use crate::parse::path::{Remote, escaped, join, json_object};
 use anyhow::Result;
 use quarry_client::Client;
 use quarry_common::Code;

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::mode::{ModeChange, parse_mode};
-use crate::path::Remote;
-use crate::size::{new_mode, umask};
+use crate::output::format::{new_mode, umask};
+use crate::parse::mode::{ModeChange, parse_mode};
+use crate::parse::path::Remote;
 use anyhow::Result;
 use std::ffi::OsString;
 

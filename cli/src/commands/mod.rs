@@ -44,14 +44,14 @@ pub mod user;
 pub mod xattr;
 
 use crate::context::Context;
-use crate::failure::{Failures, ends_all};
-use crate::path::Remote;
+use crate::error::{Failures, ends_all};
+use crate::parse::path::Remote;
 use anyhow::Result;
 
 /// Does something to each of several paths; one that fails is reported and the others go on.
 ///
 /// # Errors
-/// [`crate::failure::Reported`] if any failed; the one error itself if there was one path only.
+/// [`crate::error::Reported`] if any failed; the one error itself if there was one path only.
 pub async fn for_each(
     context: &Context,
     paths: &[Remote],

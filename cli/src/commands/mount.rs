@@ -1,10 +1,10 @@
 //! `quarry mount`.
 
 use crate::args::END_WAIT;
-use crate::background::{self, Log};
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::leaderless::or_leaderless;
+use crate::context::no_leader::or_leaderless;
+use crate::error::Misuse;
+use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
 use quarry_client::ClientFile;
 use quarry_mount::{CacheDir, MountOptions, Source, check_mountpoint, mount, remount};
@@ -96,7 +96,7 @@ impl Mount {
             eprintln!("quarry: mount: {note}");
         }
         if !self.foreground && !self.detached {
-            return background::start(&mut self.detached(&plan, &place)?);
+            return daemon::start(&mut self.detached(&plan, &place)?);
         }
         let usual = tracing::level_filters::LevelFilter::WARN;
         quarry_common::telemetry::init_from(false, usual);
@@ -153,7 +153,7 @@ impl Mount {
 
     /// The command of the process in the background: it has no folder, and no environment to find anything by.
     fn detached(&self, plan: &Plan, place: &Path) -> Result<Command> {
-        let mut command = background::this_program()?;
+        let mut command = daemon::this_program()?;
         command.args(["mount", "--detached", "--cluster"]);
         command.arg(std::path::absolute(&plan.found.0)?);
         command.arg("--source").arg(&plan.source);
@@ -220,10 +220,10 @@ impl Mount {
         });
         let mounted = tokio::select! {
             mounted = or_leaderless(&file, mounting) => mounted?,
-            () = &mut stopped => return Err(crate::failure::Interrupted.into()),
+            () = &mut stopped => return Err(crate::error::Interrupted.into()),
         };
         match log {
-            Some(log) => background::detach(log)?,
+            Some(log) => daemon::detach(log)?,
             None if context.json => {}
             None => context.print(&format!(
                 "{} is ready; Ctrl-C umounts it\n",

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::path::Remote;
-use crate::target::Target;
+use crate::error::Misuse;
+use crate::files::target::Target;
+use crate::parse::path::Remote;
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::wire::meta::{Expectation, FileKind, Op, RenameMode, Resolved};

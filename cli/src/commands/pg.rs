@@ -1,7 +1,7 @@
 //! `quarry pg`.
 
 use crate::context::Context;
-use crate::table::Table;
+use crate::output::table::Table;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::ids::{DiskId, PoolId};

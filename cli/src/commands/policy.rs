@@ -1,9 +1,9 @@
 //! `quarry policy`.
 
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::path::{Remote, json_object};
-use crate::size::exactly;
+use crate::error::Misuse;
+use crate::output::format::exactly;
+use crate::parse::path::{Remote, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;

@@ -1,12 +1,12 @@
 //! `quarry put`.
 
 use crate::context::Context;
-use crate::copying::{self, Copying};
-use crate::failure::Misuse;
-use crate::input::standard_input;
-use crate::path::{Remote, escaped, local as local_path};
-use crate::size::new_mode;
-use crate::target::{Target, lstat_if_there, stat_if_there};
+use crate::error::Misuse;
+use crate::files::target::{Target, lstat_if_there, stat_if_there};
+use crate::files::transfer::{self, Copying};
+use crate::os::stdin::standard_input;
+use crate::output::format::new_mode;
+use crate::parse::path::{Remote, escaped, local as local_path};
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::{Client, PublishOptions, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -91,7 +91,7 @@ impl Put {
                 }
             })
             .await;
-        copying::finish(context, begun, done, "stored")
+        transfer::finish(context, begun, done, "stored")
     }
 
     fn options(&self) -> TreeOptions {

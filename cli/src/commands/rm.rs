@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::failure::{Failures, Misuse};
-use crate::path::Remote;
-use crate::target::lstat_if_there;
+use crate::error::{Failures, Misuse};
+use crate::files::target::lstat_if_there;
+use crate::parse::path::Remote;
 use anyhow::{Result, bail};
 use quarry_common::Error;
 use quarry_common::wire::meta::FileKind;

@@ -2,7 +2,7 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::path::Remote;
+use crate::parse::path::Remote;
 use anyhow::{Result, bail};
 use std::ffi::OsString;
 

@@ -1,10 +1,10 @@
 //! `quarry schedule`.
 
 use crate::context::Context;
-use crate::failure::Misuse;
-use crate::path::{Remote, escaped, json_object};
-use crate::size::{exactly, local, rfc3339};
-use crate::table::Table;
+use crate::error::Misuse;
+use crate::output::format::{exactly, local, rfc3339};
+use crate::output::table::Table;
+use crate::parse::path::{Remote, escaped, json_object};
 use anyhow::{Result, anyhow, bail};
 use clap::Subcommand;
 use quarry_client::Client;

@@ -2,10 +2,10 @@
 
 use super::for_each;
 use super::ls::{JsonList, attr_json};
-use crate::at::At;
 use crate::context::Context;
-use crate::path::{Remote, escaped};
-use crate::size::{kind_word, mode_text, rfc3339};
+use crate::output::format::{kind_word, mode_text, rfc3339};
+use crate::parse::at::At;
+use crate::parse::path::{Remote, escaped};
 use anyhow::Result;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsString;

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::path::Remote;
-use crate::size::{new_mode, parse_size};
-use crate::target::stat_if_there;
+use crate::files::target::stat_if_there;
+use crate::output::format::{new_mode, parse_size};
+use crate::parse::path::Remote;
 use anyhow::{Result, bail};
 use quarry_common::wire::meta::{FileKind, SetAttr};
 use std::ffi::OsString;

@@ -3,11 +3,11 @@
 use super::for_each;
 use super::ls::{JsonList, attr_json};
 use crate::context::Context;
-use crate::failure::{Failures, Misuse};
-use crate::path::{Remote, escaped, join, json_object};
-use crate::size::{counted, human, kind_letter, local, rfc3339};
-use crate::table::Table;
-use crate::walk::walk;
+use crate::error::{Failures, Misuse};
+use crate::files::walk::walk;
+use crate::output::format::{counted, human, kind_letter, local, rfc3339};
+use crate::output::table::Table;
+use crate::parse::path::{Remote, escaped, join, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -76,7 +76,8 @@ impl Undelete {
                     let target = match &to {
                         None => path.clone(),
                         Some(to) => {
-                            let into = crate::target::Target::find(client, to, false).await?;
+                            let into =
+                                crate::files::target::Target::find(client, to, false).await?;
                             into.path_of(path.name().unwrap_or_default())
                         }
                     };

@@ -1,7 +1,7 @@
 //! `quarry user`.
 
 use crate::context::Context;
-use crate::table::Table;
+use crate::output::table::Table;
 use anyhow::{Context as _, Result, anyhow};
 use clap::Subcommand;
 use quarry_client::{Client, ClientFile};
@@ -172,7 +172,7 @@ impl Drop for Place {
 /// from 1000 on that is free.
 fn free_uid(users: &[Account], name: &str) -> Uid {
     let taken = |uid: Uid| users.iter().any(|user| user.uid == uid);
-    if let Some(uid) = crate::account::uid_of(name).filter(|uid| !taken(*uid)) {
+    if let Some(uid) = crate::os::account::uid_of(name).filter(|uid| !taken(*uid)) {
         return uid;
     }
     let mut uid = Uid(FIRST_UID);

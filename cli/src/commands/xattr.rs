@@ -1,8 +1,8 @@
 //! `quarry xattr`.
 
-use crate::at::At;
 use crate::context::Context;
-use crate::path::{Remote, json_object};
+use crate::parse::at::At;
+use crate::parse::path::{Remote, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::wire::meta::XattrMode;

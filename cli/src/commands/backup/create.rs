@@ -1,12 +1,12 @@
 //! `quarry backup create`.
 
 use super::place::{Password, Target};
-use crate::at::wanted;
 use crate::context::Context;
-use crate::failure::Incomplete;
-use crate::path::{Remote, escaped, json_object};
-use crate::progress::Shown;
-use crate::size::{counted, human, rfc3339};
+use crate::error::Incomplete;
+use crate::output::format::{counted, human, rfc3339};
+use crate::output::progress::Shown;
+use crate::parse::at::wanted;
+use crate::parse::path::{Remote, escaped, json_object};
 use anyhow::Result;
 use quarry_backup::create::create;
 use quarry_backup::format::ids::BackupId;

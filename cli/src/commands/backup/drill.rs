@@ -2,10 +2,10 @@
 
 use super::place::{Password, Target};
 use crate::context::Context;
-use crate::failure::{Reported, report_one};
-use crate::path::{escaped, json_object};
-use crate::progress::Shown;
-use crate::size::counted;
+use crate::error::{Reported, report_one};
+use crate::output::format::counted;
+use crate::output::progress::Shown;
+use crate::parse::path::{escaped, json_object};
 use anyhow::{Result, anyhow};
 use quarry_backup::drill::{Drilled, drill};
 use quarry_client::{Client, ClientFile, Progress};

@@ -2,7 +2,7 @@
 
 use super::place::{Password, Target};
 use crate::context::Context;
-use crate::failure::Misuse;
+use crate::error::Misuse;
 use anyhow::{Context as _, Result};
 use quarry_backup::format::ids::to_hex;
 use quarry_backup::repository::Repository;

@@ -2,8 +2,8 @@
 
 use super::prompt::ask;
 use crate::context::{Context, connect, interruptible};
-use crate::failure::Misuse;
-use crate::path::escaped;
+use crate::error::Misuse;
+use crate::parse::path::escaped;
 use anyhow::{Context as _, Result, anyhow};
 use quarry_backup::format::ids::{BackupId, is_beginning};
 use quarry_backup::format::manifest::Manifest;
@@ -203,7 +203,7 @@ impl Target {
     /// Does something with the store behind a target.
     ///
     /// # Errors
-    /// Those of `body`, naming the target; [`crate::failure::Interrupted`].
+    /// Those of `body`, naming the target; [`crate::error::Interrupted`].
     pub async fn with_store<T>(
         &self,
         context: &Context,

@@ -1,6 +1,6 @@
 //! Asking a person for a password.
 
-use crate::failure::Interrupted;
+use crate::error::Interrupted;
 use quarry_common::{Code, Error, Result};
 use rustix::io::Errno;
 use rustix::termios::{

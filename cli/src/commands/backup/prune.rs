@@ -2,8 +2,8 @@
 
 use super::place::{Password, Target};
 use crate::context::Context;
-use crate::path::Remote;
-use crate::size::{counted, human};
+use crate::output::format::{counted, human};
+use crate::parse::path::Remote;
 use anyhow::Result;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;

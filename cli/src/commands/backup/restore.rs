@@ -2,9 +2,9 @@
 
 use super::place::{Password, Target, other_cluster};
 use crate::context::Context;
-use crate::failure::{Misuse, Reported, report_one};
-use crate::path::{Remote, escaped, local};
-use crate::progress::Shown;
+use crate::error::{Misuse, Reported, report_one};
+use crate::output::progress::Shown;
+use crate::parse::path::{Remote, escaped, local};
 use anyhow::{Result, anyhow};
 use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::repository::Repository;

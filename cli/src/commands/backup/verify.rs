@@ -2,10 +2,10 @@
 
 use super::place::{Password, Target};
 use crate::context::Context;
-use crate::failure::Reported;
-use crate::path::{escaped, json_object};
-use crate::progress::Shown;
-use crate::size::{counted, human};
+use crate::error::Reported;
+use crate::output::format::{counted, human};
+use crate::output::progress::Shown;
+use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
 use quarry_backup::verify::{Verified, verify};
 use quarry_client::Progress;

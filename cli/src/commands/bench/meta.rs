@@ -2,8 +2,8 @@
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, Callers, Clients};
-use crate::path::join;
-use crate::size::counted;
+use crate::output::format::counted;
+use crate::parse::path::join;
 use anyhow::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Op, RenameMode};

@@ -9,7 +9,7 @@ mod small;
 mod stream;
 
 use crate::context::{Context, interruptible};
-use crate::size::{counted, parse_size};
+use crate::output::format::{counted, parse_size};
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use cpu::Processes;
@@ -80,7 +80,7 @@ impl Bench {
         .await;
         let closed = client.close().await;
         let report = measured?;
-        removed.with_context(|| format!("{} is left", crate::path::escaped(&dir)))?;
+        removed.with_context(|| format!("{} is left", crate::parse::path::escaped(&dir)))?;
         closed?;
         match context.json {
             true => context.print_json(&report.json()),

@@ -2,8 +2,8 @@
 
 use super::cpu::Spent;
 use super::drive::Latencies;
-use crate::size::grouped;
-use crate::table::Table;
+use crate::output::format::grouped;
+use crate::output::table::Table;
 use serde_json::{Value, json};
 use std::time::Duration;
 

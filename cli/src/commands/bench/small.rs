@@ -2,8 +2,8 @@
 
 use super::report::{Report, Work};
 use super::{Bed, Callers, parse_positive};
-use crate::path::join;
-use crate::size::{counted, human};
+use crate::output::format::{counted, human};
+use crate::parse::path::join;
 use anyhow::{Result, ensure};
 use quarry_client::PublishOptions;
 use std::sync::Arc;

@@ -2,8 +2,8 @@
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, parse_positive};
-use crate::path::join;
-use crate::size::{counted, human};
+use crate::output::format::{counted, human};
+use crate::parse::path::join;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
 use quarry_client::{Client, Options, PublishOptions};

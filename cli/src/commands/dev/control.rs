@@ -3,7 +3,7 @@
 //!
 //! A connection carries one request and its reply, each a line of JSON.
 
-use super::home::Home;
+use super::directory::Home;
 use super::servers::{Action, Seen};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};

@@ -1,8 +1,8 @@
 //! `quarry dev`: a whole cluster on this machine, in one process or in one each.
 
-mod act;
+mod actions;
 mod control;
-mod home;
+mod directory;
 mod lock;
 mod processes;
 mod run;
@@ -10,10 +10,10 @@ mod servers;
 mod stop;
 
 use crate::context::Context;
-use crate::failure::Misuse;
+use crate::error::Misuse;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use home::Home;
+use directory::Home;
 use std::path::PathBuf;
 
 /// Run a whole cluster on this machine, for trying, developing and breaking
@@ -137,7 +137,7 @@ impl Dev {
             }
             None => {
                 let home = self.start.place.home()?;
-                let wanted = home::Wanted {
+                let wanted = directory::Wanted {
                     metaservers: self.start.metaservers,
                     dataservers: self.start.dataservers,
                     disks: self.start.disks,
@@ -157,7 +157,7 @@ impl Dev {
 
 impl Named {
     fn act(&self, context: &Context, action: servers::Action, replaced: &[PathBuf]) -> Result<()> {
-        act::act(context, &self.place.home()?, action, &self.server, replaced)
+        actions::act(context, &self.place.home()?, action, &self.server, replaced)
     }
 }
 

@@ -2,10 +2,10 @@
 //! signals them, reports those that end by themselves, and takes all with it when it ends, however it ends.
 
 use super::control::{self, Call, Reply, Request};
-use super::home::{Home, Plan};
+use super::directory::{Home, Plan};
 use super::run::{log_end, log_len, wait_until_ready};
 use super::servers::{Action, Seen, Server, State};
-use crate::failure::{Interrupted, text};
+use crate::error::{Interrupted, text};
 use crate::server::Stopped;
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::ClientFile;
@@ -483,7 +483,7 @@ fn write(path: &Path, settings: &impl Serialize) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::home::Wanted;
+    use super::super::directory::Wanted;
     use super::*;
     use crate::commands::{dataserver, metaserver};
 

@@ -1,14 +1,14 @@
 //! Starting a development cluster, in the foreground or detached.
 
 use super::control::{Request, ask};
-use super::home::{Home, Plan, Wanted};
+use super::directory::{Home, Plan, Wanted};
 use super::lock::{Holder, Lock, holder};
 use super::processes;
 use crate::commands::metaserver::Begun;
 use crate::context::Context;
-use crate::failure::Interrupted;
+use crate::error::Interrupted;
+use crate::output::format::counted;
 use crate::server::{self, Stopped};
-use crate::size::counted;
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::wire::meta::{Serves, Status};

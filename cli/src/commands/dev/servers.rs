@@ -1,7 +1,7 @@
 //! The servers of a development cluster: their names, how each is, and what can be done to it.
 
-use super::home::{Home, Plan};
-use crate::table::Table;
+use super::directory::{Home, Plan};
+use crate::output::table::Table;
 use quarry_common::ids::ServerId;
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -1,13 +1,13 @@
 //! `quarry dev stop` and `quarry dev status`.
 
 use super::control::{Reply, Request, ask};
-use super::home::Home;
+use super::directory::Home;
 use super::lock::{Holder, end_holder, holder};
 use super::servers::{self, Seen, Server, State};
 use crate::commands::status;
 use crate::context::Context;
-use crate::failure::Reported;
-use crate::leaderless::{Leaderless, or_leaderless, shown};
+use crate::context::no_leader::{Leaderless, or_leaderless, shown};
+use crate::error::Reported;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::wire::meta::MetaserverStatus;

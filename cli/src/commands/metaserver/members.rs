@@ -1,11 +1,11 @@
 //! `quarry metaserver add`, `remove` and `status`.
 
-use crate::address::{Address, METASERVER_PORT};
 use crate::commands::status::role;
 use crate::context::Context;
-use crate::leaderless::shown;
-use crate::server_folder::{MetaserverFiles, metaservers_toml};
-use crate::table::Table;
+use crate::context::no_leader::shown;
+use crate::output::table::Table;
+use crate::parse::address::{Address, METASERVER_PORT};
+use crate::server::config_dir::{MetaserverFiles, metaservers_toml};
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::ids::ServerId;

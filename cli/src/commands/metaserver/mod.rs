@@ -1,10 +1,10 @@
 //! `quarry metaserver`.
 
-mod begun;
+mod bootstrap_marker;
 mod members;
 mod run;
 
-pub use begun::Begun;
+pub use bootstrap_marker::Begun;
 pub use run::Run;
 
 use crate::context::Context;

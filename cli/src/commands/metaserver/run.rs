@@ -1,6 +1,6 @@
 //! `quarry metaserver run`.
 
-use super::begun::Begun;
+use super::bootstrap_marker::Begun;
 use crate::server;
 use anyhow::{Context as _, Result};
 use quarry_common::config::ConfigFile;
@@ -250,7 +250,7 @@ mod tests {
         let at = |name: &str| folder.path().join(name);
         let (now, hour) = (SystemTime::now(), Duration::from_secs(3_600));
         let authority = Authority::create(ClusterId([1; 16]), now - 48 * hour).unwrap();
-        crate::founding::save_authority(&authority, &at("a")).unwrap();
+        crate::server::bootstrap::save_authority(&authority, &at("a")).unwrap();
         let name = PeerName::metaserver(authority.cluster(), ServerId(1));
         for (valid, good) in [(72 * hour, true), (24 * hour, false)] {
             let identity = authority.issue(&name, valid, now - 47 * hour).unwrap();

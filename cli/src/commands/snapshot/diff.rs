@@ -1,10 +1,10 @@
 //! `quarry snapshot diff`.
 
-use crate::at::wanted;
 use crate::commands::ls::{JsonList, attr_json};
 use crate::context::Context;
-use crate::path::{Remote, json_object};
-use crate::size::{human, kind_letter};
+use crate::output::format::{human, kind_letter};
+use crate::parse::at::wanted;
+use crate::parse::path::{Remote, json_object};
 use anyhow::Result;
 use quarry_client::{Change, Client, Difference};
 use quarry_common::wire::meta::{Attr, FileKind};

@@ -3,11 +3,11 @@
 mod diff;
 mod restore;
 
-use crate::at::until;
 use crate::context::Context;
-use crate::path::{Remote, json_object};
-use crate::size::{human, local, rfc3339};
-use crate::table::Table;
+use crate::output::format::{human, local, rfc3339};
+use crate::output::table::Table;
+use crate::parse::at::until;
+use crate::parse::path::{Remote, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -212,7 +212,7 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
     let mut table = Table::new(&["name", "taken", "size", "files", ""], &[2, 3]);
     for one in &all {
         table.row(vec![
-            crate::path::escaped(&one.name),
+            crate::parse::path::escaped(&one.name),
             local(one.taken_at()),
             human(one.bytes),
             one.files.to_string(),

@@ -1,10 +1,10 @@
 //! `quarry snapshot restore`.
 
-use crate::at::wanted;
 use crate::context::Context;
-use crate::copying::{self, Copying};
-use crate::failure::Misuse;
-use crate::path::{Remote, escaped};
+use crate::error::Misuse;
+use crate::files::transfer::{self, Copying};
+use crate::parse::at::wanted;
+use crate::parse::path::{Remote, escaped};
 use anyhow::{Result, anyhow};
 use quarry_client::{Client, Replaced, TreeOptions};
 use std::ffi::OsString;
@@ -56,14 +56,17 @@ impl Restore {
                     // Nothing is made for what does not exist.
                     then.lstat(from.trimmed()).await?;
                     client
-                        .mkdir_all(into.trimmed(), crate::size::new_mode(0o777))
+                        .mkdir_all(into.trimmed(), crate::output::format::new_mode(0o777))
                         .await?;
                     let name = match from.name() {
                         Some(name) => name,
                         None => &snapshot.name,
                     };
                     let to = into.join(name);
-                    if crate::target::lstat_if_there(client, &to).await?.is_some() {
+                    if crate::files::target::lstat_if_there(client, &to)
+                        .await?
+                        .is_some()
+                    {
                         return Err(anyhow!(
                             "{}: is there already: it is left as it is",
                             to.shown()
@@ -84,7 +87,7 @@ impl Restore {
             Ok(found) => (Ok(()), Some(found)),
             Err(error) => (Err(error), None),
         };
-        copying::finish(context, begun, done, "restored")?;
+        transfer::finish(context, begun, done, "restored")?;
         let replaced = found.and_then(|(_, replaced)| replaced);
         if let Some(Replaced::Kept(path)) = &replaced {
             eprintln!(

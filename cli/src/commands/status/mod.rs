@@ -1,13 +1,13 @@
 //! `quarry status`.
 
-mod show;
+mod render;
 mod summary;
 #[cfg(test)]
 pub mod tests;
 
+use crate::context::no_leader::{Leaderless, or_leaderless};
 use crate::context::{Context, connect, interruptible};
-use crate::failure::{Interrupted, Reported};
-use crate::leaderless::{Leaderless, or_leaderless};
+use crate::error::{Interrupted, Reported};
 use anyhow::Result;
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::wire::meta::{MetaserverStatus, Status as Report};
@@ -131,7 +131,7 @@ impl Seen {
 
 /// The screen.
 pub fn text(seen: &Seen) -> String {
-    show::text(&Summary::of(seen))
+    render::text(&Summary::of(seen))
 }
 
 /// The same for programs.

@@ -2,7 +2,7 @@
 
 use super::Seen;
 use crate::commands::disk::{disks, is_replaced, room, used};
-use crate::size::{counted, grouped, human};
+use crate::output::format::{counted, grouped, human};
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::{DiskState, Pool};

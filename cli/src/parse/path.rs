@@ -1,6 +1,6 @@
 //! Paths of the cluster as they are typed and shown: absolute, bytes.
 
-use crate::failure::Misuse;
+use crate::error::Misuse;
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,6 +1,6 @@
 //! A command that goes on in the background: started as a process of its own, which says when it is ready.
 
-use crate::failure::Reported;
+use crate::error::Reported;
 use anyhow::{Context as _, Result, bail};
 use std::fs::File;
 use std::io::{BufRead, BufReader, PipeReader, Write};

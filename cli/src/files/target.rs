@@ -1,7 +1,7 @@
 //! Where a copy, a move or an upload goes: onto a name, or into a directory, as `cp` decides it.
 
-use crate::failure::Misuse;
-use crate::path::Remote;
+use crate::error::Misuse;
+use crate::parse::path::Remote;
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::Code;

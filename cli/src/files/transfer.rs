@@ -1,9 +1,9 @@
 //! One put, get or cp as its user sees it: a bar, each failure when it happens, the figures at the end.
 
 use crate::context::Context;
-use crate::failure::{Interrupted, Reported, report_one};
-use crate::path::escaped;
-use crate::progress::Shown;
+use crate::error::{Interrupted, Reported, report_one};
+use crate::output::progress::Shown;
+use crate::parse::path::escaped;
 use anyhow::Result;
 use quarry_client::{Progress, Told, Transfer, TreeOptions};
 use std::os::unix::ffi::OsStrExt;

@@ -1,6 +1,6 @@
 //! What is told where no metaserver leads: soon, and of each of them whether it answers.
 
-use crate::table::Table;
+use crate::output::table::Table;
 use anyhow::Result;
 use quarry_client::{Asked, ClientFile, RollCall, Says};
 use serde_json::{Value, json};
@@ -80,9 +80,7 @@ pub fn shown(context: &crate::context::Context, error: anyhow::Error) -> anyhow:
         true => context.print_json(&nobody.json()),
         false => context.print(&nobody.text()),
     };
-    shown
-        .err()
-        .unwrap_or_else(|| crate::failure::Reported.into())
+    shown.err().unwrap_or_else(|| crate::error::Reported.into())
 }
 
 impl Leaderless {

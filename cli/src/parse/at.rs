@@ -1,7 +1,7 @@
 //! Which state a command reads: the present, or a snapshot that `--at` or `.snapshot` in a path names.
 
-use crate::failure::Misuse;
-use crate::path::{Remote, escaped};
+use crate::error::Misuse;
+use crate::parse::path::{Remote, escaped};
 use anyhow::Result;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -115,7 +115,7 @@ mod tests {
         let now: ZonedDateTime = "2026-11-20T12:00:00+01:00[Europe/Berlin]".parse().unwrap();
         let at = |text: &str| {
             let found = time(text, &now)?;
-            Some(crate::size::rfc3339(found))
+            Some(crate::output::format::rfc3339(found))
         };
         for (text, expected) in [
             ("2026-11-20T10:00", Some("2026-11-20T09:00:00Z")),

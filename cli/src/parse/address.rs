@@ -1,6 +1,6 @@
 //! Where a server is reached.
 
-use crate::failure::Misuse;
+use crate::error::Misuse;
 use anyhow::Result;
 use quarry_common::config::values;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};

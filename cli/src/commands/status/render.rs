@@ -1,8 +1,8 @@
 //! A [`Summary`] as a screen.
 
 use super::summary::{InPool, Rebuild, Server, State, Summary};
-use crate::size::{counted, human};
-use crate::table::Table;
+use crate::output::format::{counted, human};
+use crate::output::table::Table;
 use indicatif::HumanDuration;
 use std::fmt::Write;
 use std::time::Duration;

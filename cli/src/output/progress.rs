@@ -1,7 +1,7 @@
 //! What a person sees of a transfer: a bar with bytes, files, rate and time left on a terminal,
 //! nothing in a pipe; and the figures at the end.
 
-use crate::size::{counted, human};
+use crate::output::format::{counted, human};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quarry_client::Progress;
 use std::io::IsTerminal;

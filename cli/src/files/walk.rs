@@ -1,8 +1,8 @@
 //! Everything below a directory of the cluster.
 
 use crate::context::Context;
-use crate::failure::Failures;
-use crate::path::{escaped, join};
+use crate::error::Failures;
+use crate::parse::path::{escaped, join};
 use anyhow::Result;
 use quarry_client::Client;
 use quarry_common::ids::InodeId;
@@ -13,7 +13,7 @@ use quarry_common::wire::meta::{Attr, FileKind};
 /// its name by then. What fails is reported, and the rest goes on.
 ///
 /// # Errors
-/// [`crate::failure::Reported`] if anything failed.
+/// [`crate::error::Reported`] if anything failed.
 pub async fn walk(
     context: &Context,
     client: &Client,

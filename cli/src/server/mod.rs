@@ -1,5 +1,8 @@
 //! What the commands that run servers share: settings, the runtime, the end.
 
+pub mod bootstrap;
+pub mod config_dir;
+
 use anyhow::Result;
 use quarry_common::config::ConfigFile;
 use quarry_common::identity::{Identity, Role};

@@ -1,7 +1,7 @@
 //! `quarry dev kill`, `pause`, `resume` and `start`.
 
 use super::control::{Reply, Request, ask};
-use super::home::Home;
+use super::directory::Home;
 use super::lock::{Holder, holder};
 use super::run::log_end;
 use super::servers::{Action, Seen, State};

@@ -1,6 +1,6 @@
 //! Folders with all that a server is started with, to be copied to its machine.
 
-use crate::address::Address;
+use crate::parse::address::Address;
 use anyhow::{Context as _, Result, bail};
 use quarry_common::durable;
 use quarry_common::ids::ServerId;

@@ -1,11 +1,11 @@
 //! The directory of a development cluster: what is in it, and what it is made of.
 
-use crate::account;
-use crate::failure::Misuse;
-use crate::founding;
-use crate::path::escaped;
+use crate::error::Misuse;
+use crate::os::account;
+use crate::output::format::counted;
+use crate::parse::path::escaped;
+use crate::server::bootstrap;
 use crate::server::load_identity;
-use crate::size::counted;
 use anyhow::{Context as _, Result, bail};
 use quarry_client::ClientFile;
 use quarry_common::durable;
@@ -280,7 +280,7 @@ impl Home {
         let metaservers = wanted.metaservers.unwrap_or(METASERVERS) as usize;
         let mut metaserver_ports = free_ports(metaservers + dataservers as usize)?;
         let dataserver_ports = metaserver_ports.split_off(metaservers);
-        let authority = founding::authority()?;
+        let authority = bootstrap::authority()?;
         let plan = Plan {
             cluster: authority.cluster().to_string(),
             dataservers,
@@ -289,18 +289,18 @@ impl Home {
             dataserver_ports,
             admin: account::caller(true).name,
         };
-        founding::save_authority(&authority, &self.authority_path())?;
+        bootstrap::save_authority(&authority, &self.authority_path())?;
         for (server, _) in plan.metaservers() {
             let dir = self.metaserver_dir(server);
             std::fs::create_dir_all(&dir)?;
             let name = PeerName::metaserver(authority.cluster(), server);
-            founding::issue_server(&authority, &name, &dir.join("identity.pem"))?;
+            bootstrap::issue_server(&authority, &name, &dir.join("identity.pem"))?;
         }
         for server in plan.servers() {
             let dir = self.dataserver_dir(server);
             std::fs::create_dir_all(&dir)?;
             let name = PeerName::dataserver(authority.cluster(), server);
-            founding::issue_server(&authority, &name, &dir.join("identity.pem"))?;
+            bootstrap::issue_server(&authority, &name, &dir.join("identity.pem"))?;
         }
         self.write_client_file(&authority, &plan)?;
         let text = toml::to_string(&plan)?;
@@ -316,7 +316,7 @@ impl Home {
     }
 
     fn write_client_file(&self, authority: &Authority, plan: &Plan) -> Result<()> {
-        let file = founding::client_file(authority, &plan.admin, &plan.metaservers())?;
+        let file = bootstrap::client_file(authority, &plan.admin, &plan.metaservers())?;
         Ok(file.save(&self.client_file())?)
     }
 
@@ -448,7 +448,7 @@ impl Plan {
 
     /// What the cluster begins with.
     pub fn seed(&self, authority: &Authority) -> ClusterSeed {
-        let replicas = founding::usual_replicas(self.dataservers);
+        let replicas = bootstrap::usual_replicas(self.dataservers);
         let admin = User {
             name: self.admin.clone(),
             ..account::caller(true)
@@ -456,8 +456,8 @@ impl Plan {
         ClusterSeed {
             cluster: authority.cluster(),
             replicas,
-            min_members: founding::usual_min_members(replicas),
-            pg_count: founding::pg_count(self.dataservers * self.disks, replicas),
+            min_members: bootstrap::usual_min_members(replicas),
+            pg_count: bootstrap::pg_count(self.dataservers * self.disks, replicas),
             dataservers: self.dataservers,
             metaservers: self.metaservers(),
             users: vec![admin],
@@ -492,7 +492,7 @@ fn renewed(authority: &Authority, name: &PeerName, path: &Path) -> Result<Arc<Id
     if lasts(&identity, SERVER_VALID) {
         return Ok(identity);
     }
-    founding::issue_server(authority, name, path)?;
+    bootstrap::issue_server(authority, name, path)?;
     load_identity(path)
 }
 

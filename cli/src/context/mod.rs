@@ -1,8 +1,10 @@
 //! What every command gets: the global flags, the way to the cluster, the way out.
 
-use crate::failure::Interrupted;
-use crate::leaderless::or_leaderless;
-use crate::path::escaped;
+pub mod no_leader;
+
+use crate::context::no_leader::or_leaderless;
+use crate::error::Interrupted;
+use crate::parse::path::escaped;
 use anyhow::Result;
 use quarry_client::{Client, ClientFile, Options};
 use std::borrow::Cow;
@@ -59,7 +61,7 @@ impl Context {
     /// The same for what shows how the cluster is: that nobody can lead it is told after seconds.
     ///
     /// # Errors
-    /// As [`Context::with_client`]; [`Leaderless`](crate::leaderless::Leaderless).
+    /// As [`Context::with_client`]; [`Leaderless`](crate::context::no_leader::Leaderless).
     pub async fn ask<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         let file = found.1.clone();

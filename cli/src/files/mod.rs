@@ -1,0 +1,5 @@
+//! Code shared by the file commands: destination lookup, tree traversal and transfer reporting.
+
+pub mod target;
+pub mod transfer;
+pub mod walk;

@@ -1,0 +1,8 @@
+//! The local operating system: accounts, standard input, background processes and mount(8).
+
+pub mod account;
+#[cfg(feature = "mount")]
+pub mod daemon;
+#[cfg(feature = "mount")]
+pub mod mount_helper;
+pub mod stdin;
