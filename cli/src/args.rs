@@ -1,7 +1,7 @@
 //! The words of the command line.
 
 use crate::commands;
-use crate::context::Context;
+use crate::context::{Context, runtime};
 use crate::error;
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
@@ -9,7 +9,6 @@ use clap::{Parser, Subcommand};
 use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 /// Quarry, a distributed file system.
 ///
@@ -95,7 +94,7 @@ macro_rules! dispatch {
             Command::Mount(args) => { let $context = $context("mount"); finish(&$context, args.run(&$context)) }
             #[cfg(feature = "mount")]
             Command::Umount(args) => { let $context = $context("umount"); finish(&$context, args.run(&$context)) }
-            $(Command::$variant(args) => { let $context = $context($word); finish(&$context, client(args.run(&$context))) })*
+            $(Command::$variant(args) => { let $context = $context($word); finish(&$context, runtime::run_client(args.run(&$context))) })*
         }
     };
 }
@@ -159,25 +158,6 @@ fn refused_variable(said: &clap::Error) -> Option<String> {
     let variable = format!("QUARRY_{name}");
     let is_flag = std::env::args_os().any(|word| word.to_string_lossy().starts_with(flag));
     (!is_flag && std::env::var_os(&variable).is_some()).then_some(variable)
-}
-
-/// A disk that hangs, or a pipe that nobody reads, keeps a command no longer.
-pub const END_WAIT: Duration = Duration::from_secs(2);
-
-/// Runs a command that only talks to a cluster. Logs only what a person must see, unless
-/// `QUARRY_LOG` says otherwise.
-///
-/// # Errors
-/// Those of the command.
-pub fn client(work: impl Future<Output = Result<()>>) -> Result<()> {
-    quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .enable_all()
-        .build()?;
-    let done = runtime.block_on(work);
-    // What was interrupted takes its temporary files with it, also those that a thread just writes to.
-    runtime.shutdown_timeout(END_WAIT);
-    done
 }
 
 fn finish(context: &Context, done: Result<()>) -> ExitCode {

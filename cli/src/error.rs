@@ -1,6 +1,5 @@
 //! How a command ends: exit codes and the line that says why.
 
-use crate::context::Context;
 use std::fmt;
 use std::process::ExitCode;
 
@@ -132,23 +131,23 @@ pub fn report_one(command: &str, error: &anyhow::Error) {
 }
 
 /// What goes on when a part of it fails.
-pub struct Failures<'a> {
-    context: &'a Context,
+pub struct Failures {
+    command: &'static str,
     any: bool,
 }
 
-impl Failures<'_> {
+impl Failures {
     /// Nothing has failed yet.
-    pub fn new(context: &Context) -> Failures<'_> {
+    pub fn new(command: &'static str) -> Failures {
         Failures {
-            context,
+            command,
             any: false,
         }
     }
 
     /// Reports that a part failed.
     pub fn report(&mut self, error: &anyhow::Error) {
-        report_one(self.context.command, error);
+        report_one(self.command, error);
         self.any = true;
     }
 

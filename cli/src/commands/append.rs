@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::os::stdin::standard_input;
-use crate::output::format::new_mode;
+use crate::os::umask::new_mode;
 use crate::parse::path::{Remote, escaped, local};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};

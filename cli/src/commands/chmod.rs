@@ -3,7 +3,7 @@
 use super::for_each;
 use crate::context::Context;
 use crate::files::walk::walk;
-use crate::output::format::umask;
+use crate::os::umask::umask;
 use crate::parse::mode::{ModeChange, parse_mode};
 use crate::parse::path::{Remote, escaped};
 use anyhow::Result;

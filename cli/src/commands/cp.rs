@@ -4,7 +4,7 @@ use crate::context::Context;
 use crate::error::{Misuse, ends_all};
 use crate::files::target::Target;
 use crate::files::transfer::{self, Copying};
-use crate::output::format::umask;
+use crate::os::umask::umask;
 use crate::parse::at::At;
 use crate::parse::path::Remote;
 use anyhow::Result;

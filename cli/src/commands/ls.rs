@@ -128,7 +128,7 @@ impl Ls {
         self.show(context, &files, json)?;
         let headed = paths.len() > 1 || self.recursive;
         let mut first = files.is_empty();
-        let mut failures = Failures::new(context);
+        let mut failures = Failures::new(context.command);
         for operand in directories {
             let client = clients.get(&operand.path).unwrap_or(client);
             let mut waiting = vec![operand.path];
@@ -197,7 +197,7 @@ impl Ls {
         context: &Context,
         client: &Client,
         dir: &[u8],
-        failures: &mut Failures<'_>,
+        failures: &mut Failures,
         lines: &mut Vec<Line>,
     ) -> Result<()> {
         if let Some(of) = snapshots_of(dir) {

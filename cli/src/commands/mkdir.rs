@@ -2,7 +2,7 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::output::format::{new_mode, umask};
+use crate::os::umask::{new_mode, umask};
 use crate::parse::mode::{ModeChange, parse_mode};
 use crate::parse::path::Remote;
 use anyhow::Result;

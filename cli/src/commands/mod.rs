@@ -60,7 +60,7 @@ pub async fn for_each(
     if let [path] = paths {
         return each(path).await;
     }
-    let mut failures = Failures::new(context);
+    let mut failures = Failures::new(context.command);
     for path in paths {
         match each(path).await {
             Ok(()) => {}

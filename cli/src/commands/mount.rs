@@ -1,8 +1,8 @@
 //! `quarry mount`.
 
-use crate::args::END_WAIT;
 use crate::context::Context;
 use crate::context::no_leader::or_leaderless;
+use crate::context::runtime::SHUTDOWN_TIMEOUT;
 use crate::error::Misuse;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
@@ -108,7 +108,7 @@ impl Mount {
             .enable_all()
             .build()?;
         let done = runtime.block_on(self.serve(context, plan, &place, log));
-        runtime.shutdown_timeout(END_WAIT);
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
         done
     }
 

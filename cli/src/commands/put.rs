@@ -5,7 +5,7 @@ use crate::error::Misuse;
 use crate::files::target::{Target, lstat_if_there, stat_if_there};
 use crate::files::transfer::{self, Copying};
 use crate::os::stdin::standard_input;
-use crate::output::format::new_mode;
+use crate::os::umask::new_mode;
 use crate::parse::path::{Remote, escaped, local as local_path};
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::{Client, PublishOptions, TreeOptions};

@@ -58,7 +58,7 @@ impl Rm {
                     }
                     match (attr.kind, self.recursive) {
                         (FileKind::Directory, true) => {
-                            let mut failures = Failures::new(context);
+                            let mut failures = Failures::new(context.command);
                             let failed = |error: Error| failures.report(&error.into());
                             client
                                 .remove_tree_with(path.bytes(), self.snapshots, failed)

@@ -3,9 +3,10 @@
 use super::for_each;
 use crate::context::Context;
 use crate::files::target::stat_if_there;
-use crate::output::format::{new_mode, parse_size};
+use crate::os::umask::new_mode;
 use crate::parse::path::Remote;
 use anyhow::{Result, bail};
+use quarry_common::size::parse_size;
 use quarry_common::wire::meta::{FileKind, SetAttr};
 use std::ffi::OsString;
 

@@ -84,7 +84,7 @@ impl Undelete {
                     let back = client
                         .undelete(path.trimmed(), at, target.trimmed())
                         .await?;
-                    let mut failures = Failures::new(context);
+                    let mut failures = Failures::new(context.command);
                     back.failed
                         .iter()
                         .for_each(|error| failures.report(&error.clone().into()));

@@ -1,11 +1,12 @@
 //! What every command gets: the global flags, the way to the cluster, the way out.
 
 pub mod no_leader;
+pub mod runtime;
 
-use crate::context::no_leader::or_leaderless;
 use crate::error::Interrupted;
 use crate::parse::path::escaped;
 use anyhow::Result;
+use no_leader::or_leaderless;
 use quarry_client::{Client, ClientFile, Options};
 use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
@@ -101,6 +102,21 @@ impl Context {
             tracing::debug!("the session could not be closed: {error}");
         }
         result
+    }
+
+    /// Prints the state of each metaserver if `error` says that there is no leader. Returns the error to exit with.
+    #[cfg(feature = "servers")]
+    pub fn report_no_leader(&self, error: anyhow::Error) -> anyhow::Error {
+        let Some(no_leader) = error.downcast_ref::<no_leader::Leaderless>() else {
+            return error;
+        };
+        let printed = match self.json {
+            true => self.print_json(&no_leader.json()),
+            false => self.print(&no_leader.text()),
+        };
+        printed
+            .err()
+            .unwrap_or_else(|| crate::error::Reported.into())
     }
 
     /// A name or a path for standard output: as it is for a pipe, escaped for a terminal.

@@ -70,19 +70,6 @@ fn why(asked: &Asked) -> Option<&str> {
     Some(after.unwrap_or(&error.text))
 }
 
-/// The error with which a command ends: where nobody leads that is shown first.
-#[cfg(feature = "servers")]
-pub fn shown(context: &crate::context::Context, error: anyhow::Error) -> anyhow::Error {
-    let Some(nobody) = error.downcast_ref::<Leaderless>() else {
-        return error;
-    };
-    let shown = match context.json {
-        true => context.print_json(&nobody.json()),
-        false => context.print(&nobody.text()),
-    };
-    shown.err().unwrap_or_else(|| crate::error::Reported.into())
-}
-
 impl Leaderless {
     /// The verdict, and all that were asked.
     pub fn text(&self) -> String {

@@ -22,7 +22,7 @@ pub async fn walk(
     each: &impl AsyncFn(&[u8], &Attr) -> Result<()>,
 ) -> Result<()> {
     let mut waiting = vec![(path.to_vec(), dir)];
-    let mut failures = Failures::new(context);
+    let mut failures = Failures::new(context.command);
     while let Some(dir) = waiting.pop() {
         let walked = one_directory(client, &dir, each, &mut waiting, &mut failures);
         if let Err(error) = walked.await {
@@ -37,7 +37,7 @@ async fn one_directory(
     (dir, inode): &(Vec<u8>, InodeId),
     each: &impl AsyncFn(&[u8], &Attr) -> Result<()>,
     waiting: &mut Vec<(Vec<u8>, InodeId)>,
-    failures: &mut Failures<'_>,
+    failures: &mut Failures,
 ) -> Result<()> {
     let mut entries = client.list(*inode, true);
     let listed = |error: quarry_common::Error| error.context(escaped(dir));

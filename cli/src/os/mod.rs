@@ -1,4 +1,4 @@
-//! The local operating system: accounts, standard input, background processes and mount(8).
+//! The local operating system: accounts, standard input, the umask, background processes and mount(8).
 
 pub mod account;
 #[cfg(feature = "mount")]
@@ -6,3 +6,4 @@ pub mod daemon;
 #[cfg(feature = "mount")]
 pub mod mount_helper;
 pub mod stdin;
+pub mod umask;

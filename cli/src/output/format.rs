@@ -1,8 +1,7 @@
 //! Sizes, counts, times and modes, as people type and read them.
 
-pub use quarry_common::size::parse_size;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::{FileKind, NewMode};
+use quarry_common::wire::meta::FileKind;
 
 /// Bytes in powers of 1,024, as `ls -h` shows them: `999`, `1.2K`, `64M`.
 pub fn human(bytes: u64) -> String {
@@ -111,23 +110,6 @@ pub fn mode_text(kind: FileKind, mode: u16) -> String {
         });
     }
     text
-}
-
-/// The permissions of what is made.
-pub fn new_mode(bits: u16) -> NewMode {
-    NewMode {
-        bits,
-        umask: umask(),
-    }
-}
-
-/// The permissions that a new file or directory does not get, from the process (umask(2)).
-pub fn umask() -> u16 {
-    use rustix::fs::Mode;
-    // There is no call that only reads it; nothing else runs yet that makes files.
-    let mask = rustix::process::umask(Mode::empty());
-    rustix::process::umask(mask);
-    mask.bits() as u16 & 0o777
 }
 
 #[cfg(test)]

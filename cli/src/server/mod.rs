@@ -23,7 +23,7 @@ pub type Stopped = Pin<Box<dyn Future<Output = ()> + Send>>;
 const BLOCKING_THREADS_MAX: usize = 4_096;
 
 /// What was acknowledged is durable by the end: a disk that hangs keeps a server no longer.
-const END_WAIT: Duration = Duration::from_secs(10);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Lets this process have as many files open as it may allow itself: the usual limit of 1,024 is for those who use select(2).
 fn raise_file_limit() {
@@ -59,7 +59,7 @@ pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
         };
         body(Box::pin(stopped)).await
     });
-    runtime.shutdown_timeout(END_WAIT);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     done
 }
 

@@ -9,12 +9,13 @@ mod small;
 mod stream;
 
 use crate::context::{Context, interruptible};
-use crate::output::format::{counted, parse_size};
+use crate::output::format::counted;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use cpu::Processes;
 use limits::Limits;
 use quarry_client::Client;
+use quarry_common::size::parse_size;
 use quarry_common::wire::meta::Status;
 use report::Report;
 use std::path::PathBuf;

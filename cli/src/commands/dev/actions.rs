@@ -3,7 +3,7 @@
 use super::control::{Reply, Request, ask};
 use super::directory::Home;
 use super::lock::{Holder, holder};
-use super::run::log_end;
+use super::log::log_end;
 use super::servers::{Action, Seen, State};
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail};

@@ -3,7 +3,8 @@
 
 use super::control::{self, Call, Reply, Request};
 use super::directory::{Home, Plan};
-use super::run::{log_end, log_len, wait_until_ready};
+use super::log::{log_end, log_len};
+use super::readiness::wait_until_ready;
 use super::servers::{Action, Seen, Server, State};
 use crate::error::{Interrupted, text};
 use crate::server::Stopped;

@@ -3,32 +3,22 @@
 use super::control::{Request, ask};
 use super::directory::{Home, Plan, Wanted};
 use super::lock::{Holder, Lock, holder};
+use super::log::{log_end, log_len};
 use super::processes;
+use super::readiness::{READY_WITHIN, wait_until_ready};
 use crate::commands::metaserver::Begun;
 use crate::context::Context;
 use crate::error::Interrupted;
 use crate::output::format::counted;
 use crate::server::{self, Stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
-use quarry_client::{Client, ClientFile, Options};
-use quarry_common::wire::meta::{Serves, Status};
+use quarry_client::ClientFile;
 use quarry_dataserver::Dataserver;
 use quarry_metaserver::Metaserver;
 use serde_json::{Value, json};
-use std::fs::File;
-use std::io::{Read, Seek, SeekFrom};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-
-/// A cluster that is not ready by then says what it waits for.
-const READY_WITHIN: Duration = Duration::from_secs(120);
-
-/// What a failed detached process wrote last, in lines.
-const LOG_LINES: usize = 12;
-
-/// And at most so many bytes.
-const LOG_END_LEN: u64 = 64 << 10;
 
 /// The servers of a cluster.
 struct Servers {
@@ -149,58 +139,6 @@ async fn stop(servers: Servers) -> Result<()> {
         metaserver.stop().await?;
     }
     Ok(())
-}
-
-/// Ready is what a client finds ready: every dataserver is heard and every group takes writes.
-pub async fn wait_until_ready(file: ClientFile, plan: &Plan) -> Result<()> {
-    let options = Options {
-        // Metaservers that are processes of their own may only be starting.
-        meta_deadline: READY_WITHIN,
-        ..Options::default()
-    };
-    let client = Client::connect_with(file, options).await?;
-    let until = Instant::now() + READY_WITHIN;
-    loop {
-        let status = client.status().await?;
-        let Some(missing) = missing(&status, plan) else {
-            break;
-        };
-        if Instant::now() > until {
-            bail!(
-                "the cluster is not ready after {} s: {missing}",
-                READY_WITHIN.as_secs()
-            );
-        }
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-    Ok(client.close().await?)
-}
-
-fn missing(status: &Status, plan: &Plan) -> Option<String> {
-    let heard = status
-        .servers
-        .iter()
-        .filter(|server| server.heard_ms_ago.is_some());
-    if (heard.count() as u32) < plan.dataservers {
-        return Some("not all dataservers have registered".into());
-    }
-    let mut disks = status.servers.iter().flat_map(|server| &server.disks);
-    if !disks.any(|disk| disk.serves == Serves::Up) {
-        return Some("no disk is up".into());
-    }
-    let unplaced = |(id, pool, counts): &(
-        _,
-        quarry_common::map::Pool,
-        quarry_common::wire::meta::admin::PgCounts,
-    )| {
-        let placed = counts.clean + counts.crowded + counts.degraded;
-        (counts.unwritable > 0 || placed == 0)
-            .then(|| format!("pool {id} '{}' takes no writes yet", pool.name))
-    };
-    match status.pools.is_empty() {
-        true => Some("there is no pool yet".into()),
-        false => status.pools.iter().find_map(unplaced),
-    }
 }
 
 /// Gives the client file to the user who has none yet; returns where a command finds it.
@@ -424,29 +362,9 @@ fn spawn(home: &Home, wanted: Wanted, processes: bool) -> Result<Child> {
         .context("the cluster's process can not be started")
 }
 
-/// The last lines of a log, of what was written behind `from`: earlier starts end there.
-pub fn log_end(path: &Path, from: u64) -> String {
-    let from = from.max(log_len(path).saturating_sub(LOG_END_LEN));
-    let mut log = Vec::new();
-    let read = File::open(path).and_then(|mut file| {
-        file.seek(SeekFrom::Start(from))?;
-        file.read_to_end(&mut log)
-    });
-    if let Err(error) = read {
-        return format!("it can not be read: {error}");
-    }
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<&str> = log.lines().collect();
-    lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
-}
-
-/// The length of a log, in bytes.
-pub fn log_len(path: &Path) -> u64 {
-    std::fs::metadata(path).map_or(0, |log| log.len())
-}
-
 #[cfg(test)]
 mod tests {
+    use super::super::readiness::missing;
     use super::*;
     use crate::commands::status::tests::healthy;
 

@@ -6,7 +6,7 @@ use super::lock::{Holder, end_holder, holder};
 use super::servers::{self, Seen, Server, State};
 use crate::commands::status;
 use crate::context::Context;
-use crate::context::no_leader::{Leaderless, or_leaderless, shown};
+use crate::context::no_leader::{Leaderless, or_leaderless};
 use crate::error::Reported;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
@@ -95,7 +95,7 @@ pub fn status(context: &Context, home: &Home) -> Result<()> {
         return Ok(());
     }
     context.print("\n")?;
-    let seen = seen(context, home).map_err(|error| shown(context, error))?;
+    let seen = seen(context, home).map_err(|error| context.report_no_leader(error))?;
     context.print(&status::text(&seen))?;
     context.print(&others(&servers, &seen.metaservers))
 }

@@ -2,7 +2,6 @@
 
 use crate::commands::status::role;
 use crate::context::Context;
-use crate::context::no_leader::shown;
 use crate::output::table::Table;
 use crate::parse::address::{Address, METASERVER_PORT};
 use crate::server::config_dir::{MetaserverFiles, metaservers_toml};
@@ -130,7 +129,7 @@ impl Status {
     pub async fn run(self, context: &Context) -> Result<()> {
         let ask = async |client: &Client| Ok(client.metaservers().await?);
         let metaservers = context.ask(ask).await;
-        let metaservers = metaservers.map_err(|error| shown(context, error))?;
+        let metaservers = metaservers.map_err(|error| context.report_no_leader(error))?;
         match context.json {
             true => context.print_json(&metaservers.iter().map(json).collect()),
             false => context.print(&text(&metaservers)),

@@ -8,6 +8,7 @@ pub use bootstrap_marker::Begun;
 pub use run::Run;
 
 use crate::context::Context;
+use crate::context::runtime::run_client;
 use anyhow::Result;
 use clap::Subcommand;
 use members::{Add, Remove, Status};
@@ -46,9 +47,9 @@ impl Metaserver {
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Run(run) => run.run(),
-            Action::Add(add) => crate::args::client(add.run(context)),
-            Action::Remove(remove) => crate::args::client(remove.run(context)),
-            Action::Status(status) => crate::args::client(status.run(context)),
+            Action::Add(add) => run_client(add.run(context)),
+            Action::Remove(remove) => run_client(remove.run(context)),
+            Action::Status(status) => run_client(status.run(context)),
         }
     }
 }

@@ -56,7 +56,7 @@ impl Restore {
                     // Nothing is made for what does not exist.
                     then.lstat(from.trimmed()).await?;
                     client
-                        .mkdir_all(into.trimmed(), crate::output::format::new_mode(0o777))
+                        .mkdir_all(into.trimmed(), crate::os::umask::new_mode(0o777))
                         .await?;
                     let name = match from.name() {
                         Some(name) => name,

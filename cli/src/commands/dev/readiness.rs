@@ -1,0 +1,63 @@
+//! Waits until a development cluster accepts writes.
+
+use super::directory::Plan;
+use anyhow::{Result, bail};
+use quarry_client::{Client, ClientFile, Options};
+use quarry_common::wire::meta::{Serves, Status};
+use std::time::{Duration, Instant};
+
+/// A cluster that is not ready by then says what it waits for.
+pub const READY_WITHIN: Duration = Duration::from_secs(120);
+
+/// Ready is what a client finds ready: every dataserver is heard and every group takes writes.
+pub async fn wait_until_ready(file: ClientFile, plan: &Plan) -> Result<()> {
+    let options = Options {
+        // Metaservers that are processes of their own may only be starting.
+        meta_deadline: READY_WITHIN,
+        ..Options::default()
+    };
+    let client = Client::connect_with(file, options).await?;
+    let until = Instant::now() + READY_WITHIN;
+    loop {
+        let status = client.status().await?;
+        let Some(missing) = missing(&status, plan) else {
+            break;
+        };
+        if Instant::now() > until {
+            bail!(
+                "the cluster is not ready after {} s: {missing}",
+                READY_WITHIN.as_secs()
+            );
+        }
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+    Ok(client.close().await?)
+}
+
+/// Describes the first unmet condition for readiness, if any.
+pub fn missing(status: &Status, plan: &Plan) -> Option<String> {
+    let heard = status
+        .servers
+        .iter()
+        .filter(|server| server.heard_ms_ago.is_some());
+    if (heard.count() as u32) < plan.dataservers {
+        return Some("not all dataservers have registered".into());
+    }
+    let mut disks = status.servers.iter().flat_map(|server| &server.disks);
+    if !disks.any(|disk| disk.serves == Serves::Up) {
+        return Some("no disk is up".into());
+    }
+    let unplaced = |(id, pool, counts): &(
+        _,
+        quarry_common::map::Pool,
+        quarry_common::wire::meta::admin::PgCounts,
+    )| {
+        let placed = counts.clean + counts.crowded + counts.degraded;
+        (counts.unwritable > 0 || placed == 0)
+            .then(|| format!("pool {id} '{}' takes no writes yet", pool.name))
+    };
+    match status.pools.is_empty() {
+        true => Some("there is no pool yet".into()),
+        false => status.pools.iter().find_map(unplaced),
+    }
+}

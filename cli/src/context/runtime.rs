@@ -1,0 +1,22 @@
+//! The async runtime for commands that act as clients of a cluster.
+
+use anyhow::Result;
+use std::time::Duration;
+
+/// How long a hung disk or an unread pipe may delay the exit of a command.
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Runs a client command to completion. Logs only warnings and errors unless `QUARRY_LOG` is set.
+///
+/// # Errors
+/// Returns the command's error.
+pub fn run_client(work: impl Future<Output = Result<()>>) -> Result<()> {
+    quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()?;
+    let done = runtime.block_on(work);
+    // Lets an interrupted command remove its temporary files, even those that a thread is still writing.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    done
+}
