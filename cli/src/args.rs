@@ -121,36 +121,38 @@ impl Arguments {
 
 /// Does what mount(8) asks for.
 #[cfg(feature = "mount")]
-pub fn mount(asked: std::result::Result<crate::os::mount_helper::Asked, String>) -> ExitCode {
-    use crate::os::mount_helper::Asked;
-    match asked {
-        Ok(Asked::Nothing) => ExitCode::SUCCESS,
-        Ok(Asked::Words(words)) => match Arguments::try_parse_from(words) {
+pub fn mount(
+    request: std::result::Result<crate::os::mount_helper::HelperRequest, String>,
+) -> ExitCode {
+    use crate::os::mount_helper::HelperRequest;
+    match request {
+        Ok(HelperRequest::Nothing) => ExitCode::SUCCESS,
+        Ok(HelperRequest::Run(words)) => match Arguments::try_parse_from(words) {
             Ok(args) => args.run(),
-            Err(said) => say(&said),
+            Err(clap_error) => report_clap_error(&clap_error),
         },
-        Err(usage) => error::report("mount", &error::Misuse::new(usage).into()),
+        Err(usage) => error::report("mount", &error::UsageError::new(usage).into()),
     }
 }
 
 /// Says what clap has to say: the help that was asked for, or what was used wrongly.
-pub fn say(said: &clap::Error) -> ExitCode {
-    let printed = said.print().and_then(|()| std::io::stdout().flush());
-    if let (Err(error), false) = (printed, said.use_stderr()) {
+pub fn report_clap_error(clap_error: &clap::Error) -> ExitCode {
+    let printed = clap_error.print().and_then(|()| std::io::stdout().flush());
+    if let (Err(error), false) = (printed, clap_error.use_stderr()) {
         return error::report(
             "help",
             &anyhow::Error::from(error).context("standard output"),
         );
     }
-    if let Some(variable) = refused_variable(said) {
+    if let Some(variable) = invalid_variable(clap_error) {
         eprintln!("quarry: the value is that of {variable} in the environment");
     }
-    ExitCode::from(said.exit_code() as u8)
+    ExitCode::from(clap_error.exit_code() as u8)
 }
 
 /// The variable whose value was refused: clap names its flag in any case.
-fn refused_variable(said: &clap::Error) -> Option<String> {
-    let Some(ContextValue::String(argument)) = said.get(ContextKind::InvalidArg) else {
+fn invalid_variable(clap_error: &clap::Error) -> Option<String> {
+    let Some(ContextValue::String(argument)) = clap_error.get(ContextKind::InvalidArg) else {
         return None;
     };
     let flag = argument.split(' ').next()?;

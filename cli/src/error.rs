@@ -5,22 +5,22 @@ use std::process::ExitCode;
 
 /// A command was used wrongly: exit code 2.
 #[derive(Debug)]
-pub struct Misuse(String);
+pub struct UsageError(String);
 
-impl Misuse {
+impl UsageError {
     /// With what is wrong and what would be right.
-    pub fn new(text: impl Into<String>) -> Misuse {
-        Misuse(text.into())
+    pub fn new(text: impl Into<String>) -> UsageError {
+        UsageError(text.into())
     }
 }
 
-impl fmt::Display for Misuse {
+impl fmt::Display for UsageError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0)
     }
 }
 
-impl std::error::Error for Misuse {}
+impl std::error::Error for UsageError {}
 
 /// Everything that went wrong was reported already, line by line: exit code 1.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
         return ExitCode::from(3);
     }
     eprintln!("quarry: {command}: {}", text(error));
-    if error.is::<Misuse>() {
+    if error.is::<UsageError>() {
         ExitCode::from(2)
     } else if error.chain().any(|cause| cause.is::<Interrupted>()) {
         ExitCode::from(130)
@@ -90,7 +90,7 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 }
 
 /// Whether an error ends a command that otherwise goes on when a part of it fails: nobody waits for the rest.
-pub fn ends_all(error: &anyhow::Error) -> bool {
+pub fn is_fatal(error: &anyhow::Error) -> bool {
     error.is::<Interrupted>() || error.is::<std::io::Error>() || is_broken_pipe(error)
 }
 
@@ -176,10 +176,10 @@ mod tests {
             anyhow::Error::from(broken()).context("/file"),
             library().with_source(broken()).into(),
         ] {
-            assert!(is_broken_pipe(&error) && ends_all(&error), "{error:?}");
+            assert!(is_broken_pipe(&error) && is_fatal(&error), "{error:?}");
             assert_eq!(report("cat", &error), ExitCode::SUCCESS);
         }
-        assert!(!is_broken_pipe(&library().into()) && !ends_all(&library().into()));
+        assert!(!is_broken_pipe(&library().into()) && !is_fatal(&library().into()));
     }
 
     /// Metaservers know a backup by it that is there.

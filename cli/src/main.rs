@@ -22,11 +22,11 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 fn main() -> ExitCode {
     quarry_common::task::abort_on_panic();
     #[cfg(feature = "mount")]
-    if let Some(asked) = os::mount_helper::asked(&std::env::args_os().collect::<Vec<_>>()) {
-        return args::mount(asked);
+    if let Some(request) = os::mount_helper::parse(&std::env::args_os().collect::<Vec<_>>()) {
+        return args::mount(request);
     }
     match args::Arguments::try_parse() {
         Ok(args) => args.run(),
-        Err(said) => args::say(&said),
+        Err(clap_error) => args::report_clap_error(&clap_error),
     }
 }

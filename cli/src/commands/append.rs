@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::os::stdin::standard_input;
 use crate::os::umask::new_mode;
-use crate::parse::path::{Remote, escaped, local};
+use crate::parse::path::{RemotePath, escaped, local};
 use anyhow::{Context as _, Result};
 use bytes::{Bytes, BytesMut};
 use quarry_client::{File, OpenOptions};
@@ -34,7 +34,7 @@ impl Append {
     /// # Errors
     /// What the cluster or the local file says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let path = Remote::parse(&self.file)?;
+        let path = RemotePath::parse(&self.file)?;
         let (mut input, name): (Box<dyn AsyncRead + Unpin>, String) = match self.local.as_bytes() {
             b"-" => (Box::new(standard_input()), "standard input".to_owned()),
             name => {

@@ -3,7 +3,7 @@
 use super::for_each;
 use crate::context::Context;
 use crate::parse::at::At;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use std::ffi::OsString;
 use tokio::io::AsyncWriteExt;
@@ -24,7 +24,7 @@ impl Cat {
     /// # Errors
     /// What the cluster or standard output says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         context
             .with_client(async |client| {
                 let mut out = tokio::io::stdout();

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::files::walk::walk;
 use crate::os::umask::umask;
 use crate::parse::mode::{ModeChange, parse_mode};
-use crate::parse::path::{Remote, escaped};
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::Result;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsString;
@@ -30,7 +30,7 @@ impl Chmod {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let mask = umask();
         context
             .with_client(async |client| {

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::files::walk::walk;
-use crate::parse::path::{Remote, escaped};
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::ids::{Gid, Uid};
@@ -39,7 +39,7 @@ impl Chown {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let (owner, group) = split(&self.owner)?;
         context
             .with_client(async |client| {
@@ -94,7 +94,7 @@ enum Group {
 }
 
 fn split(text: &str) -> Result<(Option<Owner>, Option<Group>)> {
-    let wrong = |what: String| Err(Misuse::new(what).into());
+    let wrong = |what: String| Err(UsageError::new(what).into());
     let (owner, group) = match text.split_once(':') {
         Some((owner, group)) => (owner, Some(group)),
         None => (text, None),

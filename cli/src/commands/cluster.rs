@@ -1,7 +1,7 @@
 //! `quarry cluster`.
 
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::os::account;
 use crate::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
 use crate::parse::path::json_object;
@@ -81,20 +81,20 @@ impl Init {
     fn run(&self, context: &Context) -> Result<()> {
         let metaservers = self.metaservers()?;
         let count = match (self.dataservers, self.dataserver.len() as u32) {
-            (None, 0) => return Err(Misuse::new("say how many dataservers there will be: --dataservers N, or --dataserver HOST:PORT for each").into()),
+            (None, 0) => return Err(UsageError::new("say how many dataservers there will be: --dataservers N, or --dataserver HOST:PORT for each").into()),
             (None, named) => named,
             (Some(count), 0) => count,
             (Some(count), named) if count == named => count,
             (Some(count), named) => {
-                return Err(Misuse::new(format!("--dataservers says {count}, but {named} are named with --dataserver")).into());
+                return Err(UsageError::new(format!("--dataservers says {count}, but {named} are named with --dataserver")).into());
             }
         };
         let replicas = self
             .replicas
-            .unwrap_or_else(|| bootstrap::usual_replicas(count));
+            .unwrap_or_else(|| bootstrap::default_replicas(count));
         let min_members = self
             .min_members
-            .unwrap_or_else(|| bootstrap::usual_min_members(replicas));
+            .unwrap_or_else(|| bootstrap::default_min_members(replicas));
         let named = self
             .dataserver
             .iter()
@@ -105,7 +105,7 @@ impl Init {
         for (at, address) in addresses.iter().enumerate() {
             if addresses[..at].contains(address) {
                 let text = format!("two servers can not both be at {}", address.text());
-                return Err(Misuse::new(text).into());
+                return Err(UsageError::new(text).into());
             }
         }
 
@@ -127,7 +127,7 @@ impl Init {
             metaservers: known.clone(),
             users: vec![admin],
         };
-        seed.check().map_err(|error| Misuse::new(error.text))?;
+        seed.check().map_err(|error| UsageError::new(error.text))?;
         make_empty(&self.dir)?;
         for (id, address) in &metaservers {
             self.metaserver(&authority, *id, address, &seed)?;
@@ -296,12 +296,12 @@ mod tests {
             check.unwrap_or_else(|error| panic!("{file}: {error:#}"));
         }
         let run =
-            crate::commands::dataserver::Run::of_file(dir.join("dataserver-2/dataserver.toml"));
+            crate::commands::dataserver::Run::from_file(dir.join("dataserver-2/dataserver.toml"));
         let server = run.settings().unwrap().server;
         assert_eq!(server.advertise.as_deref(), Some("store-2:7420"));
         assert_eq!(server.disks[1].path, Path::new("/srv/disk-2"));
         let run =
-            crate::commands::metaserver::Run::of_file(dir.join("metaserver-1/metaserver.toml"));
+            crate::commands::metaserver::Run::from_file(dir.join("metaserver-1/metaserver.toml"));
         let files = run.settings().unwrap().files().unwrap();
         let seed = files.seed.unwrap();
         assert_eq!(
@@ -331,7 +331,7 @@ mod tests {
         for (init, said) in bad.iter().zip(said) {
             let error = init.run(&context()).unwrap_err();
             assert!(
-                error.is::<Misuse>() && error.to_string().contains(said),
+                error.is::<UsageError>() && error.to_string().contains(said),
                 "{error}"
             );
             assert!(!dir.exists());

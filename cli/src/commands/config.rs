@@ -73,7 +73,7 @@ pub fn check(path: &Path) -> Result<&'static str> {
         valid.map_err(|error| error.context(path.display()))?;
         Ok("client")
     } else if has("dir") || has("authority") {
-        let settings = metaserver::Run::of_file(path.to_path_buf()).settings()?;
+        let settings = metaserver::Run::from_file(path.to_path_buf()).settings()?;
         let files = settings.files()?;
         if let (Some(path), Some(seed)) = (&settings.seed, files.seed) {
             seed.check()
@@ -81,7 +81,7 @@ pub fn check(path: &Path) -> Result<&'static str> {
         }
         Ok("metaserver")
     } else if has("disks") || has("metaservers") {
-        let settings = dataserver::Run::of_file(path.to_path_buf()).settings()?;
+        let settings = dataserver::Run::from_file(path.to_path_buf()).settings()?;
         settings.identity()?;
         Ok("dataserver")
     } else {
@@ -193,7 +193,9 @@ mod tests {
             .unwrap();
         expired.save(&at("dataserver-1/identity.pem")).unwrap();
         let config = at("dataserver-1/dataserver.toml");
-        let settings = dataserver::Run::of_file(config.clone()).settings().unwrap();
+        let settings = dataserver::Run::from_file(config.clone())
+            .settings()
+            .unwrap();
         for text in [
             settings.identity().unwrap_err(),
             check(&config).unwrap_err(),

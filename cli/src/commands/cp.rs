@@ -1,12 +1,12 @@
 //! `quarry cp`.
 
 use crate::context::Context;
-use crate::error::{Misuse, ends_all};
+use crate::error::{UsageError, is_fatal};
 use crate::files::target::Target;
-use crate::files::transfer::{self, Copying};
+use crate::files::transfer::{self, TransferReporter};
 use crate::os::umask::umask;
 use crate::parse::at::At;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use quarry_client::{Client, Keep, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -45,37 +45,42 @@ impl Cp {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let Some((to, from)) = paths.split_last() else {
-            return Err(Misuse::new("name what is to be copied, and where it goes").into());
+            return Err(UsageError::new("name what is to be copied, and where it goes").into());
         };
         let options = TreeOptions {
             jobs: usize::from(self.jobs),
             owners: self.preserve,
             replace: !self.no_clobber,
         };
-        let mut begun = None;
+        let mut started = None;
         let done = context
-            .with_patient_client(async |client| {
+            .with_transfer_client(async |client| {
                 let target = self.target(client, from, to).await?;
-                let copying = begun.insert(Copying::start(context, options));
+                let reporter = started.insert(TransferReporter::start(context, options));
                 for path in from {
-                    if !copying.goes_on() {
+                    if !reporter.should_continue() {
                         break;
                     }
-                    match self.copy(client, path, &target, copying).await {
-                        Err(error) if from.len() == 1 || ends_all(&error) => return Err(error),
-                        Err(error) => copying.fail(&error),
+                    match self.copy(client, path, &target, reporter).await {
+                        Err(error) if from.len() == 1 || is_fatal(&error) => return Err(error),
+                        Err(error) => reporter.fail(&error),
                         Ok(()) => {}
                     }
                 }
                 Ok(())
             })
             .await;
-        transfer::finish(context, begun, done, "copied")
+        transfer::finish(context, started, done, "copied")
     }
 
-    async fn target(&self, client: &Client, from: &[Remote], to: &Remote) -> Result<Target> {
+    async fn target(
+        &self,
+        client: &Client,
+        from: &[RemotePath],
+        to: &RemotePath,
+    ) -> Result<Target> {
         match from {
             [one] if self.recursive => {
                 let source = self.at.client(client, one).await?;
@@ -89,9 +94,9 @@ impl Cp {
     async fn copy(
         &self,
         client: &Client,
-        from: &Remote,
+        from: &RemotePath,
         target: &Target,
-        copying: &Copying,
+        reporter: &TransferReporter,
     ) -> Result<()> {
         let keep = match self.preserve {
             true => Keep::All,
@@ -108,14 +113,14 @@ impl Cp {
                 "{}: is a directory: use -r to copy it with all that is in it",
                 from.shown()
             );
-            return Err(Misuse::new(text).into());
+            return Err(UsageError::new(text).into());
         }
         // As with cp(1), what ends in `.` or `..` stands for its contents.
         let to = match (from.name(), target) {
             (None, Target::Into(dir)) => dir.clone(),
             (name, target) => target.path_of(name.unwrap_or_default()),
         };
-        let transfer = &copying.transfer;
+        let transfer = &reporter.transfer;
         match is_directory {
             true => {
                 let (from, to) = (from.trimmed(), to.trimmed());

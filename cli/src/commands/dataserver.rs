@@ -99,7 +99,7 @@ impl Settings {
     /// # Errors
     /// It can not be read, nobody would talk to who has it, or it is no dataserver's.
     pub fn identity(&self) -> Result<Arc<Identity>> {
-        server::fit_identity(&self.identity, Role::Dataserver)
+        server::load_valid_identity(&self.identity, Role::Dataserver)
     }
 }
 
@@ -119,7 +119,7 @@ impl Dataserver {
                 // It waits for the metaservers as long as it takes.
                 () = &mut stopped => return Ok(()),
             };
-            crate::server::say_ready(&format!("dataserver at {}", server.local_addr()))?;
+            crate::server::announce_ready(&format!("dataserver at {}", server.local_addr()))?;
             stopped.await;
             Ok(server.stop().await?)
         })
@@ -188,7 +188,7 @@ impl Run {
     }
 
     /// With a file and no flags.
-    pub fn of_file(config: PathBuf) -> Run {
+    pub fn from_file(config: PathBuf) -> Run {
         Run {
             config: Some(config),
             ..Run::default()
@@ -217,7 +217,7 @@ mod tests {
     #[test]
     fn paths_in_the_file_start_at_its_folder_and_flags_win() {
         let (folder, path) = file(GOOD);
-        let mut run = Run::of_file(path);
+        let mut run = Run::from_file(path);
         let settings = run.settings().unwrap();
         assert_eq!(settings.identity, folder.path().join("identity.pem"));
         assert_eq!(settings.server.disks[0].path, folder.path().join("disk-1"));
@@ -233,7 +233,7 @@ mod tests {
     #[test]
     fn a_disk_to_be_replaced_is_named_as_in_the_file_or_from_here() {
         let (folder, path) = file(GOOD);
-        let mut run = Run::of_file(path);
+        let mut run = Run::from_file(path);
         run.replace_disk = vec!["disk-1".into()];
         assert_eq!(
             run.settings().unwrap().server.replace_disk[0],
@@ -248,7 +248,7 @@ mod tests {
     #[test]
     fn what_is_bad_in_a_flag_is_not_blamed_on_the_file() {
         let (_folder, path) = file(GOOD);
-        let bad = [(); 6].map(|()| Run::of_file(path.clone()));
+        let bad = [(); 6].map(|()| Run::from_file(path.clone()));
         let [
             mut listen,
             mut rack,
@@ -280,7 +280,7 @@ mod tests {
     fn every_key_of_the_type_is_a_known_key_and_a_flag() {
         use clap::Args;
         let (_folder, path) = file(GOOD);
-        let mut server = Run::of_file(path).settings().unwrap().server;
+        let mut server = Run::from_file(path).settings().unwrap().server;
         server.advertise = Some("a:1".into());
         server.host = Some("h".into());
         let text = toml::to_string(&server).unwrap();

@@ -59,7 +59,7 @@ pub fn used(disk: &DiskStatus) -> (u64, u64) {
 }
 
 /// Bytes that clients may still write to it.
-pub fn room(disk: &DiskStatus) -> u64 {
+pub fn available(disk: &DiskStatus) -> u64 {
     let kept = kept_from_clients(disk.report.total);
     disk.report.free.saturating_sub(kept)
 }

@@ -6,7 +6,7 @@ use crate::context::Context;
 use crate::output::format::{counted, human};
 use crate::output::table::Table;
 use crate::parse::at::At;
-use crate::parse::path::{Remote, escaped, json_object};
+use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::Result;
 use quarry_client::Client;
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ impl Du {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let mut list = JsonList::new(context.json);
         let done = context
             .with_client(async |client| {
@@ -57,7 +57,7 @@ impl Du {
 async fn usage(
     context: &Context,
     client: &Client,
-    path: &Remote,
+    path: &RemotePath,
     list: &mut JsonList,
 ) -> Result<()> {
     let usage = client.usage(path.bytes()).await?;
@@ -81,7 +81,7 @@ async fn usage(
 async fn snapshots(
     context: &Context,
     client: &Client,
-    path: &Remote,
+    path: &RemotePath,
     list: &mut JsonList,
 ) -> Result<()> {
     let all = client.snapshots(path.bytes()).await?;

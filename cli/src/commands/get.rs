@@ -1,10 +1,10 @@
 //! `quarry get`.
 
 use crate::context::Context;
-use crate::error::Misuse;
-use crate::files::transfer::{self, Copying};
+use crate::error::UsageError;
+use crate::files::transfer::{self, TransferReporter};
 use crate::parse::at::At;
-use crate::parse::path::{Remote, escaped, local};
+use crate::parse::path::{RemotePath, escaped, local};
 use anyhow::{Result, anyhow, bail};
 use quarry_client::{Client, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -48,7 +48,7 @@ pub struct Get {
 struct Job {
     /// Sees it.
     client: Client,
-    remote: Remote,
+    remote: RemotePath,
     local: PathBuf,
     is_directory: bool,
 }
@@ -59,11 +59,11 @@ impl Get {
     /// # Errors
     /// What the cluster or the local disk says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let remote = Remote::parse_all(&self.remote)?;
+        let remote = RemotePath::parse_all(&self.remote)?;
         local(&self.local)?;
-        let mut begun = None;
+        let mut started = None;
         let done = context
-            .with_patient_client(async |client| {
+            .with_transfer_client(async |client| {
                 if self.local == "-" {
                     return self.standard_output(client, &remote).await;
                 }
@@ -73,15 +73,15 @@ impl Get {
                     owners: self.owners,
                     replace: !self.no_clobber,
                 };
-                let copying = begun.insert(Copying::start(context, options));
-                self.transfer(jobs, copying).await;
+                let reporter = started.insert(TransferReporter::start(context, options));
+                self.transfer(jobs, reporter).await;
                 Ok(())
             })
             .await;
-        transfer::finish(context, begun, done, "fetched")
+        transfer::finish(context, started, done, "fetched")
     }
 
-    async fn standard_output(&self, client: &Client, remote: &[Remote]) -> Result<()> {
+    async fn standard_output(&self, client: &Client, remote: &[RemotePath]) -> Result<()> {
         let mut out = tokio::io::stdout();
         for path in remote {
             let client = self.at.client(client, path).await?;
@@ -90,13 +90,13 @@ impl Get {
         Ok(out.flush().await?)
     }
 
-    async fn plan(&self, client: &Client, remote: Vec<Remote>) -> Result<Vec<Job>> {
+    async fn plan(&self, client: &Client, remote: Vec<RemotePath>) -> Result<Vec<Job>> {
         let local = Path::new(&self.local);
         let shown = escaped(self.local.as_bytes());
         let into = local.is_dir();
         let wants_directory = self.local.as_bytes().ends_with(b"/");
         if !into && remote.len() > 1 {
-            return Err(Misuse::new(format!(
+            return Err(UsageError::new(format!(
                 "{shown}: several things can only go into a directory that exists"
             ))
             .into());
@@ -111,7 +111,7 @@ impl Get {
                     "{}: is a directory: use -r to get it with all that is in it",
                     path.shown()
                 );
-                return Err(Misuse::new(text).into());
+                return Err(UsageError::new(text).into());
             }
             if !into && wants_directory && !is_directory {
                 bail!("{shown}: there is no such local directory: make it first");
@@ -122,7 +122,7 @@ impl Get {
             };
             check_kinds(&to, is_directory, &path)?;
             if !is_directory && jobs.iter().any(|job| job.local == to) {
-                return Err(Misuse::new(format!(
+                return Err(UsageError::new(format!(
                     "{}: two of the files would go there",
                     to.display()
                 ))
@@ -138,26 +138,26 @@ impl Get {
         Ok(jobs)
     }
 
-    async fn transfer(&self, jobs: Vec<Job>, copying: &Copying) {
+    async fn transfer(&self, jobs: Vec<Job>, reporter: &TransferReporter) {
         let (trees, files): (Vec<Job>, Vec<Job>) =
             jobs.into_iter().partition(|job| job.is_directory);
-        if !get_files(files, usize::from(self.jobs), copying).await {
+        if !get_files(files, usize::from(self.jobs), reporter).await {
             return;
         }
         for job in trees {
-            if !copying.goes_on() {
+            if !reporter.should_continue() {
                 return;
             }
-            let transfer = &copying.transfer;
+            let transfer = &reporter.transfer;
             let done =
                 quarry_client::get_tree(&job.client, job.remote.bytes(), &job.local, transfer)
                     .await;
-            copying.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
+            reporter.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
         }
     }
 }
 
-fn check_kinds(local: &Path, is_directory: bool, remote: &Remote) -> Result<()> {
+fn check_kinds(local: &Path, is_directory: bool, remote: &RemotePath) -> Result<()> {
     let Ok(there) = local.metadata() else {
         return Ok(());
     };
@@ -177,15 +177,15 @@ fn check_kinds(local: &Path, is_directory: bool, remote: &Remote) -> Result<()> 
 }
 
 /// Several files at a time; false if the rest was not tried.
-async fn get_files(files: Vec<Job>, jobs: usize, copying: &Copying) -> bool {
+async fn get_files(files: Vec<Job>, jobs: usize, reporter: &TransferReporter) -> bool {
     let mut waiting = files.into_iter().peekable();
     let mut running = JoinSet::new();
-    let mut goes_on = true;
+    let mut should_continue = true;
     loop {
-        while goes_on && running.len() < jobs && waiting.peek().is_some() {
-            goes_on = copying.goes_on();
-            if goes_on && let Some(job) = waiting.next() {
-                let transfer = copying.transfer.clone();
+        while should_continue && running.len() < jobs && waiting.peek().is_some() {
+            should_continue = reporter.should_continue();
+            if should_continue && let Some(job) = waiting.next() {
+                let transfer = reporter.transfer.clone();
                 running.spawn(async move {
                     let from = job.remote.bytes();
                     let done =
@@ -195,12 +195,12 @@ async fn get_files(files: Vec<Job>, jobs: usize, copying: &Copying) -> bool {
             }
         }
         match running.join_next().await {
-            None => return goes_on,
+            None => return should_continue,
             Some(Ok((job, done))) => {
-                copying.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
+                reporter.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
             }
             Some(Err(failed)) => {
-                copying.fail(&anyhow!("a transfer ended without an answer: {failed}"));
+                reporter.fail(&anyhow!("a transfer ended without an answer: {failed}"));
             }
         }
     }

@@ -1,9 +1,9 @@
 //! `quarry ln`.
 
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::files::target::Target;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
@@ -26,10 +26,10 @@ impl Ln {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let link = Remote::parse(&self.link)?;
+        let link = RemotePath::parse(&self.link)?;
         let existing = match self.symbolic {
             true => None,
-            false => Some(Remote::parse(&self.target)?),
+            false => Some(RemotePath::parse(&self.target)?),
         };
         let last = self.target.as_bytes().split(|byte| *byte == b'/');
         let name = last.rev().find(|name| !name.is_empty()).unwrap_or_default();
@@ -37,7 +37,7 @@ impl Ln {
             .with_client(async |client| {
                 let at = Target::find(client, &link, false).await?;
                 if matches!(at, Target::Into(_)) && name.is_empty() {
-                    return Err(Misuse::new("the link needs a name of its own here").into());
+                    return Err(UsageError::new("the link needs a name of its own here").into());
                 }
                 let path = at.path_of(name);
                 match &existing {

@@ -3,7 +3,7 @@
 use crate::context::Context;
 use crate::output::table::Table;
 use crate::parse::at::At;
-use crate::parse::path::{Remote, json_object};
+use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use quarry_client::{Located, Place, ReplicaAt};
 use quarry_common::wire::data::ReplicaState;
@@ -27,7 +27,7 @@ impl Locate {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let path = Remote::parse(&self.file)?;
+        let path = RemotePath::parse(&self.file)?;
         let locate = async |client: &quarry_client::Client| {
             let client = self.at.client(client, &path).await?;
             Ok(client.locate(path.bytes()).await?)

@@ -5,7 +5,7 @@ use crate::context::Context;
 use crate::error::{Failures, Reported};
 use crate::output::format::{human, kind_word, local, mode_text, rfc3339};
 use crate::parse::at::At;
-use crate::parse::path::{Remote, escaped, join, json_object};
+use crate::parse::path::{RemotePath, escaped, join, json_object};
 use anyhow::Result;
 use quarry_client::Client;
 use quarry_common::Code;
@@ -81,7 +81,7 @@ impl Ls {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let mut json = JsonList::new(context.json);
         let listed = context
             .with_client(async |client| self.list(context, client, &paths, &mut json).await)
@@ -95,7 +95,7 @@ impl Ls {
         &self,
         context: &Context,
         client: &Client,
-        paths: &[Remote],
+        paths: &[RemotePath],
         json: &mut JsonList,
     ) -> Result<()> {
         let (mut files, mut directories) = (Vec::new(), Vec::new());
@@ -159,7 +159,7 @@ impl Ls {
     }
 
     /// What was named: a link where it leads to nothing, and where links are shown.
-    async fn operand(&self, client: &Client, path: &Remote) -> Result<Line> {
+    async fn operand(&self, client: &Client, path: &RemotePath) -> Result<Line> {
         let path = path.bytes();
         if let Some(dir) = snapshots_of(path) {
             return Ok(folder(path, client.stat(dir).await?));
@@ -203,7 +203,7 @@ impl Ls {
         if let Some(of) = snapshots_of(dir) {
             return self.snapshots(client, (of, dir), lines).await;
         }
-        let client = &client.seeing(dir).await?;
+        let client = &client.for_path(dir).await?;
         // Who may read a directory and not search it sees its names.
         let with_attrs = self.long || self.time || self.size || context.json;
         let mut entries = client.open_dir(dir, with_attrs).await?;

@@ -4,7 +4,7 @@ use super::for_each;
 use crate::context::Context;
 use crate::os::umask::{new_mode, umask};
 use crate::parse::mode::{ModeChange, parse_mode};
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use std::ffi::OsString;
 
@@ -28,7 +28,7 @@ impl Mkdir {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let usual = new_mode(0o777);
         let mode = match &self.mode {
             Some(mode) => mode.apply(usual.masked(), true, umask()).into(),

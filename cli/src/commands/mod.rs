@@ -44,8 +44,8 @@ pub mod user;
 pub mod xattr;
 
 use crate::context::Context;
-use crate::error::{Failures, ends_all};
-use crate::parse::path::Remote;
+use crate::error::{Failures, is_fatal};
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 
 /// Does something to each of several paths; one that fails is reported and the others go on.
@@ -54,8 +54,8 @@ use anyhow::Result;
 /// [`crate::error::Reported`] if any failed; the one error itself if there was one path only.
 pub async fn for_each(
     context: &Context,
-    paths: &[Remote],
-    mut each: impl AsyncFnMut(&Remote) -> Result<()>,
+    paths: &[RemotePath],
+    mut each: impl AsyncFnMut(&RemotePath) -> Result<()>,
 ) -> Result<()> {
     if let [path] = paths {
         return each(path).await;
@@ -64,7 +64,7 @@ pub async fn for_each(
     for path in paths {
         match each(path).await {
             Ok(()) => {}
-            Err(error) if ends_all(&error) => return Err(error),
+            Err(error) if is_fatal(&error) => return Err(error),
             Err(error) => failures.report(&error),
         }
     }

@@ -1,9 +1,9 @@
 //! `quarry mount`.
 
 use crate::context::Context;
-use crate::context::no_leader::or_leaderless;
+use crate::context::no_leader::require_quorum;
 use crate::context::runtime::SHUTDOWN_TIMEOUT;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
 use quarry_client::ClientFile;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A cluster that answers, but not as a whole, is waited for so long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Mount the cluster, or a directory of it, as a file system of this machine
 ///
@@ -115,7 +115,7 @@ impl Mount {
     fn plan(&self, context: &Context) -> Result<Plan> {
         let mut options = MountOptions::default();
         for list in &self.options {
-            options.add(list).map_err(Misuse::new)?;
+            options.add(list).map_err(UsageError::new)?;
         }
         if self.read_only {
             options.read_only = Some(true);
@@ -129,7 +129,9 @@ impl Mount {
             cache.dir = std::path::absolute(&cache.dir)?;
         }
         if let Some(dir) = &self.subdir {
-            options.set_subdir(dir.as_bytes()).map_err(Misuse::new)?;
+            options
+                .set_subdir(dir.as_bytes())
+                .map_err(UsageError::new)?;
         }
         let named = self.source.as_deref().map(Source::parse);
         let (named_file, named_dir) = match named {
@@ -153,7 +155,7 @@ impl Mount {
 
     /// The command of the process in the background: it has no folder, and no environment to find anything by.
     fn detached(&self, plan: &Plan, place: &Path) -> Result<Command> {
-        let mut command = daemon::this_program()?;
+        let mut command = daemon::current_exe_command()?;
         command.args(["mount", "--detached", "--cluster"]);
         command.arg(std::path::absolute(&plan.found.0)?);
         command.arg("--source").arg(&plan.source);
@@ -201,12 +203,12 @@ impl Mount {
         let source = plan.source.to_string_lossy();
         let mounting = mount(file.clone(), &source, place, &plan.options);
         let mounting = async {
-            match tokio::time::timeout(PATIENCE, mounting).await {
+            match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {
                 Ok(mounted) => Ok::<_, anyhow::Error>(mounted?),
                 Err(_) => bail!(
                     "the cluster of {} did not answer within {} s: 'quarry status' shows how it is",
                     path.display(),
-                    PATIENCE.as_secs()
+                    MOUNT_TIMEOUT.as_secs()
                 ),
             }
         };
@@ -219,7 +221,7 @@ impl Mount {
             }
         });
         let mounted = tokio::select! {
-            mounted = or_leaderless(&file, mounting) => mounted?,
+            mounted = require_quorum(&file, mounting) => mounted?,
             () = &mut stopped => return Err(crate::error::Interrupted.into()),
         };
         match log {

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::files::target::Target;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::wire::meta::{Expectation, FileKind, Op, RenameMode, Resolved};
@@ -34,13 +34,15 @@ impl Mv {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let Some((to, from)) = paths.split_last() else {
-            return Err(Misuse::new("name what is to be moved, and where it goes").into());
+            return Err(UsageError::new("name what is to be moved, and where it goes").into());
         };
         let exact = self.exchange || self.no_target_directory;
         if exact && from.len() > 1 {
-            return Err(Misuse::new("with -T or --exchange only one thing can be moved").into());
+            return Err(
+                UsageError::new("with -T or --exchange only one thing can be moved").into(),
+            );
         }
         let mode = match (self.exchange, self.no_clobber) {
             (true, _) => RenameMode::Exchange,
@@ -58,7 +60,7 @@ impl Mv {
                 };
                 for_each(context, from, async |path| {
                     let name = path.name().ok_or_else(|| {
-                        Misuse::new(format!(
+                        UsageError::new(format!(
                             "{}: can not be moved: name it by its own name",
                             path.shown()
                         ))
@@ -88,7 +90,11 @@ impl Mv {
 
 /// What moves one name of a file onto another one: a rename does nothing then, as POSIX has it, and `mv` removes the
 /// first. `None` if they are not names of one file.
-async fn removal_of_one(client: &Client, one: &Remote, other: &Remote) -> Result<Option<Op>> {
+async fn removal_of_one(
+    client: &Client,
+    one: &RemotePath,
+    other: &RemotePath,
+) -> Result<Option<Op>> {
     let there = match client.resolve(other.bytes(), false).await {
         Ok(there) => there,
         // The rename says what is wrong, if anything is.

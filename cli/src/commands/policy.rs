@@ -1,9 +1,9 @@
 //! `quarry policy`.
 
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::output::format::exactly;
-use crate::parse::path::{Remote, json_object};
+use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -70,11 +70,11 @@ impl Policy {
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
-            Action::Get { dir } => get(context, &Remote::parse(&dir)?).await,
+            Action::Get { dir } => get(context, &RemotePath::parse(&dir)?).await,
             Action::Set { dir, settings } => {
-                let dir = Remote::parse(&dir)?;
+                let dir = RemotePath::parse(&dir)?;
                 let [Undelete(seconds)] = settings[..] else {
-                    return Err(Misuse::new("undelete is set once").into());
+                    return Err(UsageError::new("undelete is set once").into());
                 };
                 let set =
                     async |client: &Client| Ok(client.set_undelete(dir.bytes(), seconds).await?);
@@ -84,7 +84,7 @@ impl Policy {
     }
 }
 
-async fn get(context: &Context, dir: &Remote) -> Result<()> {
+async fn get(context: &Context, dir: &RemotePath) -> Result<()> {
     let ask = async |client: &Client| {
         let inode = client.stat(dir.bytes()).await?.inode;
         Ok((inode, client.policy(dir.bytes()).await?))

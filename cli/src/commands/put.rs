@@ -1,12 +1,12 @@
 //! `quarry put`.
 
 use crate::context::Context;
-use crate::error::Misuse;
-use crate::files::target::{Target, lstat_if_there, stat_if_there};
-use crate::files::transfer::{self, Copying};
+use crate::error::UsageError;
+use crate::files::target::{Target, lstat_if_exists, stat_if_exists};
+use crate::files::transfer::{self, TransferReporter};
 use crate::os::stdin::standard_input;
 use crate::os::umask::new_mode;
-use crate::parse::path::{Remote, escaped, local as local_path};
+use crate::parse::path::{RemotePath, escaped, local as local_path};
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::{Client, PublishOptions, TreeOptions};
 use quarry_common::wire::meta::FileKind;
@@ -47,7 +47,7 @@ pub struct Put {
 /// One local thing and where it goes.
 struct Job {
     local: PathBuf,
-    remote: Remote,
+    remote: RemotePath,
     is_directory: bool,
 }
 
@@ -57,9 +57,9 @@ impl Put {
     /// # Errors
     /// What the cluster or a local file says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let remote = Remote::parse(&self.remote)?;
+        let remote = RemotePath::parse(&self.remote)?;
         if self.local.iter().any(|name| name == "-") && self.local.len() > 1 {
-            return Err(Misuse::new("'-' (standard input) can only be put alone").into());
+            return Err(UsageError::new("'-' (standard input) can only be put alone").into());
         }
         // What can be known to fail without the cluster fails before anything is sent.
         let mut local = Vec::new();
@@ -69,29 +69,29 @@ impl Put {
             let is_directory = found.with_context(|| escaped(name.as_bytes()))?.is_dir();
             if is_directory && !self.recursive {
                 let shown = escaped(name.as_bytes());
-                return Err(Misuse::new(format!(
+                return Err(UsageError::new(format!(
                     "{shown}: is a directory: use -r to put it with all that is in it"
                 ))
                 .into());
             }
             local.push((path, is_directory));
         }
-        let mut begun = None;
+        let mut started = None;
         let done = context
-            .with_patient_client(async |client| match local.is_empty() {
+            .with_transfer_client(async |client| match local.is_empty() {
                 true => {
-                    self.standard_input(context, client, &remote, &mut begun)
+                    self.standard_input(context, client, &remote, &mut started)
                         .await
                 }
                 false => {
                     let jobs = plan(client, local, &remote).await?;
-                    let copying = begun.insert(Copying::start(context, self.options()));
-                    self.transfer(client, jobs, copying).await;
+                    let reporter = started.insert(TransferReporter::start(context, self.options()));
+                    self.transfer(client, jobs, reporter).await;
                     Ok(())
                 }
             })
             .await;
-        transfer::finish(context, begun, done, "stored")
+        transfer::finish(context, started, done, "stored")
     }
 
     fn options(&self) -> TreeOptions {
@@ -106,8 +106,8 @@ impl Put {
         &self,
         context: &Context,
         client: &Client,
-        remote: &Remote,
-        begun: &mut Option<Copying>,
+        remote: &RemotePath,
+        started: &mut Option<TransferReporter>,
     ) -> Result<()> {
         if let Target::Into(dir) = Target::find(client, remote, false).await? {
             bail!(
@@ -115,8 +115,8 @@ impl Put {
                 dir.shown()
             );
         }
-        let copying = begun.insert(Copying::start(context, self.options()));
-        let progress = copying.transfer.progress();
+        let reporter = started.insert(TransferReporter::start(context, self.options()));
+        let progress = reporter.transfer.progress();
         let options = PublishOptions {
             mode: new_mode(0o666),
             replace: !self.no_clobber,
@@ -129,33 +129,37 @@ impl Put {
         if published.is_ok() {
             progress.files.fetch_add(1, Ordering::Relaxed);
         }
-        copying.handle(b"-", remote.bytes(), published);
+        reporter.handle(b"-", remote.bytes(), published);
         Ok(())
     }
 
-    async fn transfer(&self, client: &Client, jobs: Vec<Job>, copying: &Copying) {
+    async fn transfer(&self, client: &Client, jobs: Vec<Job>, reporter: &TransferReporter) {
         let (trees, files): (Vec<Job>, Vec<Job>) =
             jobs.into_iter().partition(|job| job.is_directory);
-        if !put_files(client, files, usize::from(self.jobs), copying).await {
+        if !put_files(client, files, usize::from(self.jobs), reporter).await {
             return;
         }
         for job in trees {
-            if !copying.goes_on() {
+            if !reporter.should_continue() {
                 return;
             }
-            let transfer = &copying.transfer;
+            let transfer = &reporter.transfer;
             let done =
                 quarry_client::put_tree(client, &job.local, job.remote.bytes(), transfer).await;
-            copying.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
+            reporter.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
         }
     }
 }
 
 /// Decides where each local thing goes.
-async fn plan(client: &Client, local: Vec<(PathBuf, bool)>, remote: &Remote) -> Result<Vec<Job>> {
+async fn plan(
+    client: &Client,
+    local: Vec<(PathBuf, bool)>,
+    remote: &RemotePath,
+) -> Result<Vec<Job>> {
     // A tree may become a directory that is not there yet, with or without a slash at its end.
     let one_tree = matches!(local.as_slice(), [(_, true)]);
-    let missing = one_tree && lstat_if_there(client, remote).await?.is_none();
+    let missing = one_tree && lstat_if_exists(client, remote).await?.is_none();
     let target = match missing {
         true => Target::As(remote.clone()),
         false => Target::find(client, remote, local.len() > 1).await?,
@@ -186,7 +190,7 @@ async fn plan(client: &Client, local: Vec<(PathBuf, bool)>, remote: &Remote) -> 
         .windows(2)
         .find(|pair| pair[0] == pair[1] && target_is_one(&jobs, pair[0]))
     {
-        return Err(Misuse::new(format!(
+        return Err(UsageError::new(format!(
             "{}: two of the files would go there",
             escaped(twice[0])
         ))
@@ -216,11 +220,11 @@ async fn check_kinds(
     client: &Client,
     local: &Path,
     is_directory: bool,
-    remote: &Remote,
+    remote: &RemotePath,
 ) -> Result<()> {
     let found = match is_directory {
-        true => lstat_if_there(client, remote).await?,
-        false => stat_if_there(client, remote).await?,
+        true => lstat_if_exists(client, remote).await?,
+        false => stat_if_exists(client, remote).await?,
     };
     let Some(attr) = found else {
         return Ok(());
@@ -242,15 +246,20 @@ async fn check_kinds(
 }
 
 /// Several files at a time; false if the rest was not tried.
-async fn put_files(client: &Client, files: Vec<Job>, jobs: usize, copying: &Copying) -> bool {
+async fn put_files(
+    client: &Client,
+    files: Vec<Job>,
+    jobs: usize,
+    reporter: &TransferReporter,
+) -> bool {
     let mut waiting = files.into_iter().peekable();
     let mut running = JoinSet::new();
-    let mut goes_on = true;
+    let mut should_continue = true;
     loop {
-        while goes_on && running.len() < jobs && waiting.peek().is_some() {
-            goes_on = copying.goes_on();
-            if goes_on && let Some(job) = waiting.next() {
-                let (client, transfer) = (client.clone(), copying.transfer.clone());
+        while should_continue && running.len() < jobs && waiting.peek().is_some() {
+            should_continue = reporter.should_continue();
+            if should_continue && let Some(job) = waiting.next() {
+                let (client, transfer) = (client.clone(), reporter.transfer.clone());
                 running.spawn(async move {
                     let to = job.remote.bytes();
                     let done = quarry_client::put_file(&client, &job.local, to, &transfer).await;
@@ -259,12 +268,12 @@ async fn put_files(client: &Client, files: Vec<Job>, jobs: usize, copying: &Copy
             }
         }
         match running.join_next().await {
-            None => return goes_on,
+            None => return should_continue,
             Some(Ok((job, done))) => {
-                copying.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
+                reporter.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
             }
             Some(Err(failed)) => {
-                copying.fail(&anyhow!("a transfer ended without an answer: {failed}"));
+                reporter.fail(&anyhow!("a transfer ended without an answer: {failed}"));
             }
         }
     }

@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::error::{Failures, Misuse};
-use crate::files::target::lstat_if_there;
-use crate::parse::path::Remote;
+use crate::error::{Failures, UsageError};
+use crate::files::target::lstat_if_exists;
+use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_common::Error;
 use quarry_common::wire::meta::FileKind;
@@ -33,20 +33,20 @@ impl Rm {
     /// # Errors
     /// What the cluster says; a directory without `-r`.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         for path in &paths {
             if path.name().is_none() {
                 let text = format!(
                     "{}: refusing to remove '/', '.' or '..': name what is to go",
                     path.shown()
                 );
-                return Err(Misuse::new(text).into());
+                return Err(UsageError::new(text).into());
             }
         }
         context
             .with_client(async |client| {
                 for_each(context, &paths, async |path| {
-                    let Some(attr) = lstat_if_there(client, path).await? else {
+                    let Some(attr) = lstat_if_exists(client, path).await? else {
                         if self.force {
                             return Ok(());
                         }

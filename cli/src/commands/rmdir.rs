@@ -2,7 +2,7 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use std::ffi::OsString;
 
@@ -20,7 +20,7 @@ impl Rmdir {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         context
             .with_client(async |client| {
                 for_each(context, &paths, async |path| {

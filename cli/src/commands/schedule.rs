@@ -1,10 +1,10 @@
 //! `quarry schedule`.
 
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::output::format::{exactly, local, rfc3339};
 use crate::output::table::Table;
-use crate::parse::path::{Remote, escaped, json_object};
+use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::{Result, anyhow, bail};
 use clap::Subcommand;
 use quarry_client::Client;
@@ -108,11 +108,11 @@ impl Schedule {
                 backup,
                 keep_backups,
             } => {
-                let dir = Remote::parse(&dir)?;
+                let dir = RemotePath::parse(&dir)?;
                 let when = match (every, cron) {
                     (Some(seconds), None) => When::Every(seconds),
                     (None, Some(cron)) => When::Cron(cron),
-                    _ => return Err(Misuse::new("say when: --every or --cron").into()),
+                    _ => return Err(UsageError::new("say when: --every or --cron").into()),
                 };
                 let plan = Plan {
                     when,
@@ -139,7 +139,7 @@ impl Schedule {
 
 impl Which {
     async fn find(&self, client: &Client) -> Result<Made> {
-        let dir = Remote::parse(&self.dir)?;
+        let dir = RemotePath::parse(&self.dir)?;
         let all = client.schedules(Some(dir.bytes())).await?;
         let mut all: Vec<Made> = all.into_iter().map(|(_, schedule)| schedule).collect();
         if let Some(number) = self.number {
@@ -147,7 +147,7 @@ impl Which {
         }
         match (all.pop(), all.is_empty()) {
             (Some(schedule), true) => Ok(schedule),
-            (Some(_), false) => Err(Misuse::new(format!(
+            (Some(_), false) => Err(UsageError::new(format!(
                 "{0}: has several schedules: name one by its number, which 'quarry schedule list {0}' shows",
                 dir.shown()
             ))
@@ -207,8 +207,12 @@ async fn newest(client: &Client, schedule: &Made) -> Result<Option<Version>> {
 }
 
 async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
-    let dir = dir.map(Remote::parse).transpose()?;
-    let ask = async |client: &Client| Ok(client.schedules(dir.as_ref().map(Remote::bytes)).await?);
+    let dir = dir.map(RemotePath::parse).transpose()?;
+    let ask = async |client: &Client| {
+        Ok(client
+            .schedules(dir.as_ref().map(RemotePath::bytes))
+            .await?)
+    };
     let all = context.with_client(ask).await?;
     if context.json {
         return context.print_json(&all.iter().map(|(path, one)| value(path, one)).collect());

@@ -5,7 +5,7 @@ use super::ls::{JsonList, attr_json};
 use crate::context::Context;
 use crate::output::format::{kind_word, mode_text, rfc3339};
 use crate::parse::at::At;
-use crate::parse::path::{Remote, escaped};
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::Result;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsString;
@@ -30,7 +30,7 @@ impl Stat {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let mut json = JsonList::new(context.json);
         let done = context
             .with_client(async |client| {

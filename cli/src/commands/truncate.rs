@@ -2,9 +2,9 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::files::target::stat_if_there;
+use crate::files::target::stat_if_exists;
 use crate::os::umask::new_mode;
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_common::size::parse_size;
 use quarry_common::wire::meta::{FileKind, SetAttr};
@@ -55,11 +55,11 @@ impl Truncate {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         context
             .with_client(async |client| {
                 for_each(context, &paths, async |path| {
-                    let attr = match stat_if_there(client, path).await? {
+                    let attr = match stat_if_exists(client, path).await? {
                         Some(attr) if attr.kind != FileKind::File => {
                             bail!("{}: is not a regular file", path.shown())
                         }

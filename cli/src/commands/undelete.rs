@@ -3,11 +3,11 @@
 use super::for_each;
 use super::ls::{JsonList, attr_json};
 use crate::context::Context;
-use crate::error::{Failures, Misuse};
+use crate::error::{Failures, UsageError};
 use crate::files::walk::walk;
 use crate::output::format::{counted, human, kind_letter, local, rfc3339};
 use crate::output::table::Table;
-use crate::parse::path::{Remote, escaped, join, json_object};
+use crate::parse::path::{RemotePath, escaped, join, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -60,18 +60,18 @@ impl Undelete {
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
         if let Some(Action::List { recursive, paths }) = &self.action {
-            return list(context, &Remote::parse_all(paths)?, *recursive).await;
+            return list(context, &RemotePath::parse_all(paths)?, *recursive).await;
         }
-        let paths = Remote::parse_all(&self.paths)?;
+        let paths = RemotePath::parse_all(&self.paths)?;
         let several = paths.len() > 1;
         if paths.is_empty() || (several && (self.to.is_some() || self.number.is_some())) {
             let text = "name what was removed; --to and --number are for one file at a time";
-            return Err(Misuse::new(text).into());
+            return Err(UsageError::new(text).into());
         }
-        let to = self.to.as_ref().map(Remote::parse).transpose()?;
+        let to = self.to.as_ref().map(RemotePath::parse).transpose()?;
         let at = self.number.map(Version);
         context
-            .with_patient_client(async |client| {
+            .with_transfer_client(async |client| {
                 for_each(context, &paths, async |path| {
                     let target = match &to {
                         None => path.clone(),
@@ -100,7 +100,7 @@ impl Undelete {
     }
 }
 
-async fn list(context: &Context, paths: &[Remote], recursive: bool) -> Result<()> {
+async fn list(context: &Context, paths: &[RemotePath], recursive: bool) -> Result<()> {
     let json = RefCell::new(JsonList::new(context.json));
     let done = context
         .with_client(async |client: &Client| {

@@ -74,7 +74,7 @@ impl User {
                 admin,
                 out,
             } => {
-                let place = Place::reserve(out)?;
+                let reserved = ReservedFile::reserve(out)?;
                 let add = async |client: &Client| {
                     let uid = match uid {
                         Some(uid) => uid,
@@ -93,13 +93,13 @@ impl User {
                     Ok(client.add_user(account).await?)
                 };
                 let file = context.with_client(add).await?;
-                place.fill(context, &file, "added")
+                reserved.fill(context, &file, "added")
             }
             Action::Renew { name, out } => {
-                let place = Place::reserve(out)?;
+                let reserved = ReservedFile::reserve(out)?;
                 let renew = async |client: &Client| Ok(client.renew_user(&name).await?);
                 let file = context.with_client(renew).await?;
-                place.fill(context, &file, "renewed")
+                reserved.fill(context, &file, "renewed")
             }
             Action::List => {
                 let ask = async |client: &Client| Ok(client.users().await?);
@@ -115,13 +115,13 @@ impl User {
 
 /// Where a client file will go. The file is made before the cluster is asked: a key that was issued and
 /// could not be written would be lost. Unless it is filled it is removed again.
-struct Place {
+struct ReservedFile {
     /// `None`: standard output, or a file that was filled.
     path: Option<PathBuf>,
 }
 
-impl Place {
-    fn reserve(path: Option<PathBuf>) -> Result<Place> {
+impl ReservedFile {
+    fn reserve(path: Option<PathBuf>) -> Result<ReservedFile> {
         if let Some(path) = &path {
             let folder = path
                 .parent()
@@ -140,7 +140,7 @@ impl Place {
                 }
             })?;
         }
-        Ok(Place { path })
+        Ok(ReservedFile { path })
     }
 
     /// Writes the file and says so; `what` was done to the user.
@@ -158,7 +158,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for ReservedFile {
     fn drop(&mut self) {
         if let Some(path) = &self.path
             && let Err(error) = std::fs::remove_file(path)
@@ -209,11 +209,11 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/anna.toml");
-        let reserve = || Place::reserve(Some(path.clone()));
+        let reserve = || ReservedFile::reserve(Some(path.clone()));
         let refused = || reserve().err().unwrap().to_string();
         drop(reserve().unwrap());
         assert!(!path.exists(), "what the cluster refused leaves no file");
-        let place = reserve().unwrap();
+        let reserved = reserve().unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
         assert!(refused().contains("exists already"));
         let file = ClientFile {
@@ -223,12 +223,12 @@ mod tests {
             user: "anna".into(),
         };
         let context = Context::new(None, false, "user");
-        place.fill(&context, &file, "added").unwrap();
+        reserved.fill(&context, &file, "added").unwrap();
         assert_eq!(std::fs::read_to_string(&path).unwrap(), file.to_toml());
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
 
         let below_a_file = path.join("x.toml");
-        let error = Place::reserve(Some(below_a_file)).err().unwrap();
+        let error = ReservedFile::reserve(Some(below_a_file)).err().unwrap();
         assert!(error.to_string().contains("can not be written"), "{error}");
     }
 

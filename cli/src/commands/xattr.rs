@@ -2,7 +2,7 @@
 
 use crate::context::Context;
 use crate::parse::at::At;
-use crate::parse::path::{Remote, json_object};
+use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::wire::meta::XattrMode;
@@ -68,7 +68,7 @@ impl Xattr {
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Get { at, file, name } => {
-                let path = Remote::parse(&file)?;
+                let path = RemotePath::parse(&file)?;
                 let get = async |client: &quarry_client::Client| {
                     let client = at.client(client, &path).await?;
                     Ok(client.get_xattr(path.bytes(), name.as_bytes()).await?)
@@ -92,7 +92,7 @@ impl Xattr {
                 create,
                 replace,
             } => {
-                let path = Remote::parse(&file)?;
+                let path = RemotePath::parse(&file)?;
                 let mode = match (create, replace) {
                     (true, _) => XattrMode::Create,
                     (false, true) => XattrMode::Replace,
@@ -106,7 +106,7 @@ impl Xattr {
                     .await
             }
             Action::List { at, file } => {
-                let path = Remote::parse(&file)?;
+                let path = RemotePath::parse(&file)?;
                 let list = async |client: &quarry_client::Client| {
                     let client = at.client(client, &path).await?;
                     Ok(client.list_xattr(path.bytes()).await?)
@@ -124,7 +124,7 @@ impl Xattr {
                 Ok(out.flush()?)
             }
             Action::Remove { file, name } => {
-                let path = Remote::parse(&file)?;
+                let path = RemotePath::parse(&file)?;
                 context
                     .with_client(async |client| {
                         Ok(client.remove_xattr(path.bytes(), name.as_bytes()).await?)

@@ -6,7 +6,7 @@ pub mod runtime;
 use crate::error::Interrupted;
 use crate::parse::path::escaped;
 use anyhow::Result;
-use no_leader::or_leaderless;
+use no_leader::require_quorum;
 use quarry_client::{Client, ClientFile, Options};
 use std::borrow::Cow;
 use std::io::{IsTerminal, Write};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// A transfer that has begun waits for the metaservers as long as for the dataservers.
-const TRANSFER_PATIENCE: Duration = Duration::from_secs(300);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// What every command gets.
 #[derive(Clone, Debug)]
@@ -62,24 +62,24 @@ impl Context {
     /// The same for what shows how the cluster is: that nobody can lead it is told after seconds.
     ///
     /// # Errors
-    /// As [`Context::with_client`]; [`Leaderless`](crate::context::no_leader::Leaderless).
+    /// As [`Context::with_client`]; [`NoLeader`](crate::context::no_leader::NoLeader).
     pub async fn ask<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         let file = found.1.clone();
-        or_leaderless(&file, self.with_client_of(found, Options::default(), body)).await
+        require_quorum(&file, self.with_client_of(found, Options::default(), body)).await
     }
 
     /// The same for what may take hours and is not to be lost to an outage of minutes.
     ///
     /// # Errors
     /// As [`Context::with_client`].
-    pub async fn with_patient_client<T>(
+    pub async fn with_transfer_client<T>(
         &self,
         body: impl AsyncFnOnce(&Client) -> Result<T>,
     ) -> Result<T> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         let options = Options {
-            meta_deadline: TRANSFER_PATIENCE,
+            meta_deadline: TRANSFER_TIMEOUT,
             ..Options::default()
         };
         self.with_client_of(found, options, body).await
@@ -107,7 +107,7 @@ impl Context {
     /// Prints the state of each metaserver if `error` says that there is no leader. Returns the error to exit with.
     #[cfg(feature = "servers")]
     pub fn report_no_leader(&self, error: anyhow::Error) -> anyhow::Error {
-        let Some(no_leader) = error.downcast_ref::<no_leader::Leaderless>() else {
+        let Some(no_leader) = error.downcast_ref::<no_leader::NoLeader>() else {
             return error;
         };
         let printed = match self.json {

@@ -2,84 +2,84 @@
 
 use crate::output::table::Table;
 use anyhow::Result;
-use quarry_client::{Asked, ClientFile, RollCall, Says};
+use quarry_client::{ClientFile, ProbeResult, QuorumProbe, Role};
 use serde_json::{Value, json};
 use std::fmt;
 use std::time::Duration;
 
 /// After so long without an answer each metaserver is asked whether it is there. An election takes a second or two.
-const PATIENCE: Duration = Duration::from_millis(2_500);
+const PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
 
 /// Too few metaservers answer for one of them to lead.
 #[derive(Debug)]
-pub struct Leaderless(pub RollCall);
+pub struct NoLeader(pub QuorumProbe);
 
-impl fmt::Display for Leaderless {
+impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "no metaserver leads: {}", self.0.verdict())
     }
 }
 
-impl std::error::Error for Leaderless {}
+impl std::error::Error for NoLeader {}
 
 /// Does what shows how a cluster is, for which nobody waits a minute: it ends as soon as too few metaservers answer for
 /// one to lead. While enough do it goes on, since they will elect one.
 ///
 /// # Errors
-/// [`Leaderless`]; those of `work`.
-pub async fn or_leaderless<T>(
+/// [`NoLeader`]; those of `work`.
+pub async fn require_quorum<T>(
     file: &ClientFile,
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let missing = async {
         loop {
-            tokio::time::sleep(PATIENCE).await;
-            let called = RollCall::of(file).await?;
-            if !called.has_majority() {
-                return Ok::<_, anyhow::Error>(called);
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            let probe = QuorumProbe::of(file).await?;
+            if !probe.has_majority() {
+                return Ok::<_, anyhow::Error>(probe);
             }
         }
     };
     tokio::select! {
         biased;
         done = work => done,
-        called = missing => Err(Leaderless(called?).into()),
+        probe = missing => Err(NoLeader(probe?).into()),
     }
 }
 
-fn role(asked: &Asked) -> String {
-    match &asked.says {
-        _ if asked.is_removed => "was removed".to_owned(),
-        Says::Leads => "leads".to_owned(),
-        Says::Follows(None) => "answers, does not lead".to_owned(),
-        Says::Follows(Some(leader)) => format!("answers, takes {leader} for the leader"),
-        Says::Nothing(_) => "does not answer".to_owned(),
+fn role(result: &ProbeResult) -> String {
+    match &result.says {
+        _ if result.is_removed => "was removed".to_owned(),
+        Role::Leads => "leads".to_owned(),
+        Role::Follows(None) => "answers, does not lead".to_owned(),
+        Role::Follows(Some(leader)) => format!("answers, takes {leader} for the leader"),
+        Role::Nothing(_) => "does not answer".to_owned(),
     }
 }
 
 /// Why it does not answer; its name stands beside.
-fn why(asked: &Asked) -> Option<&str> {
-    let Says::Nothing(error) = &asked.says else {
+fn why(result: &ProbeResult) -> Option<&str> {
+    let Role::Nothing(error) = &result.says else {
         return None;
     };
-    if asked.is_removed {
+    if result.is_removed {
         return None;
     }
-    let named = error.text.split_once(&asked.address);
+    let named = error.text.split_once(&result.address);
     let after = named.and_then(|(_, after)| after.strip_prefix(": "));
     Some(after.unwrap_or(&error.text))
 }
 
-impl Leaderless {
+impl NoLeader {
     /// The verdict, and all that were asked.
     pub fn text(&self) -> String {
         let mut table = Table::new(&["metaserver", "address", "role", ""], &[0]);
-        for asked in &self.0.0 {
+        for result in &self.0.0 {
             table.row(vec![
-                asked.server.to_string(),
-                asked.address.clone(),
-                role(asked),
-                why(asked).unwrap_or_default().to_owned(),
+                result.server.to_string(),
+                result.address.clone(),
+                role(result),
+                why(result).unwrap_or_default().to_owned(),
             ]);
         }
         format!("{self}\n\n{}", table.text())
@@ -87,15 +87,15 @@ impl Leaderless {
 
     /// All that were asked.
     pub fn json(&self) -> Value {
-        let one = |asked: &Asked| {
+        let one = |result: &ProbeResult| {
             json!({
-                "server": asked.server,
-                "address": asked.address,
-                "role": role(asked),
-                "votes": !asked.is_removed,
-                "leads": matches!(asked.says, Says::Leads),
-                "answers": asked.answers(),
-                "why": why(asked),
+                "server": result.server,
+                "address": result.address,
+                "role": role(result),
+                "votes": !result.is_removed,
+                "leads": matches!(result.says, Role::Leads),
+                "answers": result.answers(),
+                "why": why(result),
             })
         };
         self.0.0.iter().map(one).collect()
@@ -110,21 +110,21 @@ mod tests {
 
     #[test]
     fn each_metaserver_is_shown_with_what_it_says() {
-        let silent = |why| Says::Nothing(Error::new(Code::Unreachable, why));
+        let silent = |why| Role::Nothing(Error::new(Code::Unreachable, why));
         let says = [
             silent("connect to metaserver/1 at meta-1:7410: nothing listens there"),
             silent("it is late"),
-            Says::Follows(None),
+            Role::Follows(None),
             silent("it is gone"),
         ];
-        let asked = says.into_iter().zip(1..).map(|(says, id)| Asked {
+        let result = says.into_iter().zip(1..).map(|(says, id)| ProbeResult {
             server: ServerId(id),
             address: format!("meta-{id}:7410"),
             says,
             is_removed: id == 4,
         });
-        let nobody = Leaderless(RollCall(asked.collect()));
-        let text = nobody.text();
+        let no_leader = NoLeader(QuorumProbe(result.collect()));
+        let text = no_leader.text();
         let lines: Vec<&str> = text.lines().collect();
         assert!(lines[0].contains("1 of 3 metaservers answers"), "{text}");
         assert!(lines[0].contains("start metaserver 1 or 2"), "{text}");
@@ -135,7 +135,7 @@ mod tests {
         assert!(lines[4].ends_with("it is late"), "{text}");
         assert!(lines[5].contains("answers, does not lead"), "{text}");
         assert!(lines[6].trim_end().ends_with("was removed"), "{text}");
-        let json = nobody.json();
+        let json = no_leader.json();
         assert_eq!(json[0]["answers"], false);
         assert_eq!(json[2]["answers"], true);
         assert_eq!(json[2]["leads"], false);

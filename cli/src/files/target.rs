@@ -1,7 +1,7 @@
 //! Where a copy, a move or an upload goes: onto a name, or into a directory, as `cp` decides it.
 
-use crate::error::Misuse;
-use crate::parse::path::Remote;
+use crate::error::UsageError;
+use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::Code;
@@ -11,9 +11,9 @@ use quarry_common::wire::meta::{Attr, FileKind};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
     /// Into this directory, each under its own name.
-    Into(Remote),
+    Into(RemotePath),
     /// To exactly this name.
-    As(Remote),
+    As(RemotePath),
 }
 
 impl Target {
@@ -21,10 +21,10 @@ impl Target {
     ///
     /// # Errors
     /// Several things can go only into a directory; a path that ends in `/` must be one.
-    pub async fn find(client: &Client, to: &Remote, several: bool) -> Result<Target> {
-        match stat_if_there(client, to).await? {
+    pub async fn find(client: &Client, to: &RemotePath, several: bool) -> Result<Target> {
+        match stat_if_exists(client, to).await? {
             Some(attr) if attr.kind == FileKind::Directory => Ok(Target::Into(to.clone())),
-            Some(_) if several => Err(Misuse::new(format!(
+            Some(_) if several => Err(UsageError::new(format!(
                 "{}: several things can only go into a directory",
                 to.shown()
             ))
@@ -45,12 +45,12 @@ impl Target {
     /// As [`Target::find`]; there is nothing at `from`.
     pub async fn find_for_one(
         client: &Client,
-        to: &Remote,
-        (source, from): (&Client, &Remote),
+        to: &RemotePath,
+        (source, from): (&Client, &RemotePath),
     ) -> Result<Target> {
         if to.wants_directory() {
             let is_directory = source.lstat(from.bytes()).await?.kind == FileKind::Directory;
-            if is_directory && stat_if_there(client, to).await?.is_none() {
+            if is_directory && stat_if_exists(client, to).await?.is_none() {
                 return Ok(Target::As(to.clone()));
             }
         }
@@ -58,7 +58,7 @@ impl Target {
     }
 
     /// The path for something that is called `name`.
-    pub fn path_of(&self, name: &[u8]) -> Remote {
+    pub fn path_of(&self, name: &[u8]) -> RemotePath {
         match self {
             Target::Into(dir) => dir.join(name),
             Target::As(path) => path.clone(),
@@ -70,7 +70,7 @@ impl Target {
 ///
 /// # Errors
 /// Anything but `NotFound`.
-pub async fn stat_if_there(client: &Client, path: &Remote) -> Result<Option<Attr>> {
+pub async fn stat_if_exists(client: &Client, path: &RemotePath) -> Result<Option<Attr>> {
     match client.stat(path.bytes()).await {
         Ok(attr) => Ok(Some(attr)),
         Err(error) if error.code == Code::NotFound => Ok(None),
@@ -82,7 +82,7 @@ pub async fn stat_if_there(client: &Client, path: &Remote) -> Result<Option<Attr
 ///
 /// # Errors
 /// Anything but `NotFound`.
-pub async fn lstat_if_there(client: &Client, path: &Remote) -> Result<Option<Attr>> {
+pub async fn lstat_if_exists(client: &Client, path: &RemotePath) -> Result<Option<Attr>> {
     match client.lstat(path.bytes()).await {
         Ok(attr) => Ok(Some(attr)),
         Err(error) if error.code == Code::NotFound => Ok(None),

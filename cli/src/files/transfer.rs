@@ -2,77 +2,79 @@
 
 use crate::context::Context;
 use crate::error::{Interrupted, Reported, report_one};
-use crate::output::progress::Shown;
+use crate::output::progress::ProgressDisplay;
 use crate::parse::path::escaped;
 use anyhow::Result;
-use quarry_client::{Progress, Told, Transfer, TreeOptions};
+use quarry_client::{Progress, Transfer, TransferEvent, TreeOptions};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// What a command copies, and how it goes.
-pub struct Copying {
+pub struct TransferReporter {
     /// What its files share.
     pub transfer: Arc<Transfer>,
-    account: Arc<Account>,
+    events: Arc<Events>,
 }
 
 /// What is told, and what is counted for the end.
-struct Account {
+struct Events {
     command: &'static str,
-    shown: Shown,
+    display: ProgressDisplay,
     failed: AtomicUsize,
     skipped: AtomicUsize,
 }
 
-impl Account {
+impl Events {
     fn fail(&self, error: &anyhow::Error) {
         self.failed.fetch_add(1, Ordering::Relaxed);
-        self.shown.above(|| report_one(self.command, error));
+        self.display.above(|| report_one(self.command, error));
     }
 
-    fn say(&self, text: &str) {
+    fn warn(&self, text: &str) {
         let command = self.command;
-        self.shown.above(|| eprintln!("quarry: {command}: {text}"));
+        self.display
+            .above(|| eprintln!("quarry: {command}: {text}"));
     }
 
-    fn handle(&self, told: Told<'_>) {
-        let shown = |path: &Path| escaped(path.as_os_str().as_bytes());
-        match told {
-            Told::Failed(path, error) => {
-                self.fail(&anyhow::Error::new(error.clone()).context(shown(path)));
+    fn handle(&self, event: TransferEvent<'_>) {
+        let escape = |path: &Path| escaped(path.as_os_str().as_bytes());
+        match event {
+            TransferEvent::Failed(path, error) => {
+                self.fail(&anyhow::Error::new(error.clone()).context(escape(path)));
             }
-            Told::Skipped(path, why) => {
+            TransferEvent::Skipped(path, why) => {
                 self.skipped.fetch_add(1, Ordering::Relaxed);
-                self.say(&format!("left out {}: {why}", shown(path)));
+                self.warn(&format!("left out {}: {why}", escape(path)));
             }
-            Told::Warning(path, text) => self.say(&format!("{}: {text}", shown(path))),
+            TransferEvent::Warning(path, text) => self.warn(&format!("{}: {text}", escape(path))),
         }
     }
 }
 
-impl Copying {
+impl TransferReporter {
     /// Begins.
-    pub fn start(context: &Context, options: TreeOptions) -> Copying {
+    pub fn start(context: &Context, options: TreeOptions) -> TransferReporter {
         let progress = Arc::new(Progress::default());
-        let account = Arc::new(Account {
+        let events = Arc::new(Events {
             command: context.command,
-            shown: Shown::start(progress.clone(), !context.json, context.command),
+            display: ProgressDisplay::start(progress.clone(), !context.json, context.command),
             failed: AtomicUsize::new(0),
             skipped: AtomicUsize::new(0),
         });
-        let listener = account.clone();
-        let transfer = Transfer::new(options, progress).telling(move |told| listener.handle(told));
-        Copying {
+        let listener = events.clone();
+        let transfer =
+            Transfer::new(options, progress).with_listener(move |event| listener.handle(event));
+        TransferReporter {
             transfer: Arc::new(transfer),
-            account,
+            events,
         }
     }
 
     /// Tells that something failed that has no source of its own.
     pub fn fail(&self, error: &anyhow::Error) {
-        self.account.fail(error);
+        self.events.fail(error);
     }
 
     /// Tells how a file or a whole tree went, if it failed.
@@ -84,7 +86,7 @@ impl Copying {
     }
 
     /// Whether the next file is to be begun with; tells once why not.
-    pub fn goes_on(&self) -> bool {
+    pub fn should_continue(&self) -> bool {
         match self.transfer.given_up() {
             None => true,
             Some(error) => {
@@ -102,29 +104,29 @@ impl Copying {
 /// Those of the command; [`Reported`] if anything failed.
 pub fn finish(
     context: &Context,
-    copying: Option<Copying>,
+    reporter: Option<TransferReporter>,
     done: Result<()>,
-    word: &str,
+    verb: &str,
 ) -> Result<()> {
-    let Some(copying) = copying else {
+    let Some(reporter) = reporter else {
         return done;
     };
-    let account = &copying.account;
-    account.shown.clear();
-    let failed = account.failed.load(Ordering::Relaxed);
-    let skipped = account.skipped.load(Ordering::Relaxed);
-    let several = copying
+    let events = &reporter.events;
+    events.display.clear();
+    let failed = events.failed.load(Ordering::Relaxed);
+    let skipped = events.skipped.load(Ordering::Relaxed);
+    let several = reporter
         .transfer
         .progress()
         .files_total
         .load(Ordering::Relaxed)
         > 1;
-    let is_odd = failed + skipped > 0 && several;
+    let is_partial = failed + skipped > 0 && several;
     let interrupted = done.as_ref().is_err_and(|error| error.is::<Interrupted>());
     if context.json {
-        context.print_json(&account.shown.json(failed, skipped))?;
-    } else if interrupted || is_odd || (context.terminal && failed == 0) {
-        let mut line = account.shown.summary(word);
+        context.print_json(&events.display.json(failed, skipped))?;
+    } else if interrupted || is_partial || (context.terminal && failed == 0) {
+        let mut line = events.display.summary(verb);
         if failed > 0 {
             line.push_str(&format!(", {failed} failed"));
         }

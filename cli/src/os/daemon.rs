@@ -22,7 +22,7 @@ const PRIORITY: u32 = 3 * 8 + 5;
 ///
 /// # Errors
 /// The system does not tell where it is.
-pub fn this_program() -> Result<Command> {
+pub fn current_exe_command() -> Result<Command> {
     let program = std::env::current_exe().context("where this program is")?;
     Ok(Command::new(program))
 }

@@ -12,9 +12,9 @@ const UMOUNT_NAMES: [&str; 2] = ["umount.quarry", "umount.fuse.quarry"];
 
 /// What mount(8) wants to have done.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Asked {
+pub enum HelperRequest {
     /// What these words of our own command line mean.
-    Words(Vec<OsString>),
+    Run(Vec<OsString>),
     /// Nothing: it only tries.
     Nothing,
 }
@@ -23,36 +23,36 @@ pub enum Asked {
 ///
 /// # Errors
 /// It was not started as mount(8) does.
-pub fn asked(words: &[OsString]) -> Option<Result<Asked, String>> {
+pub fn parse(words: &[OsString]) -> Option<Result<HelperRequest, String>> {
     let (program, words) = words.split_first()?;
     let name = Path::new(program).file_name()?;
     let is_one_of = |names: [&str; 2]| names.iter().any(|known| name == OsStr::new(known));
     let name = name.to_string_lossy();
     if is_one_of(MOUNT_NAMES) {
         let usage = format!("usage: {name} CLIENT_FILE[:DIR] MOUNTPOINT [-o OPTIONS]");
-        return Some(Given::of(words, &usage).and_then(|given| given.mount(&usage)));
+        return Some(HelperArgs::of(words, &usage).and_then(|args| args.mount(&usage)));
     }
     is_one_of(UMOUNT_NAMES).then(|| {
         let usage = format!("usage: {name} MOUNTPOINT [-l] [-f]");
-        Given::of(words, &usage).and_then(|given| given.umount(&usage))
+        HelperArgs::of(words, &usage).and_then(|args| args.umount(&usage))
     })
 }
 
 /// What a helper was given.
 #[derive(Default)]
-struct Given {
-    places: Vec<OsString>,
+struct HelperArgs {
+    operands: Vec<OsString>,
     options: Vec<OsString>,
     flags: String,
 }
 
-impl Given {
-    fn of(words: &[OsString], usage: &str) -> Result<Given, String> {
-        let mut given = Given::default();
+impl HelperArgs {
+    fn of(words: &[OsString], usage: &str) -> Result<HelperArgs, String> {
+        let mut args = HelperArgs::default();
         let mut words = words.iter();
         while let Some(word) = words.next() {
             match word.to_string_lossy().as_ref() {
-                "-o" => given.options.push(words.next().ok_or(usage)?.clone()),
+                "-o" => args.options.push(words.next().ok_or(usage)?.clone()),
                 "-t" | "-N" => {
                     words.next().ok_or(usage)?;
                 }
@@ -60,21 +60,21 @@ impl Given {
                     if !flags[1..].chars().all(|flag| "sfnvrwl".contains(flag)) {
                         return Err(format!("'{flags}' is not understood; {usage}"));
                     }
-                    given.flags.push_str(&flags[1..]);
+                    args.flags.push_str(&flags[1..]);
                 }
-                _ => given.places.push(word.clone()),
+                _ => args.operands.push(word.clone()),
             }
         }
-        Ok(given)
+        Ok(args)
     }
 
-    fn mount(self, usage: &str) -> Result<Asked, String> {
-        let [source, mountpoint] = &self.places[..] else {
+    fn mount(self, usage: &str) -> Result<HelperRequest, String> {
+        let [source, mountpoint] = &self.operands[..] else {
             return Err(usage.to_owned());
         };
         // It only tries.
         if self.flags.contains('f') {
-            return Ok(Asked::Nothing);
+            return Ok(HelperRequest::Nothing);
         }
         let mut line: Vec<OsString> = ["quarry", "mount", "--source"].map(OsString::from).into();
         line.push(source.clone());
@@ -87,11 +87,11 @@ impl Given {
         }
         line.push("--".into());
         line.push(mountpoint.clone());
-        Ok(Asked::Words(line))
+        Ok(HelperRequest::Run(line))
     }
 
-    fn umount(self, usage: &str) -> Result<Asked, String> {
-        let [mountpoint] = &self.places[..] else {
+    fn umount(self, usage: &str) -> Result<HelperRequest, String> {
+        let [mountpoint] = &self.operands[..] else {
             return Err(usage.to_owned());
         };
         let mut line: Vec<OsString> = ["quarry", "umount"].map(OsString::from).into();
@@ -102,7 +102,7 @@ impl Given {
         }
         line.push("--".into());
         line.push(mountpoint.clone());
-        Ok(Asked::Words(line))
+        Ok(HelperRequest::Run(line))
     }
 }
 
@@ -112,10 +112,10 @@ mod tests {
 
     fn of(line: &str) -> Option<Result<String, String>> {
         let words: Vec<OsString> = line.split(' ').map(OsString::from).collect();
-        let asked = asked(&words)?;
-        Some(asked.map(|asked| match asked {
-            Asked::Nothing => String::new(),
-            Asked::Words(words) => {
+        let request = parse(&words)?;
+        Some(request.map(|request| match request {
+            HelperRequest::Nothing => String::new(),
+            HelperRequest::Run(words) => {
                 let words: Vec<_> = words.iter().map(|word| word.to_str().unwrap()).collect();
                 words.join(" ")
             }

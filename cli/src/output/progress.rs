@@ -10,20 +10,20 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 /// How often the bar is drawn anew.
-const EVERY: Duration = Duration::from_millis(200);
+const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the progress of a transfer until it is dropped.
-pub struct Shown {
+pub struct ProgressDisplay {
     bar: Option<ProgressBar>,
     task: Option<tokio::task::JoinHandle<()>>,
     started: Instant,
     progress: Arc<Progress>,
 }
 
-impl Shown {
+impl ProgressDisplay {
     /// Starts; draws only if `wanted` and standard error is a terminal. `word` is what is being done.
-    pub fn start(progress: Arc<Progress>, wanted: bool, word: &'static str) -> Shown {
-        let mut shown = Shown {
+    pub fn start(progress: Arc<Progress>, wanted: bool, word: &'static str) -> ProgressDisplay {
+        let mut display = ProgressDisplay {
             bar: None,
             task: None,
             started: Instant::now(),
@@ -32,10 +32,10 @@ impl Shown {
         if wanted && std::io::stderr().is_terminal() {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
             bar.set_prefix(word);
-            shown.task = Some(tokio::spawn(draw(bar.clone(), progress)));
-            shown.bar = Some(bar);
+            display.task = Some(tokio::spawn(draw(bar.clone(), progress)));
+            display.bar = Some(bar);
         }
-        shown
+        display
     }
 
     /// Writes lines to standard error, above the bar.
@@ -82,7 +82,7 @@ impl Shown {
     }
 }
 
-impl Drop for Shown {
+impl Drop for ProgressDisplay {
     fn drop(&mut self) {
         self.clear();
     }
@@ -103,7 +103,7 @@ async fn draw(bar: ProgressBar, progress: Arc<Progress>) {
         &progress.bytes,
     ];
     while counts.iter().all(|count| count.load(Relaxed) == 0) {
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(REDRAW_INTERVAL).await;
     }
     bar.set_draw_target(ProgressDrawTarget::stderr());
     loop {
@@ -121,6 +121,6 @@ async fn draw(bar: ProgressBar, progress: Arc<Progress>) {
         let files_total = progress.files_total.load(Relaxed);
         bar.set_message(format!("{files}/{} files", files_total.max(files)));
         bar.tick();
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(REDRAW_INTERVAL).await;
     }
 }

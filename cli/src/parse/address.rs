@@ -1,6 +1,6 @@
 //! Where a server is reached.
 
-use crate::error::Misuse;
+use crate::error::UsageError;
 use anyhow::Result;
 use quarry_common::config::values;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -19,11 +19,11 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads it; `usual_port` is the port if it is left out.
+    /// Reads it; `default_port` is the port if it is left out.
     ///
     /// # Errors
-    /// [`Misuse`].
-    pub fn parse(text: &str, usual_port: u16) -> Result<Address> {
+    /// [`UsageError`].
+    pub fn parse(text: &str, default_port: u16) -> Result<Address> {
         let address = match (text.parse::<SocketAddr>(), text.parse::<IpAddr>()) {
             (Ok(address), _) => Address {
                 host: address.ip().to_string(),
@@ -31,20 +31,21 @@ impl Address {
             },
             (_, Ok(ip)) => Address {
                 host: ip.to_string(),
-                port: usual_port,
+                port: default_port,
             },
             _ => {
                 let (host, port) = match text.split_once(':') {
-                    None => (text, Some(usual_port)),
+                    None => (text, Some(default_port)),
                     Some((host, port)) => (host, port.parse().ok()),
                 };
-                let port = port.ok_or_else(|| Misuse::new(format!("'{text}' is no HOST:PORT")))?;
+                let port =
+                    port.ok_or_else(|| UsageError::new(format!("'{text}' is no HOST:PORT")))?;
                 let host = host.to_owned();
                 Address { host, port }
             }
         };
         values::check_address("the address", &address.text())
-            .map_err(|error| Misuse::new(error.text))?;
+            .map_err(|error| UsageError::new(error.text))?;
         Ok(address)
     }
 

@@ -1,12 +1,12 @@
 //! Which state a command reads: the present, or a snapshot that `--at` or `.snapshot` in a path names.
 
-use crate::error::Misuse;
-use crate::parse::path::{Remote, escaped};
+use crate::error::UsageError;
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::Result;
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, ZonedDateTime};
-use quarry_client::{Client, SnapshotWanted};
+use quarry_client::{Client, SnapshotSelector};
 use quarry_common::time::Nanos;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -25,10 +25,10 @@ impl At {
     ///
     /// # Errors
     /// There is no such snapshot.
-    pub async fn client(&self, client: &Client, path: &Remote) -> Result<Client> {
+    pub async fn client(&self, client: &Client, path: &RemotePath) -> Result<Client> {
         Ok(match &self.at {
             Some(at) => client.at(path.trimmed(), &wanted(at)?).await?,
-            None => client.seeing(path.bytes()).await?,
+            None => client.for_path(path.bytes()).await?,
         })
     }
 }
@@ -36,12 +36,12 @@ impl At {
 /// What names a snapshot.
 ///
 /// # Errors
-/// A [`Misuse`] for nothing.
-pub fn wanted(typed: &OsStr) -> Result<SnapshotWanted> {
+/// A [`UsageError`] for nothing.
+pub fn wanted(typed: &OsStr) -> Result<SnapshotSelector> {
     if typed.is_empty() {
-        return Err(Misuse::new("an empty name names no snapshot").into());
+        return Err(UsageError::new("an empty name names no snapshot").into());
     }
-    Ok(SnapshotWanted {
+    Ok(SnapshotSelector {
         name: typed.as_bytes().to_vec(),
         not_after: typed
             .to_str()
@@ -52,7 +52,7 @@ pub fn wanted(typed: &OsStr) -> Result<SnapshotWanted> {
 /// A time to come, or a duration from now on.
 ///
 /// # Errors
-/// A [`Misuse`] if it is neither.
+/// A [`UsageError`] if it is neither.
 pub fn until(typed: &str) -> Result<Nanos> {
     let now = ZonedDateTime::now();
     let after = span(typed).filter(|span| !span.is_negative());
@@ -63,14 +63,14 @@ pub fn until(typed: &str) -> Result<Nanos> {
             "{}: is no time: 2027-01-01, 2027-01-01T10:00 or 30d (from now on) would be",
             escaped(typed.as_bytes())
         );
-        Misuse::new(text)
+        UsageError::new(text)
     })?;
     if time <= nanos(now.timestamp()) {
         let text = format!(
             "{}: is over already: name a time to come",
             escaped(typed.as_bytes())
         );
-        return Err(Misuse::new(text).into());
+        return Err(UsageError::new(text).into());
     }
     Ok(time)
 }

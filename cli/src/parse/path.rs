@@ -1,6 +1,6 @@
 //! Paths of the cluster as they are typed and shown: absolute, bytes.
 
-use crate::error::Misuse;
+use crate::error::UsageError;
 use anyhow::Result;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -14,45 +14,45 @@ use std::path::Path;
 /// An absolute path in the cluster. Repeated slashes and `.` are kept as typed: the metaserver
 /// resolves them; a trailing slash says that a directory is meant.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Remote(Vec<u8>);
+pub struct RemotePath(Vec<u8>);
 
-impl Remote {
+impl RemotePath {
     /// Takes a path as it was typed.
     ///
     /// # Errors
-    /// A [`Misuse`] for a relative path, an empty one, or one that is too long.
-    pub fn parse(typed: &OsString) -> Result<Remote> {
+    /// A [`UsageError`] for a relative path, an empty one, or one that is too long.
+    pub fn parse(typed: &OsString) -> Result<RemotePath> {
         let bytes = typed.clone().into_vec();
         let shown = escaped(&bytes);
         if bytes.is_empty() {
-            return Err(Misuse::new(
+            return Err(UsageError::new(
                 "an empty path names nothing: paths of the cluster begin with /",
             )
             .into());
         }
         if bytes[0] != b'/' {
-            return Err(Misuse::new(format!(
+            return Err(UsageError::new(format!(
                 "{shown}: paths of the cluster are absolute: did you mean /{shown}?"
             ))
             .into());
         }
         if bytes.len() > PATH_LEN_MAX {
-            return Err(Misuse::new(format!(
+            return Err(UsageError::new(format!(
                 "{}...: the path has {} bytes, at most {PATH_LEN_MAX} are possible",
                 escaped(&bytes[..64]),
                 bytes.len()
             ))
             .into());
         }
-        Ok(Remote(bytes))
+        Ok(RemotePath(bytes))
     }
 
     /// All of a list.
     ///
     /// # Errors
-    /// As [`Remote::parse`].
-    pub fn parse_all(typed: &[OsString]) -> Result<Vec<Remote>> {
-        typed.iter().map(Remote::parse).collect()
+    /// As [`RemotePath::parse`].
+    pub fn parse_all(typed: &[OsString]) -> Result<Vec<RemotePath>> {
+        typed.iter().map(RemotePath::parse).collect()
     }
 
     /// The bytes as typed: with a slash at their end the metaserver refuses what is no directory.
@@ -78,8 +78,8 @@ impl Remote {
     }
 
     /// The path of a name in this directory.
-    pub fn join(&self, name: &[u8]) -> Remote {
-        Remote(join(&self.0, name))
+    pub fn join(&self, name: &[u8]) -> RemotePath {
+        RemotePath(join(&self.0, name))
     }
 
     /// For a message: odd bytes escaped.
@@ -91,10 +91,10 @@ impl Remote {
 /// The name of a local file, which is not empty: the system would only say that there is no such file.
 ///
 /// # Errors
-/// A [`Misuse`].
+/// A [`UsageError`].
 pub fn local(typed: &OsStr) -> Result<&Path> {
     match typed.is_empty() {
-        true => Err(Misuse::new("an empty name is no local file's").into()),
+        true => Err(UsageError::new("an empty name is no local file's").into()),
         false => Ok(Path::new(typed)),
     }
 }
@@ -131,18 +131,18 @@ mod tests {
     use super::*;
     use serde_json::json;
 
-    fn parse(text: &str) -> Result<Remote> {
-        Remote::parse(&text.into())
+    fn parse(text: &str) -> Result<RemotePath> {
+        RemotePath::parse(&text.into())
     }
 
     #[test]
     fn a_relative_path_is_misuse_and_says_what_was_meant() {
         let error = parse("a/b").unwrap_err();
-        assert!(error.is::<Misuse>());
+        assert!(error.is::<UsageError>());
         assert!(error.to_string().contains("/a/b"));
         assert!(parse("").is_err());
         let error = local(OsStr::new("")).unwrap_err();
-        assert!(error.is::<Misuse>() && error.to_string().contains("empty name"));
+        assert!(error.is::<UsageError>() && error.to_string().contains("empty name"));
         assert_eq!(local(OsStr::new("a")).unwrap(), Path::new("a"));
         assert!(parse(&format!("/{}", "a".repeat(PATH_LEN_MAX))).is_err());
     }

@@ -20,12 +20,12 @@ pub fn pg_count(disks: u32, replicas: u8) -> u32 {
 }
 
 /// Copies of every chunk in a cluster of so many dataservers, unless said otherwise.
-pub fn usual_replicas(dataservers: u32) -> u8 {
+pub fn default_replicas(dataservers: u32) -> u8 {
     dataservers.clamp(1, 3) as u8
 }
 
 /// A group takes writes with at least so many members, unless said otherwise.
-pub fn usual_min_members(replicas: u8) -> u8 {
+pub fn default_min_members(replicas: u8) -> u8 {
     replicas.min(2)
 }
 
@@ -101,8 +101,8 @@ mod tests {
     #[test]
     fn small_clusters_keep_as_many_copies_as_they_can() {
         let of = |dataservers| {
-            let replicas = usual_replicas(dataservers);
-            (replicas, usual_min_members(replicas))
+            let replicas = default_replicas(dataservers);
+            (replicas, default_min_members(replicas))
         };
         assert_eq!(
             [of(1), of(2), of(3), of(9)],

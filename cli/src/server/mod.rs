@@ -67,7 +67,7 @@ pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
 ///
 /// # Errors
 /// Those of standard output.
-pub fn say_ready(what: &str) -> Result<()> {
+pub fn announce_ready(what: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{what} is ready")?;
     Ok(out.flush()?)
@@ -141,7 +141,7 @@ pub fn load_identity(path: &Path) -> Result<Arc<Identity>> {
 ///
 /// # Errors
 /// As [`load_identity`]; nobody would talk to who has it, or it is another role's.
-pub fn fit_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
+pub fn load_valid_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
     let identity = load_identity(path)?;
     let name = identity.name();
     let fits = match name.role == role {

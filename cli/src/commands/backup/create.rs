@@ -4,9 +4,9 @@ use super::place::{Password, Target};
 use crate::context::Context;
 use crate::error::Incomplete;
 use crate::output::format::{counted, human, rfc3339};
-use crate::output::progress::Shown;
+use crate::output::progress::ProgressDisplay;
 use crate::parse::at::wanted;
-use crate::parse::path::{Remote, escaped, json_object};
+use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::Result;
 use quarry_backup::create::create;
 use quarry_backup::format::ids::BackupId;
@@ -40,14 +40,14 @@ impl Create {
     /// # Errors
     /// What the cluster or the target says; [`Incomplete`] if something could not be read.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let path = Remote::parse(&self.directory)?.trimmed().to_vec();
+        let path = RemotePath::parse(&self.directory)?.trimmed().to_vec();
         let target = Target::parse(&self.target);
         target.whole()?;
         let progress = Arc::new(Progress::default());
-        let shown = Shown::start(progress.clone(), !context.json, "backup");
+        let shown = ProgressDisplay::start(progress.clone(), !context.json, "backup");
         let at = self.at.as_deref().map(wanted).transpose()?;
         let made = context
-            .with_patient_client(async |client| {
+            .with_transfer_client(async |client| {
                 target.check_is_outside(context, client, &path).await?;
                 let make = async |repository| {
                     let made = create(&repository, client, &path, at.as_ref(), &progress);

@@ -4,7 +4,7 @@ use super::place::{Password, Target};
 use crate::context::Context;
 use crate::error::{Reported, report_one};
 use crate::output::format::counted;
-use crate::output::progress::Shown;
+use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, json_object};
 use anyhow::{Result, anyhow};
 use quarry_backup::drill::{Drilled, drill};
@@ -39,7 +39,7 @@ impl Drill {
         let target = Target::parse(&self.target);
         let scratch = self.scratch.clone().unwrap_or_else(std::env::temp_dir);
         let progress = Arc::new(Progress::default());
-        let shown = Shown::start(progress.clone(), !context.json, "drill");
+        let shown = ProgressDisplay::start(progress.clone(), !context.json, "drill");
         let work = async |repository| {
             let chosen = target.find_any(&repository).await?;
             let client = source(context).await;

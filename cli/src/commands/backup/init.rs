@@ -2,7 +2,7 @@
 
 use super::place::{Password, Target};
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use quarry_backup::format::ids::to_hex;
 use quarry_backup::repository::Repository;
@@ -38,14 +38,14 @@ impl Init {
         let target = Target::parse(&self.target);
         target.whole().map_err(|_| {
             let text = format!("{}: a target can not end like a backup", target.shown());
-            Misuse::new(text)
+            UsageError::new(text)
         })?;
         let password = match &self.new_key {
             Some(file) => Some(new_key(file)?),
             None if self.encrypt => Some(self.password.get(&target, true)?),
             None if self.password.given(&target)?.is_some() => {
                 let text = "a password is given, and encrypts nothing without --encrypt";
-                return Err(Misuse::new(text).into());
+                return Err(UsageError::new(text).into());
             }
             None => None,
         };
@@ -84,7 +84,7 @@ fn new_key(path: &Path) -> Result<Vec<u8>> {
                 "{}: is there already: if it has a key, --encrypt --password-file takes that",
                 path.display()
             );
-            Err(Misuse::new(text).into())
+            Err(UsageError::new(text).into())
         }
         written => {
             written.with_context(|| format!("{}: no key was written", path.display()))?;

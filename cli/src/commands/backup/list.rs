@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::error::Reported;
 use crate::output::format::{counted, grouped, human, local};
 use crate::output::table::Table;
-use crate::parse::path::{Remote, escaped, join};
+use crate::parse::path::{RemotePath, escaped, join};
 use anyhow::Result;
 use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::repository::blobs::Blobs;
@@ -107,7 +107,7 @@ impl Show {
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         if let Some(path) = &self.path {
-            let path = Remote::parse(path)?;
+            let path = RemotePath::parse(path)?;
             return self.list(context, &target, path.trimmed()).await;
         }
         let find = async |repository| target.find(&repository).await;

@@ -2,7 +2,7 @@
 
 use super::prompt::ask;
 use crate::context::{Context, connect, interruptible};
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::parse::path::escaped;
 use anyhow::{Context as _, Result, anyhow};
 use quarry_backup::format::ids::{BackupId, is_beginning};
@@ -154,25 +154,25 @@ impl Target {
     /// The backup that is named.
     ///
     /// # Errors
-    /// A [`Misuse`] if none is.
+    /// A [`UsageError`] if none is.
     pub fn backup(&self) -> Result<&str> {
         self.backup.as_deref().ok_or_else(|| {
             let text = format!(
                 "{0}: which backup? {0}:ID names one, 'quarry backup list' shows them",
                 self.shown()
             );
-            Misuse::new(text).into()
+            UsageError::new(text).into()
         })
     }
 
     /// Refuses the name of one backup where all are meant.
     ///
     /// # Errors
-    /// A [`Misuse`].
+    /// A [`UsageError`].
     pub fn whole(&self) -> Result<&Target> {
         match &self.backup {
             None => Ok(self),
-            Some(id) => Err(Misuse::new(format!(
+            Some(id) => Err(UsageError::new(format!(
                 "{}: names the backup {id}, and this is done to all of them",
                 self.shown()
             ))
@@ -188,7 +188,7 @@ impl Target {
     async fn store(&self, context: &Context) -> Result<(Arc<dyn Store>, Option<Client>)> {
         let bytes = self.place.as_bytes();
         if bytes.is_empty() {
-            return Err(Misuse::new("an empty name is no target for backups").into());
+            return Err(UsageError::new("an empty name is no target for backups").into());
         }
         if self.is_cloud() {
             return cloud(&self.shown()).map(|store| (store, None));
@@ -249,7 +249,7 @@ impl Target {
     /// The backup that is named, else the newest: of the latest snapshot of the one directory of which there are backups.
     ///
     /// # Errors
-    /// There is none, or it can not be read; a [`Misuse`] if none is named and there are backups of several directories.
+    /// There is none, or it can not be read; a [`UsageError`] if none is named and there are backups of several directories.
     pub async fn find(&self, repository: &Arc<Repository>) -> Result<(BackupId, Manifest)> {
         let chosen = self.find_any(repository).await?;
         if chosen.directories.len() > 1 {
@@ -258,7 +258,7 @@ impl Target {
                 self.shown(),
                 chosen.directories.join(", ")
             );
-            return Err(Misuse::new(text).into());
+            return Err(UsageError::new(text).into());
         }
         Ok((chosen.id, chosen.manifest))
     }
@@ -283,7 +283,7 @@ impl Target {
     /// Refuses a target within the directory that is to be backed up: each backup would have all those before it.
     ///
     /// # Errors
-    /// A [`Misuse`]; those of the cluster.
+    /// A [`UsageError`]; those of the cluster.
     pub async fn check_is_outside(
         &self,
         context: &Context,
@@ -312,7 +312,7 @@ impl Target {
                 self.shown(),
                 escaped(dir)
             );
-            return Err(Misuse::new(text).into());
+            return Err(UsageError::new(text).into());
         }
         Ok(())
     }
@@ -387,7 +387,7 @@ fn cloud(url: &str) -> Result<Arc<dyn Store>> {
 
 #[cfg(not(feature = "cloud"))]
 fn cloud(url: &str) -> Result<Arc<dyn Store>> {
-    Err(Misuse::new(format!(
+    Err(UsageError::new(format!(
         "{url}: this quarry was built without object stores"
     ))
     .into())
@@ -403,7 +403,7 @@ fn check_is_path(typed: &OsStr) -> Result<()> {
              directory of that name)",
             escaped(bytes)
         );
-        return Err(Misuse::new(text).into());
+        return Err(UsageError::new(text).into());
     }
     Ok(())
 }
@@ -430,7 +430,7 @@ fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>
     };
     let slash = rest.iter().position(|byte| *byte == b'/').ok_or_else(|| {
         let shown = escaped(typed.as_bytes());
-        Misuse::new(format!("{shown}: names no directory: {shown}/DIR would"))
+        UsageError::new(format!("{shown}: names no directory: {shown}/DIR would"))
     })?;
     let (name, path) = rest.split_at(slash);
     let found = match name {

@@ -3,7 +3,7 @@
 use super::place::{Password, Target};
 use crate::context::Context;
 use crate::output::format::{counted, human};
-use crate::parse::path::Remote;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;
@@ -78,7 +78,7 @@ impl Prune {
         let only = match &self.directory {
             Some(typed) => Some(Directory {
                 cluster: ClientFile::find(context.cluster.as_deref())?.1.cluster,
-                path: Remote::parse(typed)?.trimmed().to_vec(),
+                path: RemotePath::parse(typed)?.trimmed().to_vec(),
             }),
             None => None,
         };

@@ -2,9 +2,9 @@
 
 use super::place::{Password, Target, other_cluster};
 use crate::context::Context;
-use crate::error::{Misuse, Reported, report_one};
-use crate::output::progress::Shown;
-use crate::parse::path::{Remote, escaped, local};
+use crate::error::{Reported, UsageError, report_one};
+use crate::output::progress::ProgressDisplay;
+use crate::parse::path::{RemotePath, escaped, local};
 use anyhow::{Result, anyhow};
 use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::repository::Repository;
@@ -45,12 +45,12 @@ impl Restore {
         let target = Target::parse(&self.target);
         let (path, destination) = match &self.words[..] {
             [destination] => (b"/".to_vec(), destination),
-            [path, destination] => (Remote::parse(path)?.trimmed().to_vec(), destination),
-            _ => return Err(Misuse::new("say where it is to go").into()),
+            [path, destination] => (RemotePath::parse(path)?.trimmed().to_vec(), destination),
+            _ => return Err(UsageError::new("say where it is to go").into()),
         };
         local(destination)?;
         let progress = Arc::new(Progress::default());
-        let shown = Shown::start(progress.clone(), !context.json, "restore");
+        let shown = ProgressDisplay::start(progress.clone(), !context.json, "restore");
         let bring = async |repository: Arc<Repository>| {
             let (_, manifest) = target.find(&repository).await?;
             let blobs = Arc::new(Blobs::load(&repository).await?);

@@ -4,7 +4,7 @@ use super::place::{Password, Target};
 use crate::context::Context;
 use crate::error::Reported;
 use crate::output::format::{counted, human};
-use crate::output::progress::Shown;
+use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
 use quarry_backup::verify::{Verified, verify};
@@ -35,7 +35,7 @@ impl Verify {
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let progress = Arc::new(Progress::default());
-        let shown = Shown::start(progress.clone(), self.deep && !context.json, "verify");
+        let shown = ProgressDisplay::start(progress.clone(), self.deep && !context.json, "verify");
         let look = async |repository| Ok(verify(&repository, self.deep, &progress).await?);
         let verified = target.whole()?.open(context, &self.password, look).await;
         shown.clear();

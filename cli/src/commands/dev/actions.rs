@@ -1,32 +1,32 @@
 //! `quarry dev kill`, `pause`, `resume` and `start`.
 
 use super::control::{Reply, Request, ask};
-use super::directory::Home;
+use super::directory::DevDir;
 use super::lock::{Holder, holder};
-use super::log::log_end;
-use super::servers::{Action, Seen, State};
+use super::log::log_tail;
+use super::servers::{Action, ServerInfo, State};
 use crate::context::Context;
 use anyhow::{Context as _, Result, bail};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 /// A signal is done at once, unless a process hangs in the kernel.
-const SIGNAL_WITHIN: Duration = Duration::from_secs(10);
+const SIGNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A dataserver waits for the metaservers, and a metaserver reads its log.
-const START_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Whoever waits is told so often what for.
-const TELL_EVERY: Duration = Duration::from_secs(5);
+const NOTICE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Does something to a server and waits until it is done. `replaced` are the disks that a start makes anew.
 ///
 /// # Errors
 /// The cluster does not run, or not with `--processes`; there is no such server; it is not in a state for
 /// that; it is not done in time, or the server ends instead of starting.
-pub fn act(
+pub fn apply(
     context: &Context,
-    home: &Home,
+    dev_dir: &DevDir,
     action: Action,
     name: &str,
     replaced: &[PathBuf],
@@ -42,16 +42,16 @@ pub fn act(
         server: name.to_owned(),
         replaced,
     };
-    let before = find(servers(home, &Request::Status)?, name);
-    let mut seen = find(servers(home, &begin)?, name);
+    let before = find(servers(dev_dir, &Request::Status)?, name);
+    let mut info = find(servers(dev_dir, &begin)?, name);
     let within = match action {
-        Action::Start => START_WITHIN,
-        Action::Kill | Action::Pause | Action::Resume => SIGNAL_WITHIN,
+        Action::Start => START_TIMEOUT,
+        Action::Kill | Action::Pause | Action::Resume => SIGNAL_TIMEOUT,
     };
     let until = Instant::now() + within;
-    let mut tell_at = Instant::now() + TELL_EVERY;
+    let mut notice_at = Instant::now() + NOTICE_INTERVAL;
     loop {
-        let Some(server) = seen else {
+        let Some(server) = info else {
             bail!("the cluster has no server {name} any more");
         };
         if action.is_done(server.state) {
@@ -67,7 +67,7 @@ pub fn act(
             bail!(
                 "{name} has not started ({}){}",
                 server.ended.as_deref().unwrap_or("it ended"),
-                end_of_log(&server)
+                log_excerpt(&server)
             );
         }
         if Instant::now() > until {
@@ -75,15 +75,15 @@ pub fn act(
                 "{name} is {} after {} s{}",
                 server.state,
                 within.as_secs(),
-                end_of_log(&server)
+                log_excerpt(&server)
             );
         }
-        if Instant::now() > tell_at {
-            tell_starting(&server);
-            tell_at += TELL_EVERY;
+        if Instant::now() > notice_at {
+            report_slow_start(&server);
+            notice_at += NOTICE_INTERVAL;
         }
         std::thread::sleep(Duration::from_millis(10));
-        seen = find(servers(home, &Request::Status)?, name);
+        info = find(servers(dev_dir, &Request::Status)?, name);
     }
 }
 
@@ -102,7 +102,7 @@ fn check_gone(disk: &Path) -> Result<()> {
     Ok(())
 }
 
-fn done(server: &Seen, action: Action, process: Option<u32>) -> String {
+fn done(server: &ServerInfo, action: Action, process: Option<u32>) -> String {
     let process = process.map_or(String::new(), |pid| format!(" (process {pid})"));
     match action {
         Action::Start => format!("{} is ready{process}\n", server.name),
@@ -112,11 +112,11 @@ fn done(server: &Seen, action: Action, process: Option<u32>) -> String {
     }
 }
 
-fn end_of_log(server: &Seen) -> String {
+fn log_excerpt(server: &ServerInfo) -> String {
     let Some(log) = &server.log else {
         return String::new();
     };
-    let end = log_end(log, server.log_from);
+    let end = log_tail(log, server.log_from);
     let mut text = format!("; its log, {}, ends:\n{end}", log.display());
     if end.contains("--replace-disk") {
         let name = &server.name;
@@ -128,11 +128,11 @@ fn end_of_log(server: &Seen) -> String {
 }
 
 /// That a server has not started for a while, with what it says.
-fn tell_starting(server: &Seen) {
+fn report_slow_start(server: &ServerInfo) {
     let Some(log) = &server.log else {
         return;
     };
-    let end = log_end(log, server.log_from);
+    let end = log_tail(log, server.log_from);
     let last = end.lines().last().unwrap_or("nothing");
     eprintln!(
         "quarry: dev: {} is {} still; its log, {}, says last: {last}",
@@ -142,20 +142,20 @@ fn tell_starting(server: &Seen) {
     );
 }
 
-fn find(servers: Vec<Seen>, name: &str) -> Option<Seen> {
+fn find(servers: Vec<ServerInfo>, name: &str) -> Option<ServerInfo> {
     servers.into_iter().find(|server| server.name == name)
 }
 
 /// Asks the parent of the servers.
-fn servers(home: &Home, request: &Request) -> Result<Vec<Seen>> {
-    let (dir, place) = (home.dir().display(), home.place());
+fn servers(dev_dir: &DevDir, request: &Request) -> Result<Vec<ServerInfo>> {
+    let (dir, place) = (dev_dir.dir().display(), dev_dir.dir_flag());
     let start = format!("'quarry dev --processes --detach{place}'");
-    let pid = match holder(&home.lock())? {
+    let pid = match holder(&dev_dir.lock())? {
         Holder::Nobody => bail!("no cluster runs in {dir}: start it with {start}"),
         Holder::Unknown => bail!("{dir}: a process is just starting there: try again"),
         Holder::Process { pid, .. } => pid,
     };
-    match ask(home, request)? {
+    match ask(dev_dir, request)? {
         Some(Reply::Servers(servers)) => Ok(servers),
         Some(Reply::Refused(reason)) => bail!("{reason}"),
         None => bail!(

@@ -3,8 +3,8 @@
 //!
 //! A connection carries one request and its reply, each a line of JSON.
 
-use super::directory::Home;
-use super::servers::{Action, Seen};
+use super::directory::DevDir;
+use super::servers::{Action, ServerInfo};
 use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
@@ -21,7 +21,7 @@ use tokio::sync::{mpsc, oneshot};
 const REQUEST_LEN_MAX: u64 = 4096;
 
 /// Both sides give up after that: the parent answers at once.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Requests that wait for the parent; more wait in the socket.
 const CALLS_MAX: usize = 16;
@@ -46,7 +46,7 @@ pub enum Request {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// How all servers are.
-    Servers(Vec<Seen>),
+    Servers(Vec<ServerInfo>),
     /// It is not done, for this reason.
     Refused(String),
 }
@@ -68,9 +68,9 @@ impl Call {
 
 /// The socket's path and what it is valid with: by way of the open directory, since a socket's path has
 /// 107 bytes and a directory's may have more.
-fn socket(home: &Home) -> Result<(PathBuf, File)> {
-    let dir = File::open(home.dir())
-        .with_context(|| format!("{}: can not be opened", home.dir().display()))?;
+fn socket(dev_dir: &DevDir) -> Result<(PathBuf, File)> {
+    let dir = File::open(dev_dir.dir())
+        .with_context(|| format!("{}: can not be opened", dev_dir.dir().display()))?;
     let path = format!("/proc/self/fd/{}/control", dir.as_raw_fd());
     Ok((path.into(), dir))
 }
@@ -79,9 +79,9 @@ fn socket(home: &Home) -> Result<(PathBuf, File)> {
 ///
 /// # Errors
 /// The socket can not be made.
-pub fn listen(home: &Home) -> Result<mpsc::Receiver<Call>> {
-    let (path, _dir) = socket(home)?;
-    let failed = || format!("{}: can not be made", home.control().display());
+pub fn listen(dev_dir: &DevDir) -> Result<mpsc::Receiver<Call>> {
+    let (path, _dir) = socket(dev_dir)?;
+    let failed = || format!("{}: can not be made", dev_dir.control().display());
     // Of a process that was killed.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
@@ -96,7 +96,7 @@ pub fn listen(home: &Home) -> Result<mpsc::Receiver<Call>> {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let served = serve(stream, send.clone());
-                    tokio::spawn(tokio::time::timeout(PATIENCE, served));
+                    tokio::spawn(tokio::time::timeout(REQUEST_TIMEOUT, served));
                 }
                 Err(error) => {
                     tracing::warn!("the control socket: {error}");
@@ -130,8 +130,8 @@ async fn serve(mut stream: tokio::net::UnixStream, calls: mpsc::Sender<Call>) ->
 ///
 /// # Errors
 /// The parent does not answer.
-pub fn ask(home: &Home, request: &Request) -> Result<Option<Reply>> {
-    let (path, _dir) = socket(home)?;
+pub fn ask(dev_dir: &DevDir, request: &Request) -> Result<Option<Reply>> {
+    let (path, _dir) = socket(dev_dir)?;
     let mut stream = match UnixStream::connect(path) {
         Err(error)
             if matches!(
@@ -141,11 +141,11 @@ pub fn ask(home: &Home, request: &Request) -> Result<Option<Reply>> {
         {
             return Ok(None);
         }
-        connected => connected.with_context(|| format!("{}", home.control().display()))?,
+        connected => connected.with_context(|| format!("{}", dev_dir.control().display()))?,
     };
     let mut exchange = || -> std::io::Result<Reply> {
-        stream.set_read_timeout(Some(PATIENCE))?;
-        stream.set_write_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
+        stream.set_write_timeout(Some(REQUEST_TIMEOUT))?;
         let mut line = serde_json::to_vec(request)?;
         line.push(b'\n');
         stream.write_all(&line)?;
@@ -156,7 +156,7 @@ pub fn ask(home: &Home, request: &Request) -> Result<Option<Reply>> {
     let reply = exchange().with_context(|| {
         format!(
             "{}: the process that runs the cluster does not answer (is it just stopping?)",
-            home.control().display()
+            dev_dir.control().display()
         )
     })?;
     Ok(Some(reply))
@@ -169,18 +169,18 @@ mod tests {
     #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
     async fn a_request_is_answered_also_in_a_directory_with_a_long_path() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().join("d".repeat(200)));
-        home.make().unwrap();
-        let asking = home.clone();
+        let dev_dir = DevDir::new(folder.path().join("d".repeat(200)));
+        dev_dir.make().unwrap();
+        let asking = dev_dir.clone();
         let ask = move || super::ask(&asking, &Request::Status);
         assert_eq!(ask().unwrap(), None);
         // What a killed process leaves behind is in nobody's way.
-        let (path, dir) = socket(&home).unwrap();
+        let (path, dir) = socket(&dev_dir).unwrap();
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         drop(dir);
-        assert!(home.control().exists());
+        assert!(dev_dir.control().exists());
         assert_eq!(ask().unwrap(), None);
-        let mut calls = listen(&home).unwrap();
+        let mut calls = listen(&dev_dir).unwrap();
         let asked = tokio::task::spawn_blocking(ask);
         let call = calls.recv().await.unwrap();
         assert_eq!(call.request, Request::Status);

@@ -1,6 +1,6 @@
 //! The directory of a development cluster: what is in it, and what it is made of.
 
-use crate::error::Misuse;
+use crate::error::UsageError;
 use crate::os::account;
 use crate::output::format::counted;
 use crate::parse::path::escaped;
@@ -53,13 +53,13 @@ const OUT_AFTER_SECONDS: u64 = 20;
 /// dataserver-1/ ...        identity.pem, and disk-1 ...; dataserver.toml of a process of its own
 /// ```
 #[derive(Clone, Debug)]
-pub struct Home {
+pub struct DevDir {
     dir: PathBuf,
 }
 
 /// What was asked for; nothing means what there is, or what is usual.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Wanted {
+pub struct RequestedTopology {
     /// Metaservers.
     pub metaservers: Option<u32>,
     /// Dataservers.
@@ -71,7 +71,7 @@ pub struct Wanted {
 /// What a development cluster is made of: `dev.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Plan {
+pub struct Topology {
     /// The cluster, 32 hexadecimal digits.
     pub cluster: String,
     /// Dataservers.
@@ -100,10 +100,10 @@ fn one_or_more<'de, D: Deserializer<'de>>(ports: D) -> Result<Vec<u16>, D::Error
     })
 }
 
-impl Home {
+impl DevDir {
     /// The directory at that absolute path.
-    pub fn new(dir: PathBuf) -> Home {
-        Home { dir }
+    pub fn new(dir: PathBuf) -> DevDir {
+        DevDir { dir }
     }
 
     /// The directory.
@@ -117,7 +117,7 @@ impl Home {
     }
 
     /// There from the first moment until dev.toml is.
-    fn making(&self) -> PathBuf {
+    fn creation_marker(&self) -> PathBuf {
         self.dir.join("making")
     }
 
@@ -137,8 +137,8 @@ impl Home {
     }
 
     /// How a command names it, with a space before: ` --dir DIR`, or nothing if that is the usual one.
-    pub fn place(&self) -> String {
-        match self.dir == super::usual_dir().unwrap_or_default() {
+    pub fn dir_flag(&self) -> String {
+        match self.dir == super::default_dir().unwrap_or_default() {
             true => String::new(),
             false => format!(" --dir {}", self.dir.display()),
         }
@@ -165,7 +165,7 @@ impl Home {
                 self.dir.display()
             )
         })?;
-        let making = self.making();
+        let creation_marker = self.creation_marker();
         let is_made = || self.dir.join("dev.toml").exists();
         if is_made() {
             return Ok(());
@@ -179,7 +179,7 @@ impl Home {
         for entry in std::fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
             // Another process may have begun it, now or before it was cut off.
-            if name != "lost+found" && !making.exists() && !is_made() {
+            if name != "lost+found" && !creation_marker.exists() && !is_made() {
                 bail!(
                     "{}: has something else in it ({}) and no development cluster: choose another place with --dir",
                     self.dir.display(),
@@ -187,50 +187,50 @@ impl Home {
                 );
             }
         }
-        std::fs::write(&making, "")
-            .with_context(|| format!("{}: can not be written", making.display()))
+        std::fs::write(&creation_marker, "")
+            .with_context(|| format!("{}: can not be written", creation_marker.display()))
     }
 
     /// What the cluster there is made of; `None` if there is none yet.
     ///
     /// # Errors
     /// `dev.toml` can not be read or understood.
-    pub fn plan(&self) -> Result<Option<Plan>> {
+    pub fn topology(&self) -> Result<Option<Topology>> {
         let path = self.dir.join("dev.toml");
         let file = match given_file::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             other => other.with_context(|| format!("{}: can not be read", path.display()))?,
         };
-        let plan: Plan = match toml::from_str(&file.text) {
-            Ok(plan) => plan,
+        let topology: Topology = match toml::from_str(&file.text) {
+            Ok(topology) => topology,
             Err(error) => bail!("{}: {}", path.display(), error.to_string().trim_end()),
         };
-        if plan.metaserver_ports.is_empty() {
+        if topology.metaserver_ports.is_empty() {
             bail!("{}: has no port for a metaserver", path.display());
         }
-        if plan.dataserver_ports.len() != plan.dataservers as usize {
+        if topology.dataserver_ports.len() != topology.dataservers as usize {
             bail!(
                 "{}: has {} ports for {} dataservers",
                 path.display(),
-                plan.dataserver_ports.len(),
-                plan.dataservers
+                topology.dataserver_ports.len(),
+                topology.dataservers
             );
         }
-        Ok(Some(plan))
+        Ok(Some(topology))
     }
 
     /// The cluster that is there, or a new one.
     ///
     /// # Errors
     /// What is there is made of something else than was asked for, or can not be used.
-    pub fn found_or_make(&self, wanted: Wanted) -> Result<Plan> {
-        match self.plan()? {
-            Some(plan) => {
-                self.check(&plan, wanted)?;
+    pub fn load_or_create(&self, wanted: RequestedTopology) -> Result<Topology> {
+        match self.topology()? {
+            Some(topology) => {
+                self.check(&topology, wanted)?;
                 self.move_earlier_metaserver()?;
-                Ok(plan)
+                Ok(topology)
             }
-            None => self.make_cluster(wanted),
+            None => self.create_cluster(wanted),
         }
     }
 
@@ -250,38 +250,38 @@ impl Home {
     /// Whether the cluster that is there is what was asked for.
     ///
     /// # Errors
-    /// [`Misuse`] with the remedy if it is not.
-    pub fn check(&self, plan: &Plan, wanted: Wanted) -> Result<()> {
+    /// [`UsageError`] with the remedy if it is not.
+    pub fn check(&self, topology: &Topology, wanted: RequestedTopology) -> Result<()> {
         let differs = |wanted: Option<u32>, is: u32| wanted.is_some_and(|wanted| wanted != is);
-        if differs(wanted.metaservers, plan.metaserver_ports.len() as u32)
-            || differs(wanted.dataservers, plan.dataservers)
-            || differs(wanted.disks, plan.disks)
+        if differs(wanted.metaservers, topology.metaserver_ports.len() as u32)
+            || differs(wanted.dataservers, topology.dataservers)
+            || differs(wanted.disks, topology.disks)
         {
             let text = format!(
                 "the cluster in {} has {} and {} with {} each: \
                  leave --metaservers, --dataservers and --disks out to start it as it is, or make another one with --dir",
                 self.dir.display(),
                 counted(
-                    plan.metaserver_ports.len() as u64,
+                    topology.metaserver_ports.len() as u64,
                     "metaserver",
                     "metaservers"
                 ),
-                counted(plan.dataservers.into(), "dataserver", "dataservers"),
-                counted(plan.disks.into(), "disk", "disks")
+                counted(topology.dataservers.into(), "dataserver", "dataservers"),
+                counted(topology.disks.into(), "disk", "disks")
             );
-            return Err(Misuse::new(text).into());
+            return Err(UsageError::new(text).into());
         }
         Ok(())
     }
 
-    fn make_cluster(&self, wanted: Wanted) -> Result<Plan> {
+    fn create_cluster(&self, wanted: RequestedTopology) -> Result<Topology> {
         // What is there without dev.toml is of an earlier start that was cut off before there was anything to lose.
         let dataservers = wanted.dataservers.unwrap_or(DATASERVERS);
         let metaservers = wanted.metaservers.unwrap_or(METASERVERS) as usize;
         let mut metaserver_ports = free_ports(metaservers + dataservers as usize)?;
         let dataserver_ports = metaserver_ports.split_off(metaservers);
         let authority = bootstrap::authority()?;
-        let plan = Plan {
+        let topology = Topology {
             cluster: authority.cluster().to_string(),
             dataservers,
             disks: wanted.disks.unwrap_or(1),
@@ -290,33 +290,33 @@ impl Home {
             admin: account::caller(true).name,
         };
         bootstrap::save_authority(&authority, &self.authority_path())?;
-        for (server, _) in plan.metaservers() {
+        for (server, _) in topology.metaservers() {
             let dir = self.metaserver_dir(server);
             std::fs::create_dir_all(&dir)?;
             let name = PeerName::metaserver(authority.cluster(), server);
             bootstrap::issue_server(&authority, &name, &dir.join("identity.pem"))?;
         }
-        for server in plan.servers() {
+        for server in topology.servers() {
             let dir = self.dataserver_dir(server);
             std::fs::create_dir_all(&dir)?;
             let name = PeerName::dataserver(authority.cluster(), server);
             bootstrap::issue_server(&authority, &name, &dir.join("identity.pem"))?;
         }
-        self.write_client_file(&authority, &plan)?;
-        let text = toml::to_string(&plan)?;
+        self.write_client_file(&authority, &topology)?;
+        let text = toml::to_string(&topology)?;
         let head =
             "# A development cluster (quarry dev). The state beside this file belongs to it.\n";
         let path = self.dir.join("dev.toml");
         durable::replace(&path, format!("{head}{text}").as_bytes())
             .with_context(|| format!("{}: can not be written", path.display()))?;
-        let making = self.making();
-        std::fs::remove_file(&making)
-            .with_context(|| format!("{}: can not be removed", making.display()))?;
-        Ok(plan)
+        let creation_marker = self.creation_marker();
+        std::fs::remove_file(&creation_marker)
+            .with_context(|| format!("{}: can not be removed", creation_marker.display()))?;
+        Ok(topology)
     }
 
-    fn write_client_file(&self, authority: &Authority, plan: &Plan) -> Result<()> {
-        let file = bootstrap::client_file(authority, &plan.admin, &plan.metaservers())?;
+    fn write_client_file(&self, authority: &Authority, topology: &Topology) -> Result<()> {
+        let file = bootstrap::client_file(authority, &topology.admin, &topology.metaservers())?;
         Ok(file.save(&self.client_file())?)
     }
 
@@ -339,10 +339,10 @@ impl Home {
     ///
     /// # Errors
     /// The file can not be read, or is another cluster's.
-    pub fn authority(&self, plan: &Plan) -> Result<Authority> {
+    pub fn authority(&self, topology: &Topology) -> Result<Authority> {
         let path = self.authority_path();
         let authority = Authority::load(&path)?;
-        let cluster: ClusterId = plan.cluster.parse().map_err(anyhow::Error::msg)?;
+        let cluster: ClusterId = topology.cluster.parse().map_err(anyhow::Error::msg)?;
         if authority.cluster() != cluster {
             bail!(
                 "{}: is of cluster {}, dev.toml of cluster {cluster}",
@@ -357,14 +357,18 @@ impl Home {
     ///
     /// # Errors
     /// It can neither be read nor made.
-    pub fn renewed_client_file(&self, authority: &Authority, plan: &Plan) -> Result<ClientFile> {
+    pub fn renewed_client_file(
+        &self,
+        authority: &Authority,
+        topology: &Topology,
+    ) -> Result<ClientFile> {
         let good = ClientFile::load(&self.client_file()).ok().filter(|file| {
             let identity = Identity::from_pem(&file.identity);
             file.cluster == authority.cluster()
                 && identity.is_ok_and(|identity| lasts(&identity, USER_VALID))
         });
         if good.is_none() {
-            self.write_client_file(authority, plan)?;
+            self.write_client_file(authority, topology)?;
         }
         Ok(ClientFile::load(&self.client_file())?)
     }
@@ -376,13 +380,13 @@ impl Home {
     pub fn metaserver(
         &self,
         authority: &Authority,
-        plan: &Plan,
+        topology: &Topology,
         server: ServerId,
     ) -> Result<(MetaserverConfig, Arc<Identity>)> {
         let dir = self.metaserver_dir(server);
         let name = PeerName::metaserver(authority.cluster(), server);
         let identity = renewed(authority, &name, &dir.join("identity.pem"))?;
-        let listen = local(plan.metaserver_ports[server.0 as usize - 1]);
+        let listen = local(topology.metaserver_ports[server.0 as usize - 1]);
         let config = MetaserverConfig {
             cache_mib: CACHE_MIB,
             out_after_seconds: OUT_AFTER_SECONDS,
@@ -399,17 +403,17 @@ impl Home {
     pub fn dataserver(
         &self,
         authority: &Authority,
-        plan: &Plan,
+        topology: &Topology,
         server: ServerId,
     ) -> Result<(DataserverConfig, Arc<Identity>)> {
         let dir = self.dataserver_dir(server);
-        let disks = (1..=plan.disks).map(|number| DiskConfig {
+        let disks = (1..=topology.disks).map(|number| DiskConfig {
             path: dir.join(format!("disk-{number}")),
         });
         let config = DataserverConfig {
-            listen: local(plan.dataserver_ports[server.0 as usize - 1]),
+            listen: local(topology.dataserver_ports[server.0 as usize - 1]),
             advertise: None,
-            metaservers: plan.metaservers(),
+            metaservers: topology.metaservers(),
             host: Some(format!("dev-{server}")),
             rack: String::new(),
             zone: String::new(),
@@ -424,7 +428,7 @@ impl Home {
     }
 }
 
-impl Plan {
+impl Topology {
     /// The dataservers.
     pub fn servers(&self) -> impl Iterator<Item = ServerId> + use<> {
         (1..=self.dataservers).map(ServerId)
@@ -448,7 +452,7 @@ impl Plan {
 
     /// What the cluster begins with.
     pub fn seed(&self, authority: &Authority) -> ClusterSeed {
-        let replicas = bootstrap::usual_replicas(self.dataservers);
+        let replicas = bootstrap::default_replicas(self.dataservers);
         let admin = User {
             name: self.admin.clone(),
             ..account::caller(true)
@@ -456,7 +460,7 @@ impl Plan {
         ClusterSeed {
             cluster: authority.cluster(),
             replicas,
-            min_members: bootstrap::usual_min_members(replicas),
+            min_members: bootstrap::default_min_members(replicas),
             pg_count: bootstrap::pg_count(self.dataservers * self.disks, replicas),
             dataservers: self.dataservers,
             metaservers: self.metaservers(),
@@ -503,29 +507,38 @@ mod tests {
     #[test]
     fn a_cluster_is_made_once_and_keeps_its_ports() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().join("dev"));
-        home.make().unwrap();
-        assert_eq!(home.plan().unwrap(), None);
-        let wanted = Wanted {
+        let dev_dir = DevDir::new(folder.path().join("dev"));
+        dev_dir.make().unwrap();
+        assert_eq!(dev_dir.topology().unwrap(), None);
+        let wanted = RequestedTopology {
             metaservers: Some(3),
             dataservers: Some(2),
             disks: None,
         };
-        let plan = home.found_or_make(wanted).unwrap();
-        assert_eq!(home.found_or_make(Wanted::default()).unwrap(), plan);
-        let authority = home.authority(&plan).unwrap();
-        let file = home.renewed_client_file(&authority, &plan).unwrap();
+        let topology = dev_dir.load_or_create(wanted).unwrap();
+        assert_eq!(
+            dev_dir
+                .load_or_create(RequestedTopology::default())
+                .unwrap(),
+            topology
+        );
+        let authority = dev_dir.authority(&topology).unwrap();
+        let file = dev_dir.renewed_client_file(&authority, &topology).unwrap();
         let addresses = file.metaservers.iter().map(|known| known.address.clone());
-        let ports = plan.metaserver_ports.iter();
+        let ports = topology.metaserver_ports.iter();
         assert!(addresses.eq(ports.map(|port| format!("127.0.0.1:{port}"))));
-        let (config, identity) = home.metaserver(&authority, &plan, ServerId(3)).unwrap();
-        assert_eq!(config.dir, home.dir().join("meta-3"));
+        let (config, identity) = dev_dir
+            .metaserver(&authority, &topology, ServerId(3))
+            .unwrap();
+        assert_eq!(config.dir, dev_dir.dir().join("meta-3"));
         assert_eq!(identity.name().id(), "3");
-        let (config, identity) = home.dataserver(&authority, &plan, ServerId(2)).unwrap();
+        let (config, identity) = dev_dir
+            .dataserver(&authority, &topology, ServerId(2))
+            .unwrap();
         assert_eq!(config.check(), Ok(()));
         assert_eq!(config.host_label(), "dev-2");
         assert_eq!(identity.name().id(), "2");
-        let seed = plan.seed(&authority);
+        let seed = topology.seed(&authority);
         assert_eq!(
             (seed.replicas, seed.min_members, seed.users[0].admin),
             (2, 2, true)
@@ -535,18 +548,20 @@ mod tests {
     #[test]
     fn another_shape_is_refused_with_the_remedy() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
-        home.make().unwrap();
-        home.found_or_make(Wanted::default()).unwrap();
-        let differ = |metaservers, dataservers| Wanted {
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        dev_dir.make().unwrap();
+        dev_dir
+            .load_or_create(RequestedTopology::default())
+            .unwrap();
+        let differ = |metaservers, dataservers| RequestedTopology {
             metaservers,
             dataservers,
             disks: None,
         };
         for wanted in [differ(None, Some(4)), differ(Some(3), None)] {
-            let error = home.found_or_make(wanted).unwrap_err();
+            let error = dev_dir.load_or_create(wanted).unwrap_err();
             assert!(
-                error.is::<Misuse>() && error.to_string().contains("--dir"),
+                error.is::<UsageError>() && error.to_string().contains("--dir"),
                 "{error}"
             );
         }
@@ -555,13 +570,13 @@ mod tests {
     #[test]
     fn state_without_its_plan_is_not_overwritten() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
         std::fs::create_dir_all(folder.path().join("meta-1/state")).unwrap();
         for begun in [false, true] {
             if begun {
-                std::fs::write(home.making(), "").unwrap();
+                std::fs::write(dev_dir.creation_marker(), "").unwrap();
             }
-            let error = home.make().unwrap_err().to_string();
+            let error = dev_dir.make().unwrap_err().to_string();
             assert!(error.contains("restore that file"), "{error}");
         }
     }
@@ -569,34 +584,43 @@ mod tests {
     #[test]
     fn a_directory_of_somebody_else_is_left_alone_and_a_start_that_was_cut_off_goes_on() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
-        std::fs::write(home.client_file(), "another cluster's").unwrap();
-        let error = home.make().unwrap_err().to_string();
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        std::fs::write(dev_dir.client_file(), "another cluster's").unwrap();
+        let error = dev_dir.make().unwrap_err().to_string();
         assert!(
             error.contains("client.toml") && error.contains("--dir"),
             "{error}"
         );
         assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
-        std::fs::remove_file(home.client_file()).unwrap();
+        std::fs::remove_file(dev_dir.client_file()).unwrap();
         std::fs::create_dir(folder.path().join("lost+found")).unwrap();
-        home.make().unwrap();
-        std::fs::write(home.authority_path(), "half of").unwrap();
-        home.make().unwrap();
-        let plan = home.found_or_make(Wanted::default()).unwrap();
-        home.make().unwrap();
-        assert_eq!(home.found_or_make(Wanted::default()).unwrap(), plan);
-        assert!(!home.making().exists());
+        dev_dir.make().unwrap();
+        std::fs::write(dev_dir.authority_path(), "half of").unwrap();
+        dev_dir.make().unwrap();
+        let topology = dev_dir
+            .load_or_create(RequestedTopology::default())
+            .unwrap();
+        dev_dir.make().unwrap();
+        assert_eq!(
+            dev_dir
+                .load_or_create(RequestedTopology::default())
+                .unwrap(),
+            topology
+        );
+        assert!(!dev_dir.creation_marker().exists());
     }
 
     #[test]
     fn a_cluster_of_an_earlier_version_is_taken_over() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
-        home.make().unwrap();
-        let plan = home.found_or_make(Wanted::default()).unwrap();
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        dev_dir.make().unwrap();
+        let topology = dev_dir
+            .load_or_create(RequestedTopology::default())
+            .unwrap();
         let path = folder.path().join("dev.toml");
-        let now = format!("metaserver_ports = [{}]", plan.metaserver_ports[0]);
-        let earlier = format!("metaserver_port = {}", plan.metaserver_ports[0]);
+        let now = format!("metaserver_ports = [{}]", topology.metaserver_ports[0]);
+        let earlier = format!("metaserver_port = {}", topology.metaserver_ports[0]);
         let text = std::fs::read_to_string(&path).unwrap();
         assert!(text.contains(&now), "{text}");
         std::fs::write(&path, text.replace(&now, &earlier)).unwrap();
@@ -605,8 +629,17 @@ mod tests {
             folder.path().join("metaserver"),
         )
         .unwrap();
-        assert_eq!(home.found_or_make(Wanted::default()).unwrap(), plan);
-        let authority = home.authority(&plan).unwrap();
-        assert!(home.metaserver(&authority, &plan, ServerId(1)).is_ok());
+        assert_eq!(
+            dev_dir
+                .load_or_create(RequestedTopology::default())
+                .unwrap(),
+            topology
+        );
+        let authority = dev_dir.authority(&topology).unwrap();
+        assert!(
+            dev_dir
+                .metaserver(&authority, &topology, ServerId(1))
+                .is_ok()
+        );
     }
 }

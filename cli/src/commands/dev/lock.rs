@@ -107,7 +107,7 @@ pub fn holder(path: &Path) -> Result<Holder> {
 /// # Errors
 /// The process that is written in the file is not the one that holds the lock, may not be asked, or
 /// does not end in time.
-pub fn end_holder(path: &Path, pid: u32, within: Duration) -> Result<()> {
+pub fn stop_holder(path: &Path, pid: u32, within: Duration) -> Result<()> {
     let number = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let Some(number) = number else {
         bail!("{}: '{pid}' is no process", path.display());
@@ -185,7 +185,7 @@ mod tests {
             .arg("60")
             .spawn()
             .unwrap();
-        let refused = end_holder(&path, innocent.id(), Duration::from_secs(1));
+        let refused = stop_holder(&path, innocent.id(), Duration::from_secs(1));
         assert!(innocent.try_wait().unwrap().is_none(), "it was ended");
         innocent.kill().unwrap();
         innocent.wait().unwrap();
@@ -212,7 +212,7 @@ mod tests {
         let mut line = [0];
         let mut output = process.stdout.take().unwrap();
         output.read_exact(&mut line).unwrap();
-        end_holder(&path, process.id(), Duration::from_secs(20)).unwrap();
+        stop_holder(&path, process.id(), Duration::from_secs(20)).unwrap();
         let ended = process.try_wait().unwrap();
         process.kill().ok();
         assert!(ended.is_some(), "it still runs");

@@ -8,11 +8,11 @@ use std::path::Path;
 const LOG_LINES: usize = 12;
 
 /// And at most so many bytes.
-const LOG_END_LEN: u64 = 64 << 10;
+const LOG_TAIL_LEN: u64 = 64 << 10;
 
 /// The last lines of a log, of what was written behind `from`: earlier starts end there.
-pub fn log_end(path: &Path, from: u64) -> String {
-    let from = from.max(log_len(path).saturating_sub(LOG_END_LEN));
+pub fn log_tail(path: &Path, from: u64) -> String {
+    let from = from.max(log_len(path).saturating_sub(LOG_TAIL_LEN));
     let mut log = Vec::new();
     let read = File::open(path).and_then(|mut file| {
         file.seek(SeekFrom::Start(from))?;

@@ -12,10 +12,10 @@ mod servers;
 mod stop;
 
 use crate::context::Context;
-use crate::error::Misuse;
+use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
-use directory::Home;
+use directory::DevDir;
 use std::path::PathBuf;
 
 /// Run a whole cluster on this machine, for trying, developing and breaking
@@ -45,7 +45,7 @@ pub struct Dev {
 #[derive(Debug, clap::Args)]
 pub struct Start {
     #[command(flatten)]
-    place: Place,
+    place: DirArg,
     /// Metaservers of a new cluster [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     metaservers: Option<u32>,
@@ -70,25 +70,25 @@ pub struct Start {
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Place {
+pub struct DirArg {
     /// Where the cluster's state is [default: quarry/dev in the XDG data directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
-pub struct Named {
+pub struct ServerArgs {
     /// The server's name, as 'quarry dev status' shows it: meta-2, data-3
     #[arg(value_name = "NAME")]
     server: String,
     #[command(flatten)]
-    place: Place,
+    place: DirArg,
 }
 
 #[derive(Debug, clap::Args)]
 struct Restart {
     #[command(flatten)]
-    named: Named,
+    named: ServerArgs,
     /// The disk that was in this data directory is gone for good: the empty directory becomes a new disk
     ///
     /// Only for a dataserver, whose other disks stay as they are.
@@ -99,24 +99,24 @@ struct Restart {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Stop the cluster and wait until it has ended
-    Stop(Place),
+    Stop(DirArg),
     /// Show whether the cluster runs, its servers, and how it is
     ///
     /// A server is running, starting (its process runs, and it has not said yet that it is ready), paused or
     /// dead. Exit code 1 if the cluster does not run, or no metaserver can lead it.
-    Status(Place),
+    Status(DirArg),
     /// Kill a server of a cluster that runs with --processes, and wait until it is dead
     ///
     /// By SIGKILL: as if it had crashed, or its machine had lost power. What was acknowledged is on its disks.
     /// 'quarry dev start NAME' starts it again.
-    Kill(Named),
+    Kill(ServerArgs),
     /// Pause a server of a cluster that runs with --processes
     ///
     /// By SIGSTOP: as a machine that hangs, or whose network is cut. It does not answer, and does not know that it
     /// was away when 'quarry dev resume NAME' lets it go on.
-    Pause(Named),
+    Pause(ServerArgs),
     /// Let a paused server go on
-    Resume(Named),
+    Resume(ServerArgs),
     /// Start a server that was killed, or ended by itself, and wait until it is ready
     Start(Restart),
 }
@@ -128,8 +128,8 @@ impl Dev {
     /// The cluster runs already, can not start, or ends with an error.
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
-            Some(Action::Stop(place)) => stop::stop(context, &place.home()?),
-            Some(Action::Status(place)) => stop::status(context, &place.home()?),
+            Some(Action::Stop(place)) => stop::stop(context, &place.dev_dir()?),
+            Some(Action::Status(place)) => stop::status(context, &place.dev_dir()?),
             Some(Action::Kill(named)) => named.act(context, servers::Action::Kill, &[]),
             Some(Action::Pause(named)) => named.act(context, servers::Action::Pause, &[]),
             Some(Action::Resume(named)) => named.act(context, servers::Action::Resume, &[]),
@@ -138,51 +138,57 @@ impl Dev {
                 start.named.act(context, servers::Action::Start, replaced)
             }
             None => {
-                let home = self.start.place.home()?;
-                let wanted = directory::Wanted {
+                let dev_dir = self.start.place.dev_dir()?;
+                let wanted = directory::RequestedTopology {
                     metaservers: self.start.metaservers,
                     dataservers: self.start.dataservers,
                     disks: self.start.disks,
                 };
-                let how = run::How {
+                let mode = run::RunMode {
                     processes: self.start.processes,
                     detached: self.start.detached,
                 };
                 match self.start.detach {
-                    true => run::detach(context, &home, wanted, how.processes),
-                    false => run::foreground(context, &home, wanted, how),
+                    true => run::detach(context, &dev_dir, wanted, mode.processes),
+                    false => run::foreground(context, &dev_dir, wanted, mode),
                 }
             }
         }
     }
 }
 
-impl Named {
+impl ServerArgs {
     fn act(&self, context: &Context, action: servers::Action, replaced: &[PathBuf]) -> Result<()> {
-        actions::act(context, &self.place.home()?, action, &self.server, replaced)
+        actions::apply(
+            context,
+            &self.place.dev_dir()?,
+            action,
+            &self.server,
+            replaced,
+        )
     }
 }
 
-impl Place {
-    fn home(&self) -> Result<Home> {
+impl DirArg {
+    fn dev_dir(&self) -> Result<DevDir> {
         let dir = match &self.dir {
             Some(dir) => dir.clone(),
-            None => usual_dir()?,
+            None => default_dir()?,
         };
         let dir = std::path::absolute(&dir).with_context(|| format!("{}", dir.display()))?;
         if dir.to_str().is_none() {
-            return Err(Misuse::new(format!(
+            return Err(UsageError::new(format!(
                 "{}: the directory's path must be UTF-8: choose another",
                 dir.display()
             ))
             .into());
         }
-        Ok(Home::new(dir))
+        Ok(DevDir::new(dir))
     }
 }
 
 /// `$XDG_DATA_HOME/quarry/dev`, or the same under `~/.local/share`.
-fn usual_dir() -> Result<PathBuf> {
+fn default_dir() -> Result<PathBuf> {
     let folder = |name: &str| {
         std::env::var_os(name)
             .filter(|value| !value.is_empty())
@@ -192,7 +198,7 @@ fn usual_dir() -> Result<PathBuf> {
         folder("XDG_DATA_HOME").or_else(|| folder("HOME").map(|home| home.join(".local/share")));
     match data {
         Some(data) => Ok(data.join("quarry/dev")),
-        None => Err(Misuse::new(
+        None => Err(UsageError::new(
             "neither XDG_DATA_HOME nor HOME is set: say where the state goes with --dir",
         )
         .into()),

@@ -2,10 +2,10 @@
 //! signals them, reports those that end by themselves, and takes all with it when it ends, however it ends.
 
 use super::control::{self, Call, Reply, Request};
-use super::directory::{Home, Plan};
-use super::log::{log_end, log_len};
+use super::directory::{DevDir, Topology};
+use super::log::{log_len, log_tail};
 use super::readiness::wait_until_ready;
-use super::servers::{Action, Seen, Server, State};
+use super::servers::{Action, Server, ServerInfo, State};
 use crate::error::{Interrupted, text};
 use crate::server::Stopped;
 use anyhow::{Context as _, Result, anyhow, bail};
@@ -31,18 +31,18 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
 /// A server that has not ended so long after SIGTERM is killed. `quarry dev stop` waits longer.
-const STOP_WITHIN: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Servers of a parent that was killed end with it; this is for a slow machine.
-const EARLIER_END_WITHIN: Duration = Duration::from_secs(10);
+const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a condition is looked at again.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// All servers, running or not.
 struct Processes<'a> {
-    home: &'a Home,
-    plan: &'a Plan,
+    dev_dir: &'a DevDir,
+    topology: &'a Topology,
     authority: Authority,
     /// This program by its path: a server that is started again is what stands there then.
     program: PathBuf,
@@ -77,17 +77,17 @@ struct Running {
 /// # Errors
 /// A server ends, or the cluster is not ready in time; those of `announce`; a server stops with an error.
 pub async fn run(
-    home: &Home,
-    plan: &Plan,
+    dev_dir: &DevDir,
+    topology: &Topology,
     file: ClientFile,
     announce: impl FnOnce() -> Result<()>,
     stopped: Stopped,
 ) -> Result<()> {
-    let calls = control::listen(home)?;
-    let mut processes = Processes::new(home, plan)?;
+    let calls = control::listen(dev_dir)?;
+    let mut processes = Processes::new(dev_dir, topology)?;
     let ran = processes.serve(file, announce, calls, stopped).await;
     let ended = processes.stop().await;
-    std::fs::remove_file(home.control()).ok();
+    std::fs::remove_file(dev_dir.control()).ok();
     ran.and(ended)
 }
 
@@ -95,10 +95,10 @@ pub async fn run(
 ///
 /// # Errors
 /// One does not end.
-pub fn wait_for_earlier(home: &Home, plan: &Plan) -> Result<()> {
-    let until = Instant::now() + EARLIER_END_WITHIN;
-    for (server, _) in Server::all(plan) {
-        let path = server.log(home);
+pub fn wait_for_orphans(dev_dir: &DevDir, topology: &Topology) -> Result<()> {
+    let until = Instant::now() + ORPHAN_EXIT_TIMEOUT;
+    for (server, _) in Server::all(topology) {
+        let path = server.log(dev_dir);
         let Ok(log) = File::open(&path) else {
             continue;
         };
@@ -109,29 +109,29 @@ pub fn wait_for_earlier(home: &Home, plan: &Plan) -> Result<()> {
                     path.display()
                 );
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
     Ok(())
 }
 
 impl<'a> Processes<'a> {
-    fn new(home: &'a Home, plan: &'a Plan) -> Result<Processes<'a>> {
-        let authority = home.authority(plan)?;
-        write(&home.seed(), &plan.seed(&authority))?;
-        let all = Server::all(plan)
+    fn new(dev_dir: &'a DevDir, topology: &'a Topology) -> Result<Processes<'a>> {
+        let authority = dev_dir.authority(topology)?;
+        write(&dev_dir.seed(), &topology.seed(&authority))?;
+        let all = Server::all(topology)
             .into_iter()
             .map(|(server, address)| Member {
                 server,
                 address,
-                log: server.log(home),
+                log: server.log(dev_dir),
                 log_from: 0,
                 running: None,
                 ended: None,
             });
         Ok(Processes {
-            home,
-            plan,
+            dev_dir,
+            topology,
             authority,
             program: std::env::current_exe().context("where this program is")?,
             all: all.collect(),
@@ -151,7 +151,7 @@ impl<'a> Processes<'a> {
         for at in 0..self.all.len() {
             self.start(at, &[])?;
         }
-        let mut taking = pin!(wait_until_ready(file, self.plan));
+        let mut taking = pin!(wait_until_ready(file, self.topology));
         let mut takes_writes = false;
         let mut announce = Some(announce);
         loop {
@@ -165,7 +165,7 @@ impl<'a> Processes<'a> {
                     takes_writes = true;
                 }
                 // The servers say a moment later that they are ready.
-                () = tokio::time::sleep(LOOK_EVERY), if takes_writes && announce.is_some() => {
+                () = tokio::time::sleep(POLL_INTERVAL), if takes_writes && announce.is_some() => {
                     let are_running = self.all.iter().all(|member| member.state() == State::Running);
                     if are_running && let Some(announce) = announce.take() {
                         announce()?;
@@ -202,20 +202,24 @@ impl<'a> Processes<'a> {
         let mut command = Command::new(&self.program);
         let (role, dir) = match server {
             Server::Meta(id) => {
-                let dir = self.home.metaserver_dir(id);
-                let (config, _) = self.home.metaserver(&self.authority, self.plan, id)?;
+                let dir = self.dev_dir.metaserver_dir(id);
+                let (config, _) = self
+                    .dev_dir
+                    .metaserver(&self.authority, self.topology, id)?;
                 let settings = Settings {
                     identity: &dir.join("identity.pem"),
-                    authority: Some(self.home.authority_path()),
-                    seed: Some(self.home.seed()),
+                    authority: Some(self.dev_dir.authority_path()),
+                    seed: Some(self.dev_dir.seed()),
                     config,
                 };
                 write(&dir.join("metaserver.toml"), &settings)?;
                 ("metaserver", dir)
             }
             Server::Data(id) => {
-                let dir = self.home.dataserver_dir(id);
-                let (config, _) = self.home.dataserver(&self.authority, self.plan, id)?;
+                let dir = self.dev_dir.dataserver_dir(id);
+                let (config, _) = self
+                    .dev_dir
+                    .dataserver(&self.authority, self.topology, id)?;
                 let settings = Settings {
                     identity: &dir.join("identity.pem"),
                     authority: None,
@@ -250,7 +254,7 @@ impl<'a> Processes<'a> {
             .create(true)
             .open(&member.log);
         let log = log.with_context(|| format!("{}: can not be written", member.log.display()))?;
-        // The lock goes on with the server's copy of the file, until that ends: see `wait_for_earlier`.
+        // The lock goes on with the server's copy of the file, until that ends: see `wait_for_orphans`.
         log.try_lock().with_context(failed)?;
         member.log_from = log_len(&member.log);
         command
@@ -295,7 +299,7 @@ impl<'a> Processes<'a> {
         {
             return Reply::Refused(reason);
         }
-        Reply::Servers(self.all.iter().map(Member::seen).collect())
+        Reply::Servers(self.all.iter().map(Member::info).collect())
     }
 
     fn act(&mut self, action: Action, name: &str, replaced: &[PathBuf]) -> Result<(), String> {
@@ -316,7 +320,7 @@ impl<'a> Processes<'a> {
                 "{name} is a metaserver: it has no disks to be replaced"
             ));
         }
-        action.check(name, member.state(), &self.home.place())?;
+        action.check(name, member.state(), &self.dev_dir.dir_flag())?;
         let done = match action {
             Action::Kill => member.end(Signal::KILL),
             Action::Pause => member.signal(Signal::STOP),
@@ -328,7 +332,7 @@ impl<'a> Processes<'a> {
 
     /// Takes note of processes that have ended.
     fn reap(&mut self) {
-        let place = self.home.place();
+        let place = self.dev_dir.dir_flag();
         for member in &mut self.all {
             let Some(running) = &mut member.running else {
                 continue;
@@ -341,7 +345,7 @@ impl<'a> Processes<'a> {
                 self.deaths.push(format!(
                     "{name} ended by itself ({status}); 'quarry dev start {name}{place}' starts it again; its log, {}, ends:\n{}",
                     member.log.display(),
-                    log_end(&member.log, member.log_from)
+                    log_tail(&member.log, member.log_from)
                 ));
             }
             member.ended = Some(status);
@@ -354,7 +358,7 @@ impl<'a> Processes<'a> {
     /// # Errors
     /// A server does not stop, or not well.
     async fn stop(&mut self) -> Result<()> {
-        let until = Instant::now() + STOP_WITHIN;
+        let until = Instant::now() + STOP_TIMEOUT;
         let mut wrong = Vec::new();
         for are_metaservers in [false, true] {
             let is_one = |member: &Member| {
@@ -377,11 +381,11 @@ impl<'a> Processes<'a> {
                         member.end(Signal::KILL)?;
                     }
                 }
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 self.reap();
             }
             let members = stopping.iter().map(|at| &self.all[*at]);
-            wrong.extend(members.filter_map(Member::wrong_end));
+            wrong.extend(members.filter_map(Member::exit_error));
         }
         match wrong.is_empty() {
             true => Ok(()),
@@ -413,8 +417,8 @@ impl Member {
         }
     }
 
-    fn seen(&self) -> Seen {
-        Seen {
+    fn info(&self) -> ServerInfo {
+        ServerInfo {
             name: self.server.to_string(),
             server: self.server.id(),
             address: self.address.clone(),
@@ -443,7 +447,7 @@ impl Member {
     }
 
     /// What is wrong with how it ended after SIGTERM.
-    fn wrong_end(&self) -> Option<String> {
+    fn exit_error(&self) -> Option<String> {
         let status = self.ended?;
         // It may have had no time to say what it does at SIGTERM.
         if status.success() || status.signal() == Some(Signal::TERM.as_raw()) {
@@ -484,38 +488,38 @@ fn write(path: &Path, settings: &impl Serialize) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::directory::Wanted;
+    use super::super::directory::RequestedTopology;
     use super::*;
     use crate::commands::{dataserver, metaserver};
 
     #[test]
     fn a_process_of_its_own_has_the_settings_of_a_server_in_the_same_process() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
-        let wanted = Wanted {
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        let wanted = RequestedTopology {
             metaservers: Some(3),
             dataservers: Some(2),
             disks: Some(2),
         };
-        home.make().unwrap();
-        let plan = home.found_or_make(wanted).unwrap();
-        let processes = Processes::new(&home, &plan).unwrap();
-        let authority = home.authority(&plan).unwrap();
-        for (id, _) in plan.metaservers() {
+        dev_dir.make().unwrap();
+        let topology = dev_dir.load_or_create(wanted).unwrap();
+        let processes = Processes::new(&dev_dir, &topology).unwrap();
+        let authority = dev_dir.authority(&topology).unwrap();
+        for (id, _) in topology.metaservers() {
             processes.command(Server::Meta(id)).unwrap();
-            let file = home.metaserver_dir(id).join("metaserver.toml");
-            let settings = metaserver::Run::of_file(file).settings().unwrap();
-            let (config, _) = home.metaserver(&authority, &plan, id).unwrap();
+            let file = dev_dir.metaserver_dir(id).join("metaserver.toml");
+            let settings = metaserver::Run::from_file(file).settings().unwrap();
+            let (config, _) = dev_dir.metaserver(&authority, &topology, id).unwrap();
             assert_eq!(settings.server, config);
             let files = settings.files().unwrap();
-            assert_eq!(files.seed, Some(plan.seed(&authority)));
+            assert_eq!(files.seed, Some(topology.seed(&authority)));
             assert_eq!(files.authority.cluster(), authority.cluster());
         }
-        for (id, _) in plan.dataserver_addresses() {
+        for (id, _) in topology.dataserver_addresses() {
             processes.command(Server::Data(id)).unwrap();
-            let file = home.dataserver_dir(id).join("dataserver.toml");
-            let settings = dataserver::Run::of_file(file).settings().unwrap();
-            let (config, identity) = home.dataserver(&authority, &plan, id).unwrap();
+            let file = dev_dir.dataserver_dir(id).join("dataserver.toml");
+            let settings = dataserver::Run::from_file(file).settings().unwrap();
+            let (config, identity) = dev_dir.dataserver(&authority, &topology, id).unwrap();
             assert_eq!(settings.server, config);
             let read = crate::server::load_identity(&settings.identity).unwrap();
             assert_eq!(read.name(), identity.name());
@@ -525,11 +529,14 @@ mod tests {
     #[test]
     fn a_start_waits_for_a_server_of_an_earlier_one() {
         let folder = tempfile::tempdir().unwrap();
-        let home = Home::new(folder.path().to_path_buf());
-        home.make().unwrap();
-        let plan = home.found_or_make(Wanted::default()).unwrap();
-        wait_for_earlier(&home, &plan).unwrap();
-        let log = File::create(Server::Data(plan.servers().next().unwrap()).log(&home)).unwrap();
+        let dev_dir = DevDir::new(folder.path().to_path_buf());
+        dev_dir.make().unwrap();
+        let topology = dev_dir
+            .load_or_create(RequestedTopology::default())
+            .unwrap();
+        wait_for_orphans(&dev_dir, &topology).unwrap();
+        let log =
+            File::create(Server::Data(topology.servers().next().unwrap()).log(&dev_dir)).unwrap();
         log.lock().unwrap();
         // It has the only copy of the file.
         let mut earlier = Command::new("sleep").arg("60").stderr(log).spawn().unwrap();
@@ -540,7 +547,7 @@ mod tests {
             earlier.kill().unwrap();
             earlier.wait().unwrap();
         });
-        wait_for_earlier(&home, &plan).unwrap();
+        wait_for_orphans(&dev_dir, &topology).unwrap();
         assert!(begun.elapsed() >= lives, "it did not wait");
     }
 }

@@ -1,32 +1,32 @@
 //! Waits until a development cluster accepts writes.
 
-use super::directory::Plan;
+use super::directory::Topology;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
 use quarry_common::wire::meta::{Serves, Status};
 use std::time::{Duration, Instant};
 
 /// A cluster that is not ready by then says what it waits for.
-pub const READY_WITHIN: Duration = Duration::from_secs(120);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Ready is what a client finds ready: every dataserver is heard and every group takes writes.
-pub async fn wait_until_ready(file: ClientFile, plan: &Plan) -> Result<()> {
+pub async fn wait_until_ready(file: ClientFile, topology: &Topology) -> Result<()> {
     let options = Options {
         // Metaservers that are processes of their own may only be starting.
-        meta_deadline: READY_WITHIN,
+        meta_deadline: READY_TIMEOUT,
         ..Options::default()
     };
     let client = Client::connect_with(file, options).await?;
-    let until = Instant::now() + READY_WITHIN;
+    let until = Instant::now() + READY_TIMEOUT;
     loop {
         let status = client.status().await?;
-        let Some(missing) = missing(&status, plan) else {
+        let Some(missing) = missing(&status, topology) else {
             break;
         };
         if Instant::now() > until {
             bail!(
                 "the cluster is not ready after {} s: {missing}",
-                READY_WITHIN.as_secs()
+                READY_TIMEOUT.as_secs()
             );
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -35,12 +35,12 @@ pub async fn wait_until_ready(file: ClientFile, plan: &Plan) -> Result<()> {
 }
 
 /// Describes the first unmet condition for readiness, if any.
-pub fn missing(status: &Status, plan: &Plan) -> Option<String> {
+pub fn missing(status: &Status, topology: &Topology) -> Option<String> {
     let heard = status
         .servers
         .iter()
         .filter(|server| server.heard_ms_ago.is_some());
-    if (heard.count() as u32) < plan.dataservers {
+    if (heard.count() as u32) < topology.dataservers {
         return Some("not all dataservers have registered".into());
     }
     let mut disks = status.servers.iter().flat_map(|server| &server.disks);

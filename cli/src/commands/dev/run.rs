@@ -1,12 +1,12 @@
 //! Starting a development cluster, in the foreground or detached.
 
 use super::control::{Request, ask};
-use super::directory::{Home, Plan, Wanted};
+use super::directory::{DevDir, RequestedTopology, Topology};
 use super::lock::{Holder, Lock, holder};
-use super::log::{log_end, log_len};
+use super::log::{log_len, log_tail};
 use super::processes;
-use super::readiness::{READY_WITHIN, wait_until_ready};
-use crate::commands::metaserver::Begun;
+use super::readiness::{READY_TIMEOUT, wait_until_ready};
+use crate::commands::metaserver::BootstrapMarker;
 use crate::context::Context;
 use crate::error::Interrupted;
 use crate::output::format::counted;
@@ -28,7 +28,7 @@ struct Servers {
 
 /// How a cluster runs.
 #[derive(Clone, Copy, Debug)]
-pub struct How {
+pub struct RunMode {
     /// Each server in a process of its own.
     pub processes: bool,
     /// This process was started by `--detach`.
@@ -39,37 +39,42 @@ pub struct How {
 ///
 /// # Errors
 /// Another process runs it, or it can not start.
-pub fn foreground(context: &Context, home: &Home, wanted: Wanted, how: How) -> Result<()> {
-    if how.detached {
+pub fn foreground(
+    context: &Context,
+    dev_dir: &DevDir,
+    wanted: RequestedTopology,
+    mode: RunMode,
+) -> Result<()> {
+    if mode.detached {
         // Away from the terminal of whoever started it.
         rustix::process::setsid().context("the process can not leave its terminal")?;
     }
-    home.make()?;
-    let Some(mut lock) = Lock::take(&home.lock())? else {
-        return Err(in_use(home)?);
+    dev_dir.make()?;
+    let Some(mut lock) = Lock::take(&dev_dir.lock())? else {
+        return Err(in_use(dev_dir)?);
     };
-    let plan = home.found_or_make(wanted)?;
-    processes::wait_for_earlier(home, &plan)?;
+    let topology = dev_dir.load_or_create(wanted)?;
+    processes::wait_for_orphans(dev_dir, &topology)?;
     // Held until everything has ended.
     let lock = &mut lock;
     server::run(async move |stopped: Stopped| {
-        let authority = home.authority(&plan)?;
-        let file = home.renewed_client_file(&authority, &plan)?;
+        let authority = dev_dir.authority(&topology)?;
+        let file = dev_dir.renewed_client_file(&authority, &topology)?;
         let ready = || {
-            let place = publish(home, &file)?;
+            let place = publish(dev_dir, &file)?;
             lock.set_ready()?;
             let pid = std::process::id();
-            announce(context, home, &plan, &place, pid, how)
+            announce(context, dev_dir, &topology, &place, pid, mode)
         };
-        let ran = match how.processes {
+        let ran = match mode.processes {
             true => {
-                let ran = processes::run(home, &plan, file.clone(), ready, stopped);
+                let ran = processes::run(dev_dir, &topology, file.clone(), ready, stopped);
                 Box::pin(ran).await
             }
-            false => here(home, &plan, file.clone(), ready, stopped).await,
+            false => run_in_process(dev_dir, &topology, file.clone(), ready, stopped).await,
         };
         ran?;
-        if !how.detached && !context.json {
+        if !mode.detached && !context.json {
             context.print("stopped\n").ok();
         }
         Ok(())
@@ -77,15 +82,15 @@ pub fn foreground(context: &Context, home: &Home, wanted: Wanted, how: How) -> R
 }
 
 /// Runs all servers in this process until `stopped`.
-async fn here(
-    home: &Home,
-    plan: &Plan,
+async fn run_in_process(
+    dev_dir: &DevDir,
+    topology: &Topology,
     file: ClientFile,
     announce: impl FnOnce() -> Result<()>,
     mut stopped: Stopped,
 ) -> Result<()> {
     let servers = tokio::select! {
-        started = Box::pin(start(home, plan, file)) => started?,
+        started = Box::pin(start(dev_dir, topology, file)) => started?,
         () = &mut stopped => return Err(Interrupted.into()),
     };
     announce()?;
@@ -93,22 +98,22 @@ async fn here(
     stop(servers).await
 }
 
-async fn start(home: &Home, plan: &Plan, file: ClientFile) -> Result<Servers> {
-    let authority = home.authority(plan)?;
-    let seed = plan.seed(&authority);
+async fn start(dev_dir: &DevDir, topology: &Topology, file: ClientFile) -> Result<Servers> {
+    let authority = dev_dir.authority(topology)?;
+    let seed = topology.seed(&authority);
     let mut metaservers = Vec::new();
-    for (server, _) in plan.metaservers() {
-        let (config, identity) = home.metaserver(&authority, plan, server)?;
-        let authority = home.authority(plan)?;
-        let begun = Begun::of(server, &home.seed(), &seed, &config.dir);
-        begun.check()?;
+    for (server, _) in topology.metaservers() {
+        let (config, identity) = dev_dir.metaserver(&authority, topology, server)?;
+        let authority = dev_dir.authority(topology)?;
+        let marker = BootstrapMarker::new(server, &dev_dir.seed(), &seed, &config.dir);
+        marker.check()?;
         let started = Metaserver::start(config, identity, authority, Some(seed.clone())).await;
-        metaservers.push(started.map_err(|error| with_ports(home, error))?);
-        begun.note();
+        metaservers.push(started.map_err(|error| with_ports(dev_dir, error))?);
+        marker.write();
     }
     let mut settings = Vec::new();
-    for server in plan.servers() {
-        settings.push(home.dataserver(&authority, plan, server)?);
+    for server in topology.servers() {
+        settings.push(dev_dir.dataserver(&authority, topology, server)?);
     }
     let mut starting = tokio::task::JoinSet::new();
     for (config, identity) in settings {
@@ -116,17 +121,20 @@ async fn start(home: &Home, plan: &Plan, file: ClientFile) -> Result<Servers> {
     }
     let mut dataservers = Vec::new();
     for started in starting.join_all().await {
-        dataservers.push(started.map_err(|error| with_ports(home, error))?);
+        dataservers.push(started.map_err(|error| with_ports(dev_dir, error))?);
     }
-    wait_until_ready(file, plan).await?;
+    wait_until_ready(file, topology).await?;
     Ok(Servers {
         metaservers,
         dataservers,
     })
 }
 
-fn with_ports(home: &Home, error: quarry_common::Error) -> anyhow::Error {
-    let hint = format!("(ports are in {})", home.dir().join("dev.toml").display());
+fn with_ports(dev_dir: &DevDir, error: quarry_common::Error) -> anyhow::Error {
+    let hint = format!(
+        "(ports are in {})",
+        dev_dir.dir().join("dev.toml").display()
+    );
     anyhow!("{error} {hint}")
 }
 
@@ -142,7 +150,7 @@ async fn stop(servers: Servers) -> Result<()> {
 }
 
 /// Gives the client file to the user who has none yet; returns where a command finds it.
-fn publish(home: &Home, file: &ClientFile) -> Result<Found> {
+fn publish(dev_dir: &DevDir, file: &ClientFile) -> Result<ClientFileLocation> {
     let usual = ClientFile::default_path()?;
     match ClientFile::load(&usual) {
         Ok(there) if there.cluster == file.cluster => {
@@ -150,86 +158,98 @@ fn publish(home: &Home, file: &ClientFile) -> Result<Found> {
             if there.user == file.user && there.identity != file.identity {
                 file.save(&usual)?;
             }
-            Ok(Found::Usual(usual))
+            Ok(ClientFileLocation::Default(usual))
         }
         Err(_) if !usual.exists() => {
             file.save(&usual)?;
-            Ok(Found::Usual(usual))
+            Ok(ClientFileLocation::Default(usual))
         }
         // Another cluster's, or one that can not be read: the user's own.
-        Ok(_) | Err(_) => Ok(Found::ByName(home.client_file(), usual)),
+        Ok(_) | Err(_) => Ok(ClientFileLocation::Explicit(dev_dir.client_file(), usual)),
     }
 }
 
 /// How a command finds the cluster.
-enum Found {
+enum ClientFileLocation {
     /// In the XDG config directory, without being told.
-    Usual(PathBuf),
+    Default(PathBuf),
     /// Only by name: the file in the XDG config directory is for another cluster.
-    ByName(PathBuf, PathBuf),
+    Explicit(PathBuf, PathBuf),
 }
 
 /// Says that the cluster is ready.
 fn announce(
     context: &Context,
-    home: &Home,
-    plan: &Plan,
-    found: &Found,
+    dev_dir: &DevDir,
+    topology: &Topology,
+    found: &ClientFileLocation,
     pid: u32,
-    how: How,
+    mode: RunMode,
 ) -> Result<()> {
     match context.json {
-        true => context.print_json(&announcement_json(home, plan, found, pid, how)),
-        false => context.print(&announcement(home, plan, found, pid, how)),
+        true => context.print_json(&announcement_json(dev_dir, topology, found, pid, mode)),
+        false => context.print(&announcement(dev_dir, topology, found, pid, mode)),
     }
 }
 
-fn announcement_json(home: &Home, plan: &Plan, found: &Found, pid: u32, how: How) -> Value {
+fn announcement_json(
+    dev_dir: &DevDir,
+    topology: &Topology,
+    found: &ClientFileLocation,
+    pid: u32,
+    mode: RunMode,
+) -> Value {
     json!({
         "ready": true,
         "pid": pid,
-        "metaservers": plan.metaserver_ports.len(),
-        "dataservers": plan.dataservers,
-        "disks_each": plan.disks,
-        "processes": how.processes,
-        "dir": home.dir(),
-        "client_file": home.client_file(),
-        "found_without_name": matches!(found, Found::Usual(_)),
-        "log": how.detached.then(|| home.log()),
+        "metaservers": topology.metaserver_ports.len(),
+        "dataservers": topology.dataservers,
+        "disks_each": topology.disks,
+        "processes": mode.processes,
+        "dir": dev_dir.dir(),
+        "client_file": dev_dir.client_file(),
+        "found_without_name": matches!(found, ClientFileLocation::Default(_)),
+        "log": mode.detached.then(|| dev_dir.log()),
     })
 }
 
-fn announcement(home: &Home, plan: &Plan, found: &Found, pid: u32, how: How) -> String {
-    let disks = match plan.disks {
+fn announcement(
+    dev_dir: &DevDir,
+    topology: &Topology,
+    found: &ClientFileLocation,
+    pid: u32,
+    mode: RunMode,
+) -> String {
+    let disks = match topology.disks {
         1 => String::new(),
         disks => format!(" with {disks} disks each"),
     };
     let mut text = format!(
         "the cluster is ready: {}, {}{disks}, process {pid}\n  state        {}\n",
         counted(
-            plan.metaserver_ports.len() as u64,
+            topology.metaserver_ports.len() as u64,
             "metaserver",
             "metaservers"
         ),
-        counted(plan.dataservers.into(), "dataserver", "dataservers"),
-        home.dir().display()
+        counted(topology.dataservers.into(), "dataserver", "dataservers"),
+        dev_dir.dir().display()
     );
-    if plan.metaserver_ports.len().is_multiple_of(2) {
-        let fewer = plan.metaserver_ports.len() - 1;
+    if topology.metaserver_ports.len().is_multiple_of(2) {
+        let fewer = topology.metaserver_ports.len() - 1;
         text.push_str(&format!(
             "  note         of an even number of metaservers as few may fail as of {fewer}\n"
         ));
     }
     let command = match found {
-        Found::Usual(path) => {
+        ClientFileLocation::Default(path) => {
             text.push_str(&format!(
                 "  client file  {} (also {})\n",
-                home.client_file().display(),
+                dev_dir.client_file().display(),
                 path.display()
             ));
             "quarry".to_owned()
         }
-        Found::ByName(path, other) => {
+        ClientFileLocation::Explicit(path, other) => {
             text.push_str(&format!(
                 "  client file  {}\n  note         {} is for another cluster; it was left alone.\n               export QUARRY_CLUSTER={} to use this one\n",
                 path.display(),
@@ -242,31 +262,31 @@ fn announcement(home: &Home, plan: &Plan, found: &Found, pid: u32, how: How) -> 
     text.push_str(&format!(
         "  try          echo hello | {command} put - /hello.txt && {command} cat /hello.txt\n"
     ));
-    let place = home.place();
-    if how.processes {
+    let place = dev_dir.dir_flag();
+    if mode.processes {
         text.push_str(&format!(
             "  break it     quarry dev kill data-1{place} (or pause, resume, start; quarry dev status{place})\n  \
                servers' log {}/NAME.log\n",
-            home.dir().display()
+            dev_dir.dir().display()
         ));
     }
     let stop = format!("quarry dev stop{place}");
-    text.push_str(&match how.detached {
+    text.push_str(&match mode.detached {
         true => format!(
             "  log          {}\n  stop         {stop}\n",
-            home.log().display()
+            dev_dir.log().display()
         ),
         false => format!("  stop         Ctrl-C, or {stop}\n"),
     });
     text
 }
 
-fn in_use(home: &Home) -> Result<anyhow::Error> {
-    let who = match holder(&home.lock())? {
+fn in_use(dev_dir: &DevDir) -> Result<anyhow::Error> {
+    let who = match holder(&dev_dir.lock())? {
         Holder::Process { pid, .. } => format!("process {pid}"),
         Holder::Unknown | Holder::Nobody => "another process".to_owned(),
     };
-    let dir = home.dir().display();
+    let dir = dev_dir.dir().display();
     Ok(anyhow!(
         "{dir}: {who} runs the cluster there already: stop it with 'quarry dev stop --dir {dir}', or use another --dir"
     ))
@@ -277,37 +297,42 @@ fn in_use(home: &Home) -> Result<anyhow::Error> {
 ///
 /// # Errors
 /// It can not start; the text has the end of its log.
-pub fn detach(context: &Context, home: &Home, wanted: Wanted, processes: bool) -> Result<()> {
-    home.make()?;
+pub fn detach(
+    context: &Context,
+    dev_dir: &DevDir,
+    wanted: RequestedTopology,
+    processes: bool,
+) -> Result<()> {
+    dev_dir.make()?;
     let mut child = None;
-    let log_from = log_len(&home.log());
-    let until = Instant::now() + READY_WITHIN + Duration::from_secs(10);
+    let log_from = log_len(&dev_dir.log());
+    let until = Instant::now() + READY_TIMEOUT + Duration::from_secs(10);
     loop {
-        match holder(&home.lock())? {
+        match holder(&dev_dir.lock())? {
             Holder::Process { pid, ready: true } => {
-                let plan = home
-                    .plan()?
-                    .with_context(|| format!("{}: has no dev.toml", home.dir().display()))?;
-                home.check(&plan, wanted)?;
-                let how = How {
-                    processes: ask(home, &Request::Status)?.is_some(),
+                let topology = dev_dir
+                    .topology()?
+                    .with_context(|| format!("{}: has no dev.toml", dev_dir.dir().display()))?;
+                dev_dir.check(&topology, wanted)?;
+                let mode = RunMode {
+                    processes: ask(dev_dir, &Request::Status)?.is_some(),
                     detached: true,
                 };
-                if processes && !how.processes {
+                if processes && !mode.processes {
                     bail!(
                         "the cluster in {} runs in one process ({pid}): stop it first, with 'quarry dev stop{}'",
-                        home.dir().display(),
-                        home.place()
+                        dev_dir.dir().display(),
+                        dev_dir.dir_flag()
                     );
                 }
-                let place = publish(home, &ClientFile::load(&home.client_file())?)?;
-                return announce(context, home, &plan, &place, pid, how);
+                let place = publish(dev_dir, &ClientFile::load(&dev_dir.client_file())?)?;
+                return announce(context, dev_dir, &topology, &place, pid, mode);
             }
             Holder::Nobody if child.is_none() => {
-                if let Some(plan) = home.plan()? {
-                    home.check(&plan, wanted)?;
+                if let Some(topology) = dev_dir.topology()? {
+                    dev_dir.check(&topology, wanted)?;
                 }
-                child = Some(spawn(home, wanted, processes)?);
+                child = Some(spawn(dev_dir, wanted, processes)?);
             }
             Holder::Nobody | Holder::Unknown | Holder::Process { .. } => {}
         }
@@ -316,29 +341,31 @@ pub fn detach(context: &Context, home: &Home, wanted: Wanted, processes: bool) -
         {
             bail!(
                 "the cluster did not start ({ended}); its log ends:\n{}",
-                log_end(&home.log(), log_from)
+                log_tail(&dev_dir.log(), log_from)
             );
         }
         if Instant::now() > until {
             bail!(
                 "the cluster is not ready after {} s; its log ends:\n{}",
-                READY_WITHIN.as_secs(),
-                log_end(&home.log(), log_from)
+                READY_TIMEOUT.as_secs(),
+                log_tail(&dev_dir.log(), log_from)
             );
         }
         std::thread::sleep(Duration::from_millis(20));
     }
 }
 
-fn spawn(home: &Home, wanted: Wanted, processes: bool) -> Result<Child> {
-    let path = home.log();
+fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, processes: bool) -> Result<Child> {
+    let path = dev_dir.log();
     let log = std::fs::OpenOptions::new()
         .append(true)
         .create(true)
         .open(&path);
     let log = log.with_context(|| format!("{}: can not be written", path.display()))?;
     let mut command = Command::new(std::env::current_exe().context("where this program is")?);
-    command.args(["dev", "--detached", "--dir"]).arg(home.dir());
+    command
+        .args(["dev", "--detached", "--dir"])
+        .arg(dev_dir.dir());
     if let Some(count) = wanted.metaservers {
         command.arg("--metaservers").arg(count.to_string());
     }
@@ -368,8 +395,8 @@ mod tests {
     use super::*;
     use crate::commands::status::tests::healthy;
 
-    fn plan() -> Plan {
-        Plan {
+    fn topology() -> Topology {
+        Topology {
             cluster: "0".repeat(32),
             dataservers: 1,
             disks: 1,
@@ -382,26 +409,30 @@ mod tests {
     #[test]
     fn ready_is_when_all_are_heard_and_writes_are_taken() {
         let mut status = healthy().report;
-        assert_eq!(missing(&status, &plan()), None);
+        assert_eq!(missing(&status, &topology()), None);
         status.pools[0].2.unwritable = 1;
-        assert!(missing(&status, &plan()).unwrap().contains("no writes"));
+        assert!(missing(&status, &topology()).unwrap().contains("no writes"));
         status.servers[0].heard_ms_ago = None;
-        assert!(missing(&status, &plan()).unwrap().contains("registered"));
+        assert!(
+            missing(&status, &topology())
+                .unwrap()
+                .contains("registered")
+        );
     }
 
     #[test]
     fn the_announcement_says_ready_and_how_to_go_on() {
-        let home = Home::new("/d".into());
-        let found = Found::ByName("/d/client.toml".into(), "/c".into());
-        let how = How {
+        let dev_dir = DevDir::new("/d".into());
+        let found = ClientFileLocation::Explicit("/d/client.toml".into(), "/c".into());
+        let mode = RunMode {
             processes: true,
             detached: true,
         };
-        let object = announcement_json(&home, &plan(), &found, 7, how);
+        let object = announcement_json(&dev_dir, &topology(), &found, 7, mode);
         assert_eq!(object["pid"], 7);
         assert_eq!(object["client_file"], "/d/client.toml");
         assert_eq!(object["found_without_name"], false);
-        let text = announcement(&home, &plan(), &found, 7, how);
+        let text = announcement(&dev_dir, &topology(), &found, 7, mode);
         for part in [
             "dev kill data-1 --dir /d",
             "/d/NAME.log",

@@ -1,6 +1,6 @@
 //! The servers of a development cluster: their names, how each is, and what can be done to it.
 
-use super::directory::{Home, Plan};
+use super::directory::{DevDir, Topology};
 use crate::output::table::Table;
 use quarry_common::ids::ServerId;
 use serde::{Deserialize, Serialize};
@@ -18,10 +18,10 @@ pub enum Server {
 
 impl Server {
     /// All servers of a cluster and their addresses, in the order in which they start.
-    pub fn all(plan: &Plan) -> Vec<(Server, String)> {
-        let metaservers = plan.metaservers().into_iter();
+    pub fn all(topology: &Topology) -> Vec<(Server, String)> {
+        let metaservers = topology.metaservers().into_iter();
         let metaservers = metaservers.map(|(id, address)| (Server::Meta(id), address));
-        let dataservers = plan.dataserver_addresses().into_iter();
+        let dataservers = topology.dataserver_addresses().into_iter();
         let dataservers = dataservers.map(|(id, address)| (Server::Data(id), address));
         metaservers.chain(dataservers).collect()
     }
@@ -34,8 +34,8 @@ impl Server {
     }
 
     /// Where the log of its process is.
-    pub fn log(self, home: &Home) -> PathBuf {
-        home.dir().join(format!("{self}.log"))
+    pub fn log(self, dev_dir: &DevDir) -> PathBuf {
+        dev_dir.dir().join(format!("{self}.log"))
     }
 }
 
@@ -75,7 +75,7 @@ impl fmt::Display for State {
 
 /// A server as `quarry dev status` shows it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
+pub struct ServerInfo {
     /// Its name.
     pub name: String,
     /// Its number.
@@ -146,7 +146,7 @@ impl Action {
 }
 
 /// The table of `quarry dev status`.
-pub fn text(servers: &[Seen]) -> String {
+pub fn text(servers: &[ServerInfo]) -> String {
     let mut table = Table::new(&["name", "number", "address", "process", "state"], &[1, 3]);
     for server in servers {
         let state = match &server.ended {
@@ -201,7 +201,7 @@ mod tests {
 
     #[test]
     fn the_table_says_how_a_dead_server_ended() {
-        let seen = |state, pid, ended: Option<&str>| Seen {
+        let info = |state, pid, ended: Option<&str>| ServerInfo {
             name: "meta-2".into(),
             server: ServerId(2),
             address: "127.0.0.1:7".into(),
@@ -212,8 +212,8 @@ mod tests {
             log_from: 0,
         };
         let servers = [
-            seen(State::Running, Some(12), None),
-            seen(State::Dead, None, Some("exit status: 1")),
+            info(State::Running, Some(12), None),
+            info(State::Dead, None, Some("exit status: 1")),
         ];
         let text = text(&servers);
         let lines: Vec<&str> = text.lines().collect();

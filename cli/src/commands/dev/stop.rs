@@ -1,12 +1,12 @@
 //! `quarry dev stop` and `quarry dev status`.
 
 use super::control::{Reply, Request, ask};
-use super::directory::Home;
-use super::lock::{Holder, end_holder, holder};
-use super::servers::{self, Seen, Server, State};
+use super::directory::DevDir;
+use super::lock::{Holder, holder, stop_holder};
+use super::servers::{self, Server, ServerInfo, State};
 use crate::commands::status;
 use crate::context::Context;
-use crate::context::no_leader::{Leaderless, or_leaderless};
+use crate::context::no_leader::{NoLeader, require_quorum};
 use crate::error::Reported;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
@@ -15,31 +15,31 @@ use serde_json::json;
 use std::time::Duration;
 
 /// How long a cluster may take to stop.
-const STOP_WITHIN: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Stops the cluster and waits until it has ended; one that does not run is fine.
 ///
 /// # Errors
 /// It does not stop, or the process may not be asked.
-pub fn stop(context: &Context, home: &Home) -> Result<()> {
-    let stopped = match holder(&home.lock())? {
+pub fn stop(context: &Context, dev_dir: &DevDir) -> Result<()> {
+    let stopped = match holder(&dev_dir.lock())? {
         Holder::Nobody => None,
         Holder::Unknown => bail!(
             "{}: a process is just starting there: try again",
-            home.dir().display()
+            dev_dir.dir().display()
         ),
         Holder::Process { pid, .. } => {
-            end_holder(&home.lock(), pid, STOP_WITHIN)?;
+            stop_holder(&dev_dir.lock(), pid, STOP_TIMEOUT)?;
             Some(pid)
         }
     };
     if context.json {
-        let object = json!({ "stopped": stopped.is_some(), "pid": stopped, "dir": home.dir() });
+        let object = json!({ "stopped": stopped.is_some(), "pid": stopped, "dir": dev_dir.dir() });
         return context.print_json(&object);
     }
     context.print(&match stopped {
         Some(pid) => format!("stopped (process {pid})\n"),
-        None => format!("no cluster runs in {}\n", home.dir().display()),
+        None => format!("no cluster runs in {}\n", dev_dir.dir().display()),
     })
 }
 
@@ -47,16 +47,16 @@ pub fn stop(context: &Context, home: &Home) -> Result<()> {
 ///
 /// # Errors
 /// [`Reported`] if it does not run, or no metaserver can lead.
-pub fn status(context: &Context, home: &Home) -> Result<()> {
-    let dir = home.dir().display();
-    let (pid, ready) = match holder(&home.lock())? {
+pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
+    let dir = dev_dir.dir().display();
+    let (pid, ready) = match holder(&dev_dir.lock())? {
         Holder::Process { pid, ready } => (Some(pid), ready),
         Holder::Unknown => (None, false),
         Holder::Nobody => {
-            let made = home.plan()?.is_some();
+            let made = dev_dir.topology()?.is_some();
             if context.json {
                 context
-                    .print_json(&json!({ "running": false, "dir": home.dir(), "made": made }))?;
+                    .print_json(&json!({ "running": false, "dir": dev_dir.dir(), "made": made }))?;
             } else if made {
                 context.print(&format!("not running; start the cluster in {dir} with 'quarry dev --dir {dir} --detach'\n"))?;
             } else {
@@ -65,18 +65,18 @@ pub fn status(context: &Context, home: &Home) -> Result<()> {
             return Err(Reported.into());
         }
     };
-    let (servers, processes) = servers_of(home, pid, ready)?;
+    let (servers, processes) = servers_of(dev_dir, pid, ready)?;
     if context.json {
-        let cluster = ready.then(|| seen(context, home)).transpose();
+        let cluster = ready.then(|| cluster_report(context, dev_dir)).transpose();
         let (cluster, leads) = match cluster {
-            Ok(seen) => (seen.as_ref().map(status::json).transpose()?, true),
-            Err(error) => match error.downcast_ref::<Leaderless>() {
-                Some(nobody) => (Some(status::leaderless_json(nobody)), false),
+            Ok(info) => (info.as_ref().map(status::json).transpose()?, true),
+            Err(error) => match error.downcast_ref::<NoLeader>() {
+                Some(no_leader) => (Some(status::no_leader_json(no_leader)), false),
                 None => return Err(error),
             },
         };
         context.print_json(&json!({
-            "running": true, "ready": ready, "pid": pid, "dir": home.dir(), "client_file": home.client_file(),
+            "running": true, "ready": ready, "pid": pid, "dir": dev_dir.dir(), "client_file": dev_dir.client_file(),
             "processes": processes, "servers": servers, "cluster": cluster,
         }))?;
         return match leads {
@@ -95,29 +95,29 @@ pub fn status(context: &Context, home: &Home) -> Result<()> {
         return Ok(());
     }
     context.print("\n")?;
-    let seen = seen(context, home).map_err(|error| context.report_no_leader(error))?;
-    context.print(&status::text(&seen))?;
-    context.print(&others(&servers, &seen.metaservers))
+    let info = cluster_report(context, dev_dir).map_err(|error| context.report_no_leader(error))?;
+    context.print(&status::text(&info))?;
+    context.print(&membership_changes(&servers, &info.metaservers))
 }
 
 /// How the cluster is.
-fn seen(context: &Context, home: &Home) -> Result<status::Seen> {
-    let file = ClientFile::load(&home.client_file())?;
+fn cluster_report(context: &Context, dev_dir: &DevDir) -> Result<status::ClusterReport> {
+    let file = ClientFile::load(&dev_dir.client_file())?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
-    let ask = async |client: &Client| status::Seen::of(client).await;
-    let found = (home.client_file(), file.clone());
+    let ask = async |client: &Client| status::ClusterReport::of(client).await;
+    let found = (dev_dir.client_file(), file.clone());
     let asked = context.with_client_of(found, Options::default(), ask);
-    runtime.block_on(or_leaderless(&file, asked))
+    runtime.block_on(require_quorum(&file, asked))
 }
 
 /// The metaservers that run here and are no more in the cluster, and those that are in it and do not.
-fn others(servers: &[Seen], members: &[MetaserverStatus]) -> String {
+fn membership_changes(servers: &[ServerInfo], members: &[MetaserverStatus]) -> String {
     let metaservers = servers
         .iter()
         .filter(|server| server.name.starts_with("meta-"));
-    let metaservers: Vec<&Seen> = metaservers.collect();
+    let metaservers: Vec<&ServerInfo> = metaservers.collect();
     let mut text = String::new();
     for gone in &metaservers {
         if !members.iter().any(|member| member.id == gone.server) {
@@ -139,19 +139,19 @@ fn others(servers: &[Seen], members: &[MetaserverStatus]) -> String {
 }
 
 /// All servers, and whether they are processes of their own.
-fn servers_of(home: &Home, pid: Option<u32>, ready: bool) -> Result<(Vec<Seen>, bool)> {
-    match ask(home, &Request::Status)? {
+fn servers_of(dev_dir: &DevDir, pid: Option<u32>, ready: bool) -> Result<(Vec<ServerInfo>, bool)> {
+    match ask(dev_dir, &Request::Status)? {
         Some(Reply::Servers(servers)) => return Ok((servers, true)),
         Some(Reply::Refused(reason)) => bail!("{reason}"),
         None => {}
     }
     // It may not be made yet.
-    let all = home
-        .plan()?
+    let all = dev_dir
+        .topology()?
         .iter()
         .flat_map(Server::all)
         .collect::<Vec<_>>();
-    let seen = all.into_iter().map(|(server, address)| Seen {
+    let info = all.into_iter().map(|(server, address)| ServerInfo {
         name: server.to_string(),
         server: server.id(),
         address,
@@ -164,7 +164,7 @@ fn servers_of(home: &Home, pid: Option<u32>, ready: bool) -> Result<(Vec<Seen>, 
         log: None,
         log_from: 0,
     });
-    Ok((seen.collect(), false))
+    Ok((info.collect(), false))
 }
 
 #[cfg(test)]
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn who_was_removed_or_added_is_told() {
-        let runs = |id| Seen {
+        let runs = |id| ServerInfo {
             name: format!("meta-{id}"),
             server: ServerId(id),
             address: format!("127.0.0.1:{id}"),
@@ -192,8 +192,8 @@ mod tests {
             standing: None,
         };
         let servers = [1, 2, 3].map(runs);
-        assert_eq!(others(&servers, &[1, 2, 3].map(member)), "");
-        let text = others(&servers, &[2, 3, 6].map(member));
+        assert_eq!(membership_changes(&servers, &[1, 2, 3].map(member)), "");
+        let text = membership_changes(&servers, &[2, 3, 6].map(member));
         assert!(text.starts_with("meta-1 was removed"), "{text}");
         assert!(
             text.contains("\nmetaserver 6 at 127.0.0.1:6 was added"),

@@ -9,23 +9,23 @@ use quarry_metaserver::ClusterSeed;
 use std::path::{Path, PathBuf};
 
 /// What is known of the beginning of the metaserver that begins the cluster of a seed.
-pub struct Begun {
+pub struct BootstrapMarker {
     /// A file beside the seed: there once the cluster was begun.
-    note: PathBuf,
+    file: PathBuf,
     /// The directory of the metaserver's state.
     dir: PathBuf,
-    begins: bool,
+    bootstraps: bool,
 }
 
-impl Begun {
+impl BootstrapMarker {
     /// Of one metaserver, with its seed's file.
-    pub fn of(server: ServerId, path: &Path, seed: &ClusterSeed, dir: &Path) -> Begun {
-        let mut note = path.as_os_str().to_owned();
-        note.push(format!(".begun-{server}"));
-        Begun {
-            note: note.into(),
+    pub fn new(server: ServerId, path: &Path, seed: &ClusterSeed, dir: &Path) -> BootstrapMarker {
+        let mut file = path.as_os_str().to_owned();
+        file.push(format!(".begun-{server}"));
+        BootstrapMarker {
+            file: file.into(),
             dir: dir.to_owned(),
-            begins: seed.metaservers.iter().map(|(id, _)| *id).min() == Some(server),
+            bootstraps: seed.metaservers.iter().map(|(id, _)| *id).min() == Some(server),
         }
     }
 
@@ -34,28 +34,28 @@ impl Begun {
     /// # Errors
     /// It has begun it, and its state is not there.
     pub fn check(&self) -> Result<()> {
-        if self.begins && self.note.exists() && !quarry_metaserver::has_state(&self.dir) {
+        if self.bootstraps && self.file.exists() && !quarry_metaserver::has_state(&self.dir) {
             bail!(
                 "'{}' holds no metaserver's state, but this metaserver began its cluster before: mount the disk that has the \
                  state, or set 'dir' to where it is (only where the state is lost and an empty cluster is to take its place: \
                  remove {})",
                 self.dir.display(),
-                self.note.display()
+                self.file.display()
             );
         }
         Ok(())
     }
 
     /// Notes that it has begun its cluster.
-    pub fn note(&self) {
-        if !self.begins || self.note.exists() {
+    pub fn write(&self) {
+        if !self.bootstraps || self.file.exists() {
             return;
         }
         let text = "The cluster of this seed was begun: without its state it is not begun again.\n";
-        if let Err(error) = quarry_common::durable::replace(&self.note, text.as_bytes()) {
+        if let Err(error) = quarry_common::durable::replace(&self.file, text.as_bytes()) {
             tracing::warn!(
                 "{} can not be written ({error}): if the state was lost, this metaserver would begin an empty cluster",
-                self.note.display()
+                self.file.display()
             );
         }
     }
@@ -80,11 +80,11 @@ mod tests {
             users: Vec::new(),
         };
         let path = folder.path().join("seed.toml");
-        let of = |server| Begun::of(ServerId(server), &path, &seed, &dir);
+        let of = |server| BootstrapMarker::new(ServerId(server), &path, &seed, &dir);
         let [first, second] = [1, 2].map(of);
         first.check().unwrap();
-        first.note();
-        second.note();
+        first.write();
+        second.write();
         let error = first.check().unwrap_err().to_string();
         for part in ["state'", "mount", "seed.toml.begun-1"] {
             assert!(error.contains(part), "{error}");

@@ -55,7 +55,7 @@ impl Add {
             );
         }
         // Names may be known where it runs, and not here.
-        let unfound = tokio::net::lookup_host(address.text()).await.err();
+        let lookup_error = tokio::net::lookup_host(address.text()).await.err();
         let ask = async |client: &Client| {
             let settings = client.settings().await?;
             Ok((client.add_metaserver(address.text()).await?, settings))
@@ -83,7 +83,7 @@ impl Add {
              'quarry metaserver status' shows when it votes\n",
             id = new.id
         ))?;
-        if let Some(error) = unfound {
+        if let Some(error) = lookup_error {
             eprintln!(
                 "quarry: {}: warning: {} is not found from here ({error}): the other metaservers must find it; if it is wrong, \
                  'quarry metaserver remove {}' takes it back",

@@ -4,7 +4,7 @@ mod bootstrap_marker;
 mod members;
 mod run;
 
-pub use bootstrap_marker::Begun;
+pub use bootstrap_marker::BootstrapMarker;
 pub use run::Run;
 
 use crate::context::Context;

@@ -1,6 +1,6 @@
 //! `quarry metaserver run`.
 
-use super::bootstrap_marker::Begun;
+use super::bootstrap_marker::BootstrapMarker;
 use crate::server;
 use anyhow::{Context as _, Result};
 use quarry_common::config::ConfigFile;
@@ -97,7 +97,7 @@ impl Settings {
     /// One can not be read or understood, nobody would talk to who has this identity, or they do not belong together.
     pub fn files(&self) -> Result<Files> {
         let files = Files {
-            identity: server::fit_identity(&self.identity, Role::Metaserver)?,
+            identity: server::load_valid_identity(&self.identity, Role::Metaserver)?,
             authority: Authority::load(&self.authority)?,
             seed: self.seed.as_deref().map(read_seed).transpose()?,
         };
@@ -119,15 +119,20 @@ impl Run {
             authority,
             seed,
         } = settings.files()?;
-        let begun = match (&settings.seed, &seed) {
+        let marker = match (&settings.seed, &seed) {
             (Some(path), Some(seed)) => {
                 let server = identity.name().server_id()?;
-                Some(Begun::of(server, path, seed, &settings.server.dir))
+                Some(BootstrapMarker::new(
+                    server,
+                    path,
+                    seed,
+                    &settings.server.dir,
+                ))
             }
             _ => None,
         };
-        if let Some(begun) = &begun {
-            begun.check()?;
+        if let Some(marker) = &marker {
+            marker.check()?;
         }
         server::run(async move |mut stopped| {
             let starting =
@@ -137,10 +142,10 @@ impl Run {
                 // It may have to wait until it leads; what it had begun is as after a crash.
                 () = &mut stopped => return Ok(()),
             };
-            if let Some(begun) = begun {
-                begun.note();
+            if let Some(marker) = marker {
+                marker.write();
             }
-            crate::server::say_ready(&format!("metaserver at {}", server.local_addr()?))?;
+            crate::server::announce_ready(&format!("metaserver at {}", server.local_addr()?))?;
             stopped.await;
             Ok(server.stop().await?)
         })
@@ -181,7 +186,7 @@ impl Run {
     }
 
     /// With a file and no flags.
-    pub fn of_file(config: PathBuf) -> Run {
+    pub fn from_file(config: PathBuf) -> Run {
         Run {
             config: Some(config),
             ..Run::default()
@@ -222,22 +227,22 @@ mod tests {
     #[test]
     fn unknown_and_missing_keys_are_named_with_the_file() {
         let (_folder, path) = file(&format!("{GOOD}colour = 1\n"));
-        let error = Run::of_file(path).settings().err().unwrap().to_string();
+        let error = Run::from_file(path).settings().err().unwrap().to_string();
         for part in ["colour", "metaserver.toml", "cache_mib"] {
             assert!(error.contains(part), "{error}");
         }
         let (_folder, path) = file(&GOOD.replace("127.0.0.1:7410", "junk"));
-        let error = Run::of_file(path).settings().err().unwrap().to_string();
+        let error = Run::from_file(path).settings().err().unwrap().to_string();
         for part in ["metaserver.toml", "'junk'", "IP:PORT", "listen"] {
             assert!(error.contains(part), "{error}");
         }
         let (_folder, path) = file(&format!("{GOOD}advertise = 'junk'\n"));
-        let error = Run::of_file(path).settings().err().unwrap().to_string();
+        let error = Run::from_file(path).settings().err().unwrap().to_string();
         for part in ["metaserver.toml", "advertise 'junk'", "HOST:PORT"] {
             assert!(error.contains(part), "{error}");
         }
         let (_folder, path) = file("identity = 'i'\nauthority = 'a'\nlisten = '127.0.0.1:7410'\n");
-        let error = Run::of_file(path).settings().err().unwrap().to_string();
+        let error = Run::from_file(path).settings().err().unwrap().to_string();
         assert!(error.contains("'dir'"), "{error}");
     }
 
@@ -255,7 +260,7 @@ mod tests {
         for (valid, good) in [(72 * hour, true), (24 * hour, false)] {
             let identity = authority.issue(&name, valid, now - 47 * hour).unwrap();
             identity.save(&at("i")).unwrap();
-            let settings = Run::of_file(path.clone()).settings().unwrap();
+            let settings = Run::from_file(path.clone()).settings().unwrap();
             let checked = crate::commands::config::check(&path);
             assert_eq!((settings.files().is_ok(), checked.is_ok()), (good, good));
             if let Err(error) = checked {
@@ -271,7 +276,7 @@ mod tests {
     fn every_key_of_the_type_is_a_known_key_and_a_flag() {
         use clap::Args;
         let (folder, path) = file(GOOD);
-        let mut settings = Run::of_file(path).settings().unwrap();
+        let mut settings = Run::from_file(path).settings().unwrap();
         assert_eq!(settings.server.dir, folder.path().join("state"));
         settings.server.advertise = Some("a:1".into());
         settings.server.metaservers = vec![(quarry_common::ids::ServerId(1), "b:1".into())];

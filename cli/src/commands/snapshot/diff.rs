@@ -4,7 +4,7 @@ use crate::commands::ls::{JsonList, attr_json};
 use crate::context::Context;
 use crate::output::format::{human, kind_letter};
 use crate::parse::at::wanted;
-use crate::parse::path::{Remote, json_object};
+use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use quarry_client::{Change, Client, Difference};
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -32,7 +32,7 @@ impl Diff {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let dir = Remote::parse(&self.dir)?;
+        let dir = RemotePath::parse(&self.dir)?;
         let older = wanted(&self.older)?;
         let newer = self.newer.as_deref().map(wanted).transpose()?;
         let compare = async |client: &Client| {

@@ -7,7 +7,7 @@ use crate::context::Context;
 use crate::output::format::{human, local, rfc3339};
 use crate::output::table::Table;
 use crate::parse::at::until;
-use crate::parse::path::{Remote, json_object};
+use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
@@ -102,7 +102,7 @@ impl Snapshot {
             Action::Create { dir, name } => create(context, &dir, name).await,
             Action::List { dir } => list(context, &dir).await,
             Action::Delete { dir, names } => {
-                let dir = Remote::parse(&dir)?;
+                let dir = RemotePath::parse(&dir)?;
                 let delete = async |client: &Client| {
                     for name in &names {
                         change(client, &dir, name.as_bytes(), SnapshotChange::Delete).await?;
@@ -147,20 +147,20 @@ async fn change_one(
     name: &OsString,
     to: SnapshotChange,
 ) -> Result<()> {
-    let dir = Remote::parse(dir)?;
+    let dir = RemotePath::parse(dir)?;
     let work = async |client: &Client| change(client, &dir, name.as_bytes(), to).await;
     context.with_client(work).await
 }
 
 /// Changes the snapshot of exactly that name: a time never means one here.
-async fn change(client: &Client, dir: &Remote, name: &[u8], to: SnapshotChange) -> Result<()> {
+async fn change(client: &Client, dir: &RemotePath, name: &[u8], to: SnapshotChange) -> Result<()> {
     let named = quarry_client::SnapshotWanted::named(name);
     let snapshot = client.snapshot(dir.bytes(), &named).await?;
     Ok(client.change_snapshot(&snapshot, to).await?)
 }
 
 async fn create(context: &Context, dir: &OsString, name: Option<OsString>) -> Result<()> {
-    let dir = Remote::parse(dir)?;
+    let dir = RemotePath::parse(dir)?;
     let take = async |client: &Client| {
         if let Some(name) = &name {
             return Ok(client.take_snapshot(dir.bytes(), name.as_bytes()).await?);
@@ -196,7 +196,7 @@ pub fn default_name(now: &jiff::ZonedDateTime) -> Vec<u8> {
 }
 
 async fn list(context: &Context, dir: &OsString) -> Result<()> {
-    let dir = Remote::parse(dir)?;
+    let dir = RemotePath::parse(dir)?;
     let ask = async |client: &Client| Ok(client.snapshots(dir.bytes()).await?);
     let all = context.with_client(ask).await?;
     if context.json {

@@ -1,10 +1,10 @@
 //! `quarry snapshot restore`.
 
 use crate::context::Context;
-use crate::error::Misuse;
-use crate::files::transfer::{self, Copying};
+use crate::error::UsageError;
+use crate::files::transfer::{self, TransferReporter};
 use crate::parse::at::wanted;
-use crate::parse::path::{Remote, escaped};
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Result, anyhow};
 use quarry_client::{Client, Replaced, TreeOptions};
 use std::ffi::OsString;
@@ -39,14 +39,14 @@ impl Restore {
     /// # Errors
     /// What the cluster says.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let dir = Remote::parse(&self.dir)?;
+        let dir = RemotePath::parse(&self.dir)?;
         let from = match &self.path {
             Some(path) => inside(&dir, path)?,
-            None => Remote::parse(&self.dir)?,
+            None => RemotePath::parse(&self.dir)?,
         };
-        let into = self.to.as_ref().map(Remote::parse).transpose()?;
+        let into = self.to.as_ref().map(RemotePath::parse).transpose()?;
         let snapshot = wanted(&self.at)?;
-        let mut begun = None;
+        let mut started = None;
         let restore = async |client: &Client| {
             let snapshot = client.snapshot(dir.bytes(), &snapshot).await?;
             let then = client.in_snapshot(&snapshot, dir.trimmed());
@@ -63,7 +63,7 @@ impl Restore {
                         None => &snapshot.name,
                     };
                     let to = into.join(name);
-                    if crate::files::target::lstat_if_there(client, &to)
+                    if crate::files::target::lstat_if_exists(client, &to)
                         .await?
                         .is_some()
                     {
@@ -75,19 +75,19 @@ impl Restore {
                     to
                 }
             };
-            let copying = begun.insert(Copying::start(context, TreeOptions::default()));
-            let transfer = &copying.transfer;
+            let reporter = started.insert(TransferReporter::start(context, TreeOptions::default()));
+            let transfer = &reporter.transfer;
             Ok((
                 to.clone(),
                 then.restore(from.trimmed(), to.trimmed(), transfer).await?,
             ))
         };
-        let done = Box::pin(context.with_patient_client(restore)).await;
+        let done = Box::pin(context.with_transfer_client(restore)).await;
         let (done, found) = match done {
             Ok(found) => (Ok(()), Some(found)),
             Err(error) => (Err(error), None),
         };
-        transfer::finish(context, begun, done, "restored")?;
+        transfer::finish(context, started, done, "restored")?;
         let replaced = found.and_then(|(_, replaced)| replaced);
         if let Some(Replaced::Kept(path)) = &replaced {
             eprintln!(
@@ -106,10 +106,10 @@ impl Restore {
 }
 
 /// A path in the directory, or an absolute one below it.
-fn inside(dir: &Remote, typed: &OsString) -> Result<Remote> {
+fn inside(dir: &RemotePath, typed: &OsString) -> Result<RemotePath> {
     let bytes = typed.as_bytes();
     let path = match bytes.first() {
-        Some(b'/') => Remote::parse(typed)?,
+        Some(b'/') => RemotePath::parse(typed)?,
         _ => dir.join(bytes),
     };
     let rest = path.trimmed().strip_prefix(dir.trimmed());
@@ -118,13 +118,13 @@ fn inside(dir: &Remote, typed: &OsString) -> Result<Remote> {
     let mut names = rest.unwrap_or_default().split(|byte| *byte == b'/');
     if is_inside && names.any(|name| name == b"..") {
         let text = format!("{}: a path in a snapshot has no '..'", escaped(bytes));
-        return Err(Misuse::new(text).into());
+        return Err(UsageError::new(text).into());
     }
     match is_inside && path.trimmed() != dir.trimmed() {
         true => Ok(path),
         false => {
             let text = format!("{}: is not in {}", escaped(bytes), dir.shown());
-            Err(Misuse::new(text).into())
+            Err(UsageError::new(text).into())
         }
     }
 }
@@ -135,16 +135,16 @@ mod tests {
 
     #[test]
     fn what_comes_back_is_in_the_directory() {
-        let dir = Remote::parse(&"/a/b/".into()).unwrap();
+        let dir = RemotePath::parse(&"/a/b/".into()).unwrap();
         let path = |typed: &str| Some(inside(&dir, &typed.into()).ok()?.shown());
         assert_eq!(path("c/d").as_deref(), Some("/a/b/c/d"));
         assert_eq!(path("/a/b/c").as_deref(), Some("/a/b/c"));
         for outside in ["/a/bc", "/a/b", "/a", "", "../c", "/a/b/c/../../d"] {
             assert_eq!(path(outside), None, "{outside}");
         }
-        let root = Remote::parse(&"/".into()).unwrap();
+        let root = RemotePath::parse(&"/".into()).unwrap();
         assert_eq!(inside(&root, &"/a".into()).unwrap().shown(), "/a");
-        let above = Remote::parse(&"/a/b/..".into()).unwrap();
+        let above = RemotePath::parse(&"/a/b/..".into()).unwrap();
         assert_eq!(inside(&above, &"c".into()).unwrap().shown(), "/a/b/../c");
     }
 }

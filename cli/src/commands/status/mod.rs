@@ -5,7 +5,7 @@ mod summary;
 #[cfg(test)]
 pub mod tests;
 
-use crate::context::no_leader::{Leaderless, or_leaderless};
+use crate::context::no_leader::{NoLeader, require_quorum};
 use crate::context::{Context, connect, interruptible};
 use crate::error::{Interrupted, Reported};
 use anyhow::Result;
@@ -20,7 +20,7 @@ use summary::Summary;
 pub use summary::role;
 
 /// `--watch` asks this often: as often as disks report.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Show the health of the cluster on one screen
 ///
@@ -50,30 +50,30 @@ impl Status {
     async fn show(&self, context: &Context, found: (PathBuf, ClientFile)) -> Result<()> {
         let mut client = None;
         loop {
-            let seen = or_leaderless(&found.1, async {
+            let cluster = require_quorum(&found.1, async {
                 let client = match &client {
                     Some(client) => client,
                     None => client.insert(connect(found.clone(), Options::default()).await?),
                 };
-                Seen::of(client).await
+                ClusterReport::of(client).await
             });
-            match Box::pin(seen).await {
-                Ok(seen) if context.json => context.print_json(&json(&seen)?)?,
-                Ok(seen) => context.print(&self.screen(context, &text(&seen)))?,
+            match Box::pin(cluster).await {
+                Ok(cluster) if context.json => context.print_json(&json(&cluster)?)?,
+                Ok(cluster) => context.print(&self.screen(context, &text(&cluster)))?,
                 Err(error) => self.show_failed(context, error)?,
             }
             if !self.watch {
                 return Ok(());
             }
-            tokio::time::sleep(WATCH_EVERY).await;
+            tokio::time::sleep(WATCH_INTERVAL).await;
         }
     }
 
     /// Whoever watches waits for the cluster to come back.
     fn show_failed(&self, context: &Context, error: anyhow::Error) -> Result<()> {
-        match error.downcast_ref::<Leaderless>() {
-            Some(nobody) if context.json => context.print_json(&leaderless_json(nobody))?,
-            Some(nobody) => context.print(&self.screen(context, &nobody.text()))?,
+        match error.downcast_ref::<NoLeader>() {
+            Some(no_leader) if context.json => context.print_json(&no_leader_json(no_leader))?,
+            Some(no_leader) => context.print(&self.screen(context, &no_leader.text()))?,
             None if self.watch => {
                 context.print(&self.screen(context, &format!("{error}\n")))?;
             }
@@ -97,7 +97,7 @@ impl Status {
 }
 
 /// What the leader says.
-pub struct Seen {
+pub struct ClusterReport {
     /// Of the cluster.
     pub report: Report,
     /// Of all metaservers, those that are only invited too.
@@ -108,19 +108,19 @@ pub struct Seen {
     doom_grace: Duration,
 }
 
-impl Seen {
+impl ClusterReport {
     /// As it is now.
     ///
     /// # Errors
     /// What the cluster says.
-    pub async fn of(client: &Client) -> Result<Seen> {
+    pub async fn of(client: &Client) -> Result<ClusterReport> {
         let (report, metaservers, warnings, settings) = tokio::try_join!(
             client.status(),
             client.metaservers(),
             client.warnings(),
             client.settings()
         )?;
-        Ok(Seen {
+        Ok(ClusterReport {
             report,
             metaservers,
             warnings,
@@ -130,24 +130,24 @@ impl Seen {
 }
 
 /// The screen.
-pub fn text(seen: &Seen) -> String {
-    render::text(&Summary::of(seen))
+pub fn text(cluster: &ClusterReport) -> String {
+    render::text(&Summary::of(cluster))
 }
 
 /// The same for programs.
 ///
 /// # Errors
 /// None today.
-pub fn json(seen: &Seen) -> Result<Value> {
-    Ok(serde_json::to_value(Summary::of(seen))?)
+pub fn json(cluster: &ClusterReport) -> Result<Value> {
+    Ok(serde_json::to_value(Summary::of(cluster))?)
 }
 
 /// What programs are told where nobody leads.
-pub fn leaderless_json(nobody: &Leaderless) -> Value {
+pub fn no_leader_json(no_leader: &NoLeader) -> Value {
     json!({
         "healthy": false,
-        "problems": [nobody.to_string()],
+        "problems": [no_leader.to_string()],
         "leader": null,
-        "metaservers": nobody.json(),
+        "metaservers": no_leader.json(),
     })
 }

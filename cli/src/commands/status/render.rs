@@ -1,6 +1,6 @@
 //! A [`Summary`] as a screen.
 
-use super::summary::{InPool, Rebuild, Server, State, Summary};
+use super::summary::{PoolSummary, Rebuild, Server, State, Summary};
 use crate::output::format::{counted, human};
 use crate::output::table::Table;
 use indicatif::HumanDuration;
@@ -45,7 +45,7 @@ pub fn text(summary: &Summary) -> String {
     summary
         .pools
         .iter()
-        .flat_map(few_copies)
+        .flat_map(under_replicated)
         .for_each(&mut line);
     rebuild(&summary.rebuild).into_iter().for_each(&mut line);
     line(format!(
@@ -127,7 +127,7 @@ fn servers(servers: &[Server]) -> String {
     table.text()
 }
 
-fn pools(pools: &[InPool]) -> String {
+fn pools(pools: &[PoolSummary]) -> String {
     let head = [
         "pool",
         "name",
@@ -166,7 +166,7 @@ fn pools(pools: &[InPool]) -> String {
 }
 
 /// Which chunks have fewer copies than they should, a line for each number of copies.
-fn few_copies(pool: &InPool) -> Vec<String> {
+fn under_replicated(pool: &PoolSummary) -> Vec<String> {
     let mut found = Vec::new();
     // A pool that is not in use has no chunks.
     let fewer = 0..if pool.in_use { pool.replicas } else { 0 };

@@ -1,7 +1,7 @@
 //! What `quarry status` says of a cluster: the screen and `--json` show this one value.
 
-use super::Seen;
-use crate::commands::disk::{disks, is_replaced, room, used};
+use super::ClusterReport;
+use crate::commands::disk::{available, disks, is_replaced, used};
 use crate::output::format::{counted, grouped, human};
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
@@ -30,7 +30,7 @@ pub struct Summary {
     pub leads_for_ms: u64,
     pub metaservers: Vec<Metaserver>,
     pub servers: Vec<Server>,
-    pub pools: Vec<InPool>,
+    pub pools: Vec<PoolSummary>,
     pub rebuild: Rebuild,
     pub bytes: u64,
     pub files: u64,
@@ -98,7 +98,7 @@ pub struct Disk {
 
 /// A pool, with its groups by state: one is clean or unclean, and may be several of the others besides.
 #[derive(Debug, Serialize)]
-pub struct InPool {
+pub struct PoolSummary {
     pub pool: PoolId,
     pub name: String,
     pub replicas: usize,
@@ -138,14 +138,14 @@ pub struct Rebuild {
 
 impl Summary {
     /// Of what the leader says.
-    pub fn of(seen: &Seen) -> Summary {
-        let Seen {
+    pub fn of(cluster: &ClusterReport) -> Summary {
+        let ClusterReport {
             report,
             metaservers,
             ..
-        } = seen;
-        let means = Means::of(report);
-        let problems = problems(seen);
+        } = cluster;
+        let averages = Averages::of(report);
+        let problems = problems(cluster);
         let pools = report.pools.iter();
         Summary {
             cluster: report.cluster.to_string(),
@@ -157,8 +157,8 @@ impl Summary {
             leads_for_ms: report.leads_for_ms,
             metaservers: metaservers.iter().map(metaserver).collect(),
             servers: report.servers.iter().map(server).collect(),
-            pools: pools.map(|pool| in_pool(pool, &means)).collect(),
-            rebuild: rebuild(report, &means),
+            pools: pools.map(|pool| pool_summary(pool, &averages)).collect(),
+            rebuild: rebuild(report, &averages),
             bytes: report.bytes,
             files: report.files,
             directories: report.directories,
@@ -166,7 +166,7 @@ impl Summary {
             orphans: report.orphans,
             unreferenced_chunks: report.unreferenced_chunks,
             doomed_chunks: report.doomed_chunks,
-            doom_grace_seconds: seen.doom_grace.as_secs(),
+            doom_grace_seconds: cluster.doom_grace.as_secs(),
             trash_bytes: disks(report).map(|(_, disk)| disk.report.trash).sum(),
             copied_bytes: disks(report).map(|(_, disk)| disk.report.copied).sum(),
         }
@@ -239,13 +239,13 @@ fn state(serves: Serves, is_out: bool) -> State {
     }
 }
 
-fn in_pool((id, pool, counts): &(PoolId, Pool, PgCounts), means: &Means) -> InPool {
+fn pool_summary((id, pool, counts): &(PoolId, Pool, PgCounts), averages: &Averages) -> PoolSummary {
     let replicas = pool.redundancy.members();
     let groups = &counts.copies[..=replicas];
     let chunks = groups
         .iter()
-        .map(|groups| means.chunks_of((*groups).into()));
-    InPool {
+        .map(|groups| averages.chunks_of((*groups).into()));
+    PoolSummary {
         pool: *id,
         name: pool.name.clone(),
         replicas,
@@ -264,7 +264,7 @@ fn in_pool((id, pool, counts): &(PoolId, Pool, PgCounts), means: &Means) -> InPo
     }
 }
 
-fn rebuild(report: &Report, means: &Means) -> Rebuild {
+fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
     let of = |count: fn(&PgCounts) -> u32| -> u64 {
         let pools = report.pools.iter();
         pools.map(|(.., counts)| u64::from(count(counts))).sum()
@@ -276,11 +276,11 @@ fn rebuild(report: &Report, means: &Means) -> Rebuild {
     // Of some there is nothing to copy from now: nobody knows until when.
     let is_whole = of(|counts| counts.copies[0]) == 0;
     let held_back = in_use && report.none_goes_out;
-    let left = means.bytes_of(groups).filter(|_| is_whole && !held_back);
+    let left = averages.bytes_of(groups).filter(|_| is_whole && !held_back);
     let out_in = disks(report).filter_map(|(_, disk)| disk.out_in_ms);
     Rebuild {
         groups,
-        chunks: means.chunks_of(groups),
+        chunks: averages.chunks_of(groups),
         bytes_per_second: rate,
         seconds_left: left.and_then(|left| left.checked_div(rate)),
         waiting_groups: of(|counts| counts.filling).saturating_sub(groups),
@@ -290,13 +290,13 @@ fn rebuild(report: &Report, means: &Means) -> Rebuild {
 }
 
 /// What is wrong, each with what to do; nothing if all is well.
-fn problems(seen: &Seen) -> Vec<String> {
-    let Seen {
+fn problems(cluster: &ClusterReport) -> Vec<String> {
+    let ClusterReport {
         report,
         metaservers,
         warnings,
         ..
-    } = seen;
+    } = cluster;
     let mut found = Vec::new();
     for one in metaservers {
         if one.votes && one.standing.is_none() {
@@ -339,11 +339,14 @@ fn problems(seen: &Seen) -> Vec<String> {
             found.push(format!(
                 "{name} is down although its server is up: look into the server's log"
             ));
-        } else if let Some(room) = is_up.then(|| room(disk)).filter(|room| *room < chunk_len) {
+        } else if let Some(available) = is_up
+            .then(|| available(disk))
+            .filter(|available| *available < chunk_len)
+        {
             found.push(format!(
                 "{name} is full: {} are free for files ({CLIENT_FREE_PERCENT} % of it are kept for repair), less than a chunk of {}: \
                  add disks, or remove files that no snapshot shows, whose room is free within about {} minutes",
-                human(room),
+                human(available),
                 human(chunk_len),
                 FREED_AFTER.as_secs() / 60
             ));
@@ -473,19 +476,19 @@ fn heard(server: &ServerStatus) -> String {
 }
 
 /// Chunks, and bytes of copies, of which a metaserver knows only in which groups they are: a group has about the mean.
-struct Means {
+struct Averages {
     chunks: u64,
     bytes: u64,
     /// Positions of groups on disks that are up.
     positions: u64,
 }
 
-impl Means {
-    fn of(report: &Report) -> Means {
+impl Averages {
+    fn of(report: &Report) -> Averages {
         let up = || disks(report).filter(|(_, disk)| disk.serves == Serves::Up);
         let pool = report.pools.first();
         let replicas = pool.map_or(1, |(_, pool, _)| pool.redundancy.members() as u64);
-        Means {
+        Averages {
             chunks: up().map(|(_, disk)| disk.report.chunks).sum(),
             bytes: report.bytes.saturating_mul(replicas),
             positions: up().map(|(_, disk)| u64::from(disk.groups)).sum(),
