@@ -1,8 +1,64 @@
-//! The client library of Quarry: sessions, the namespace, files, readers, writers, trees.
+//! The client library of the Quarry distributed file system.
 //!
-//! A [`Client`] is made from a [`ClientFile`]. Everything rides out outages of seconds: a request
-//! without an answer is sent again (mutations exactly once), a chunk whose members fail goes on
-//! in another one, a replica that is wrong or late is read from elsewhere.
+//! Connect a [`Client`] with a [`ClientFile`], which holds a cluster's addresses and a user's identity. The library runs on
+//! Tokio. Paths are absolute byte strings, and errors carry a [`Code`](quarry_common::error::Code) for programs and a
+//! message for people.
+//!
+//! ```no_run
+//! use quarry_client::{Client, ClientFile, PublishOptions};
+//!
+//! async fn example() -> quarry_common::Result<()> {
+//!     let (_path, file) = ClientFile::find(None)?;
+//!     let client = Client::connect(file).await?;
+//!
+//!     let options = PublishOptions::default();
+//!     client.publish(b"/hello.txt", &b"hello\n"[..], options).await?;
+//!
+//!     let mut contents = Vec::new();
+//!     client.read_to(b"/hello.txt", &mut contents, None, None).await?;
+//!     assert_eq!(contents, b"hello\n");
+//!
+//!     client.close().await
+//! }
+//! ```
+//!
+//! # Where to start
+//!
+//! | Task | API |
+//! | --- | --- |
+//! | Upload a file atomically, or download one | [`Client::publish`], [`Client::read_to`] |
+//! | Read, write and append at any offset | [`Client::open`], [`File`] |
+//! | Work with names and attributes | [`Client::stat`], [`Client::open_dir`], [`Client::mkdir`], [`Client::rename`] |
+//! | Copy directory trees | [`put_tree`], [`get_tree`], [`copy_tree`] |
+//! | Use snapshots and undelete | [`Client::take_snapshot`], [`Client::at`], [`Client::restore`], [`Client::undelete`] |
+//! | Build a mount or a gateway | [`Client::lookup`], [`Client::open_shared`], [`Client::act_as`], [`InvalidationHandler`] |
+//! | Administer a cluster | [`Client::status`], [`Client::add_user`], [`QuorumProbe`] |
+//!
+//! # Failure handling
+//!
+//! The client retries through short outages, up to the deadlines in [`Options`]:
+//!
+//! - An unanswered metadata request is resent to the current leader. Mutations are applied exactly once; if the outcome
+//!   cannot be determined, the error is `UnknownOutcome`.
+//! - A write whose dataservers fail continues in a new chunk on other disks.
+//! - Reads verify checksums, and switch to another replica if one is corrupt, slow or down.
+//!
+//! # Layers
+//!
+//! The source is organized in layers, listed here from the top. Each one uses only the layers below it. Apart from
+//! [`transport`], the modules are private and their public items are exported from the crate root.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `snapshots` | Snapshot diff, restore and schedules |
+//! | `tree` | Upload, download, copy and removal of directory trees |
+//! | `client` | [`Client`]: connecting, the namespace, opening and publishing files, snapshot views, administration |
+//! | `file` | Open files: read-ahead, prefetch, write-back and locks |
+//! | `context` | The shared connection state, and the identity and view with which requests are sent |
+//! | `data` | Chunk IO: write pipelines, hedged reads, disk health and the disk cache |
+//! | `meta` | Leader discovery, retries, the session, the cluster map and the metadata cache |
+//! | [`transport`] | The network interface and its QUIC implementation |
+//! | `config` | [`ClientFile`] and [`Options`] |
 
 mod client;
 mod config;

@@ -1,4 +1,4 @@
-//! Health, placement groups and users.
+//! Administration: cluster status, placement groups, users and metaserver membership.
 
 use crate::client::Client;
 use crate::config::client_file::{ClientFile, MetaAddress};
@@ -11,10 +11,10 @@ use quarry_common::wire::meta::{
 };
 
 impl Client {
-    /// Health in one screen.
+    /// Returns a summary of the cluster's health.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::admin`].
     pub async fn status(&self) -> Result<Status> {
         match self.admin(AdminOp::Status).await? {
             AdminReply::Status(status) => Ok(*status),
@@ -22,10 +22,10 @@ impl Client {
         }
     }
 
-    /// What else people must know, each with what to do.
+    /// Returns the cluster's current warnings, each with the action that resolves it.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::admin`].
     pub async fn warnings(&self) -> Result<Vec<String>> {
         match self.admin(AdminOp::Warnings).await? {
             AdminReply::Warnings(warnings) => Ok(warnings),
@@ -33,10 +33,10 @@ impl Client {
         }
     }
 
-    /// What the leader decides by.
+    /// Returns the settings that the leader uses.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::admin`].
     pub async fn settings(&self) -> Result<Settings> {
         match self.admin(AdminOp::Settings).await? {
             AdminReply::Settings(settings) => Ok(settings),
@@ -44,10 +44,10 @@ impl Client {
         }
     }
 
-    /// A page of placement groups from `from` on, at most 4,096.
+    /// Returns the status of up to 4,096 placement groups of a pool, starting at `from`.
     ///
     /// # Errors
-    /// `NotFound` for an unknown pool.
+    /// `NotFound` if the pool does not exist.
     pub async fn pgs(&self, pool: PoolId, from: PgId) -> Result<Vec<PgStatus>> {
         match self.admin(AdminOp::Pgs { pool, from }).await? {
             AdminReply::Pgs(pgs) => Ok(pgs),
@@ -55,10 +55,10 @@ impl Client {
         }
     }
 
-    /// All placement groups of a pool.
+    /// Returns the status of all placement groups of a pool.
     ///
     /// # Errors
-    /// `NotFound` for an unknown pool.
+    /// `NotFound` if the pool does not exist.
     pub async fn all_pgs(&self, pool: PoolId) -> Result<Vec<PgStatus>> {
         let mut all: Vec<PgStatus> = Vec::new();
         loop {
@@ -74,19 +74,19 @@ impl Client {
         }
     }
 
-    /// Adds a user; returns its client file.
+    /// Adds a user and returns the user's client file.
     ///
     /// # Errors
-    /// `Exists`; `NotPermitted` for anybody but an admin.
+    /// `Exists` if the user exists; `NotPermitted` unless the caller is an administrator.
     pub async fn add_user(&self, user: User) -> Result<ClientFile> {
         let name = user.name.clone();
         self.issued(AdminOp::AddUser(user), name).await
     }
 
-    /// A new client file for a user that there is. What the user has stays good until it expires.
+    /// Issues a new client file for an existing user. Earlier client files stay valid until they expire.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` for anybody but an admin.
+    /// `NotFound` if the user does not exist; `NotPermitted` unless the caller is an administrator.
     pub async fn renew_user(&self, name: &str) -> Result<ClientFile> {
         let name = name.to_owned();
         self.issued(AdminOp::RenewUser(name.clone()), name).await
@@ -107,10 +107,10 @@ impl Client {
         }
     }
 
-    /// Invites a metaserver that will be reached at that address; what it is started with.
+    /// Registers a new metaserver at `address`, and returns the information needed to start it.
     ///
     /// # Errors
-    /// `Exists`: one is there already; `NotPermitted` for anybody but an admin.
+    /// `Exists` if a metaserver already has that address; `NotPermitted` unless the caller is an administrator.
     pub async fn add_metaserver(&self, address: String) -> Result<NewMetaserver> {
         match self.admin(AdminOp::AddMetaserver(address)).await? {
             AdminReply::NewMetaserver(new) => Ok(*new),
@@ -121,27 +121,29 @@ impl Client {
     /// Removes a metaserver from the cluster.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` for anybody but an admin; `Busy`: too few of the others run to go on without it, or
-    /// another change is under way.
+    /// `NotFound` if there is no such metaserver; `NotPermitted` unless the caller is an administrator; `Busy` if the
+    /// remaining metaservers would have no quorum, or another membership change is in progress.
     pub async fn remove_metaserver(&self, id: ServerId) -> Result<()> {
         if !self.metaservers().await?.iter().any(|there| there.id == id) {
-            let text =
-                format!("there is no metaserver {id}: 'quarry metaserver status' lists them");
+            let text = format!(
+                "metaserver {id} does not exist: 'quarry metaserver status' lists the metaservers"
+            );
             return Err(Error::new(Code::NotFound, text));
         }
         match self.admin(AdminOp::RemoveMetaserver(id)).await {
             Ok(AdminReply::Done) => Ok(()),
-            Ok(_) => Err(unexpected("that a metaserver is removed")),
-            // A leader that removed itself may not live to say so; the next one does not know it any more.
+            Ok(_) => Err(unexpected("confirmation of the removal")),
+            // A leader that removes itself may stop before it replies. The retry then reaches a leader that no longer
+            // knows it.
             Err(error) if error.code == Code::NotFound => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// All metaservers, and how far each is.
+    /// Returns all metaservers with their replication progress.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::admin`].
     pub async fn metaservers(&self) -> Result<Vec<MetaserverStatus>> {
         match self.admin(AdminOp::Metaservers).await? {
             AdminReply::Metaservers(metaservers) => Ok(metaservers),
@@ -149,10 +151,10 @@ impl Client {
         }
     }
 
-    /// All users.
+    /// Returns all users.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::admin`].
     pub async fn users(&self) -> Result<Vec<User>> {
         match self.admin(AdminOp::Users).await? {
             AdminReply::Users(users) => Ok(users),
@@ -160,10 +162,10 @@ impl Client {
         }
     }
 
-    /// The user of the client file, whom its certificate names.
+    /// Returns the user named in this client's certificate.
     ///
     /// # Errors
-    /// As any call to the metaservers; `AccessDenied` if the cluster does not know the user.
+    /// `AccessDenied` if the cluster does not know the user; otherwise the same as [`Client::admin`].
     pub async fn user(&self) -> Result<User> {
         let identity = self.file().identity()?;
         let name = identity.name().id();
@@ -171,7 +173,7 @@ impl Client {
         let own = users.into_iter().find(|user| user.name == name);
         own.ok_or_else(|| {
             let text = format!(
-                "user '{name}' is not known to this cluster: an admin adds it with 'quarry user add {name}'"
+                "user '{name}' does not exist in this cluster: an admin can add it with 'quarry user add {name}'"
             );
             Error::new(Code::AccessDenied, text)
         })

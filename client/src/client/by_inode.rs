@@ -1,4 +1,4 @@
-//! The namespace by inode and name, for who walks it step by step, as a mount does: no path is resolved here.
+//! Namespace operations addressed by inode and name, for callers that walk paths themselves, such as a mount.
 
 use crate::client::Client;
 use crate::context::attr_of;
@@ -11,23 +11,23 @@ use quarry_common::wire::meta::{
 };
 
 impl Client {
-    /// Attributes of an inode.
+    /// Returns the attributes of an inode, from the metadata cache if it has them.
     ///
     /// # Errors
-    /// `Stale` if it is gone.
+    /// `Stale` if the inode no longer exists.
     pub async fn stat_inode(&self, inode: InodeId) -> Result<Attr> {
         self.context.stat_inode(inode).await
     }
 
-    /// Attributes of up to 4,096 inodes, all from one state.
+    /// Returns the attributes of up to 4,096 inodes, all read from the same state of the namespace.
     ///
     /// # Errors
-    /// Of the whole request; each inode has a result of its own.
+    /// Only if the request as a whole fails. Each inode has its own result.
     pub async fn stat_inodes(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
         self.context.stat_inodes(inodes).await
     }
 
-    /// Sets attributes of an inode.
+    /// Sets attributes of an inode and returns the new attributes.
     ///
     /// # Errors
     /// `NotPermitted`, `AccessDenied`, `Stale`.
@@ -35,10 +35,10 @@ impl Client {
         self.context.set_attr_inode(inode, set).await
     }
 
-    /// Makes an empty file; without `exclusive`, an existing one is returned as it is.
+    /// Creates an empty file in `parent`. Unless `exclusive` is set, an existing file is returned unchanged.
     ///
     /// # Errors
-    /// `Exists`, `Stale` for the directory, `AccessDenied`.
+    /// `Exists`, `AccessDenied`; `Stale` if `parent` no longer exists.
     pub async fn create_in(
         &self,
         parent: InodeId,
@@ -56,16 +56,17 @@ impl Client {
         attr_of(self.mutate(op).await?)
     }
 
-    /// Makes a file without a name: it goes with the session unless [`Client::link_in`] names it.
+    /// Creates a file without a name, like `O_TMPFILE`. It is deleted when the session ends unless [`Client::link_in`]
+    /// gives it a name.
     ///
     /// # Errors
-    /// `AccessDenied`, `Overloaded` for too many of them.
+    /// `AccessDenied`; `Overloaded` if there are too many unnamed files.
     pub async fn create_unnamed(&self, parent: InodeId, mode: impl Into<NewMode>) -> Result<Attr> {
         let mode = mode.into();
         attr_of(self.mutate(Op::CreateUnnamed { parent, mode }).await?)
     }
 
-    /// Makes a directory.
+    /// Creates a directory in `parent`.
     ///
     /// # Errors
     /// `Exists`, `AccessDenied`.
@@ -79,10 +80,10 @@ impl Client {
         attr_of(self.mutate(Op::Mkdir { parent, name, mode }).await?)
     }
 
-    /// Makes a pipe, a socket or a device.
+    /// Creates a FIFO, socket or device node in `parent`.
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted` for devices.
+    /// `Exists`; `NotPermitted` if the caller may not create devices.
     pub async fn make_node_in(
         &self,
         parent: InodeId,
@@ -99,7 +100,7 @@ impl Client {
         attr_of(self.mutate(op).await?)
     }
 
-    /// Makes a symbolic link.
+    /// Creates a symbolic link to `target` in `parent`.
     ///
     /// # Errors
     /// `Exists`, `AccessDenied`.
@@ -113,10 +114,10 @@ impl Client {
         attr_of(self.mutate(op).await?)
     }
 
-    /// Gives a file another name.
+    /// Creates a hard link to `inode` in `parent`.
     ///
     /// # Errors
-    /// `NotPermitted` for directories, `Exists`, `TooManyLinks`.
+    /// `Exists`, `TooManyLinks`; `NotPermitted` if `inode` is a directory.
     pub async fn link_in(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
         let op = Op::Link {
             inode,
@@ -126,7 +127,7 @@ impl Client {
         attr_of(self.mutate(op).await?)
     }
 
-    /// Removes a name of anything but a directory.
+    /// Removes an entry that is not a directory from `parent`.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `AccessDenied`.
@@ -135,7 +136,7 @@ impl Client {
         self.mutate(Op::Unlink { parent, name }).await.map(drop)
     }
 
-    /// Removes an empty directory.
+    /// Removes an empty directory from `parent`.
     ///
     /// # Errors
     /// `NotFound`, `NotEmpty`, `NotDirectory`.
@@ -144,10 +145,10 @@ impl Client {
         self.mutate(Op::Rmdir { parent, name }).await.map(drop)
     }
 
-    /// Moves a name.
+    /// Renames an entry atomically. Source and destination are pairs of a directory and a name.
     ///
     /// # Errors
-    /// As rename(2).
+    /// Same as rename(2).
     pub async fn rename_in(
         &self,
         (from, from_name): (InodeId, &[u8]),
@@ -164,7 +165,7 @@ impl Client {
         self.mutate(op).await.map(drop)
     }
 
-    /// A page of a directory: entries after a name, in byte order, at most `limit`.
+    /// Returns up to `limit` entries of a directory whose names sort after `after`, in byte order.
     ///
     /// # Errors
     /// `AccessDenied`, `NotDirectory`, `Stale`.
@@ -184,23 +185,23 @@ impl Client {
         };
         match self.read(read).await? {
             ReadReply::Page(page) => Ok(page),
-            _ => Err(unexpected("entries of a directory")),
+            _ => Err(unexpected("directory entries")),
         }
     }
 
-    /// The target of a symbolic link.
+    /// Returns the target of a symbolic link.
     ///
     /// # Errors
-    /// `Invalid` for anything but a symbolic link, `Stale`.
+    /// `Invalid` if the inode is not a symbolic link; `Stale`.
     pub async fn read_link_inode(&self, inode: InodeId) -> Result<Vec<u8>> {
         let view = self.view();
         match self.read(Read::ReadLink { view, inode }).await? {
             ReadReply::Bytes(target) => Ok(target),
-            _ => Err(unexpected("the target of a link")),
+            _ => Err(unexpected("a symbolic link target")),
         }
     }
 
-    /// The value of an extended attribute.
+    /// Returns the value of an extended attribute.
     ///
     /// # Errors
     /// `NoAttribute`, `Stale`.
@@ -212,11 +213,11 @@ impl Client {
         };
         match self.read(read).await? {
             ReadReply::Bytes(value) => Ok(value),
-            _ => Err(unexpected("an attribute's value")),
+            _ => Err(unexpected("an extended attribute value")),
         }
     }
 
-    /// The names of all extended attributes.
+    /// Returns the names of an inode's extended attributes.
     ///
     /// # Errors
     /// `Stale`.
@@ -224,14 +225,14 @@ impl Client {
         let view = self.view();
         match self.read(Read::ListXattr { view, inode }).await? {
             ReadReply::Names(names) => Ok(names),
-            _ => Err(unexpected("names of attributes")),
+            _ => Err(unexpected("extended attribute names")),
         }
     }
 
     /// Sets an extended attribute.
     ///
     /// # Errors
-    /// `Exists`, `NoAttribute` as `mode` says; `TooBig`, `NotPermitted`.
+    /// `Exists` or `NoAttribute`, depending on `mode`; `TooBig`, `NotPermitted`.
     pub async fn set_xattr_inode(
         &self,
         inode: InodeId,
@@ -257,10 +258,10 @@ impl Client {
         self.mutate(Op::RemoveXattr { inode, name }).await.map(drop)
     }
 
-    /// Takes the access control lists away that something new has got from the directory that it was made in.
+    /// Removes the ACLs that a newly created inode inherited from its parent directory.
     ///
     /// # Errors
-    /// What the metaserver says.
+    /// Same as [`Client::remove_xattr_inode`], except that a missing ACL is not an error.
     pub async fn remove_inherited_acls(&self, made: &Attr) -> Result<()> {
         let lists: &[&[u8]] = match made.kind {
             FileKind::Directory => &[ACCESS, DEFAULT],
@@ -275,12 +276,15 @@ impl Client {
         Ok(())
     }
 
-    /// Makes a range of one file share the chunks of a range of another, as much of it as one operation may: returns how many
-    /// bytes that were, 0 at the end of the file read. Only what is committed is seen: both files are to be synced first. A client that
-    /// sees a snapshot reads `from` there.
+    /// Makes a range of the destination file share the chunks of a range of the source file, without copying data.
+    /// `from` and `to` are pairs of an inode and an offset.
+    ///
+    /// Clones as much as one mutation allows. Returns the number of bytes cloned, which is 0 at the end of the source,
+    /// and the destination's new attributes. Only committed data is cloned, so sync both files first. A client that
+    /// reads a snapshot takes the source from that snapshot.
     ///
     /// # Errors
-    /// `Invalid` for ranges of one file that overlap, `AccessDenied`, `FileTooBig`.
+    /// `Invalid` if the ranges overlap within one file; `AccessDenied`, `FileTooBig`.
     pub async fn clone_range(
         &self,
         from: (InodeId, u64),

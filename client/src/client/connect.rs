@@ -21,28 +21,28 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 impl Client {
-    /// Connects with the usual options: finds the leader and fetches the cluster map.
+    /// Connects with the default [`Options`]: finds the leader and fetches the cluster map.
     ///
     /// # Errors
-    /// `Configuration` for an identity that can not be used, `Unreachable` if no metaserver
-    /// answers within a minute, `WrongRole` if the cluster does not accept the certificate.
+    /// `Configuration` if the identity in the client file is unusable; `Unreachable` if no metaserver replies within a
+    /// minute; `WrongRole` if the cluster does not accept the certificate.
     pub async fn connect(file: ClientFile) -> Result<Client> {
         Client::connect_with(file, Options::default()).await
     }
 
-    /// Connects.
+    /// Connects with the given options.
     ///
     /// # Errors
-    /// As [`Client::connect`].
+    /// Same as [`Client::connect`].
     pub async fn connect_with(file: ClientFile, options: Options) -> Result<Client> {
         let transport = Arc::new(Quic::new(&file)?);
         Client::connect_over(transport, file, options).await
     }
 
-    /// Connects over any transport.
+    /// Connects over a custom [`Transport`] instead of QUIC.
     ///
     /// # Errors
-    /// As [`Client::connect`].
+    /// Same as [`Client::connect`].
     pub async fn connect_over(
         transport: Arc<dyn Transport>,
         file: ClientFile,
@@ -62,7 +62,7 @@ impl Client {
         })?;
         if found.topology.cluster != file.cluster {
             let text = format!(
-                "the metaservers are of cluster {}, the client file is for {}: get a new client file",
+                "the metaservers belong to cluster {}, but the client file is for cluster {}: get a new client file",
                 found.topology.cluster, file.cluster
             );
             return Err(Error::new(Code::Configuration, text));
@@ -110,7 +110,7 @@ pub(super) fn learn(meta: &MetaLink, map: &ClusterMap) {
     meta.learn(servers.map(|(id, address)| (*id, address.clone())));
 }
 
-/// Fetches the map whenever an answer named a newer epoch; ends with the client.
+/// Starts the task that fetches the cluster map whenever a reply names a newer epoch. It ends with the connection.
 fn spawn_follower(map: Weak<MapCache>, meta: &Arc<MetaLink>) {
     let mut newest = meta.newest_epoch();
     let meta = Arc::downgrade(meta);
@@ -123,7 +123,7 @@ fn spawn_follower(map: Weak<MapCache>, meta: &Arc<MetaLink>) {
             let deadline = Instant::now() + Duration::from_secs(60);
             match map.fetch(&meta, Some(wanted), deadline).await {
                 Ok(map) => learn(&meta, &map),
-                Err(error) => tracing::warn!(%error, "the cluster map could not be fetched"),
+                Err(error) => tracing::warn!(%error, "cannot fetch the cluster map"),
             }
         }
     });

@@ -1,4 +1,4 @@
-//! Listing a directory, page by page.
+//! Paged directory listing.
 
 use crate::client::Client;
 use crate::meta::unexpected;
@@ -7,11 +7,13 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{DirEntry, Read, ReadReply};
 use std::collections::VecDeque;
 
-/// Entries asked for at a time: with attributes about 300 KiB.
+/// Entries per request, about 300 KiB with attributes.
 const PAGE: u32 = 2_048;
 
-/// The entries of a directory in byte order of their names. Each page is from one state; names
-/// that come or go between two pages may be seen or not, all others are seen once.
+/// An asynchronous iterator over the entries of a directory, in byte order of their names.
+///
+/// Each page is read from one state of the namespace. An entry that is created or removed during the listing may or may
+/// not appear; every other entry appears exactly once.
 pub struct Dir {
     client: Client,
     dir: InodeId,
@@ -33,12 +35,12 @@ impl Dir {
         }
     }
 
-    /// The directory.
+    /// Returns the inode of the directory.
     pub fn inode(&self) -> InodeId {
         self.dir
     }
 
-    /// The next entry; `None` after the last.
+    /// Returns the next entry, or `None` after the last one.
     ///
     /// # Errors
     /// `AccessDenied`, `NotDirectory`, `Stale`.
@@ -52,10 +54,10 @@ impl Dir {
                 with_attrs: self.with_attrs,
             };
             let ReadReply::Page(page) = self.client.read(read).await? else {
-                return Err(unexpected("entries of a directory"));
+                return Err(unexpected("directory entries"));
             };
             self.after = page.entries.last().map(|entry| entry.name.clone());
-            // A page without entries can not be continued.
+            // An empty page has no name to continue from.
             self.more = page.more && self.after.is_some();
             self.page = page.entries.into();
         }

@@ -1,6 +1,7 @@
-//! Names and paths of the cluster in texts for people.
+//! Escaping of file names and paths for display.
 
-/// Text for a terminal: control characters, backslashes and what is not UTF-8 as `\n`, `\xNN`.
+/// Converts a name or path to text that is safe to print on a terminal. Control characters, backslashes and invalid
+/// UTF-8 are escaped as `\n`, `\t`, `\r`, `\\` or `\xNN`.
 pub fn escaped(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

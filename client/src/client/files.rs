@@ -12,7 +12,7 @@ use std::sync::Arc;
 use tokio::io::AsyncWrite;
 
 impl Client {
-    /// Opens the file at a path.
+    /// Opens the file at `path`.
     ///
     /// # Errors
     /// `NotFound`, `Exists`, `IsDirectory`, `AccessDenied`.
@@ -31,7 +31,7 @@ impl Client {
             .await
     }
 
-    /// Opens a file by its inode.
+    /// Opens a file by inode.
     ///
     /// # Errors
     /// `Stale`, `IsDirectory`, `AccessDenied`.
@@ -51,7 +51,7 @@ impl Client {
                 ));
             }
             FileKind::Directory => {
-                let text = format!("{name}: is a directory and can not be written");
+                let text = format!("{name}: is a directory and cannot be opened for writing");
                 return Err(Error::new(Code::IsDirectory, text));
             }
             _ => {
@@ -72,10 +72,10 @@ impl Client {
         Ok(File::new(file, name, options))
     }
 
-    /// Reads the file at `path`, or a range of it, into `writer`; returns the bytes written.
+    /// Copies the file at `path`, or a range of it, to `writer`, and returns the number of bytes written.
     ///
     /// # Errors
-    /// `Io` when no replica of a part can be read, or the writer fails; `IsDirectory`.
+    /// `Io` if no replica of a chunk is readable or `writer` fails; `IsDirectory`.
     pub async fn read_to(
         &self,
         path: &[u8],
@@ -92,7 +92,7 @@ impl Client {
         sequence.write_to(writer, progress.as_ref()).await
     }
 
-    /// A reader of the regular file at a path.
+    /// Opens a reader for the regular file at `path`.
     pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
         let attr = self.stat(path).await?;
         let name = shown(path).into_owned();
@@ -112,7 +112,10 @@ impl Client {
         }
     }
 
-    /// Somebody lists a directory, perhaps to read what is in it: these come next, or first.
+    /// Tells the prefetcher that the caller has listed `entries` of `dir`. `are_first` marks the start of a listing.
+    ///
+    /// If the caller then reads the small files in that order, the following ones are prefetched. Prefetching requires
+    /// [`Client::subscribe_invalidations`].
     pub fn handle_listed(&self, dir: InodeId, entries: &[DirEntry], are_first: bool) {
         if self.context.snapshot_view.is_none() {
             self.prefetcher.handle_listed(dir, entries, are_first);
@@ -121,20 +124,21 @@ impl Client {
 }
 
 impl Reader {
-    /// Reads an inode; `name` names it in errors.
+    /// Opens an inode for reading. `name` identifies the file in error messages.
     ///
     /// # Errors
-    /// `Overloaded`: the client has too many files open.
+    /// `Overloaded` if the client has too many open files.
     pub fn new(client: Client, inode: InodeId, name: String) -> Result<Reader> {
         Reader::open(client.context, client.prefetcher, inode, name)
     }
 }
 
 impl SharedFile {
-    /// A regular file; `name` names it in errors.
+    /// Opens a regular file independently of the client's table of shared files; [`Client::open_shared`] uses that
+    /// table. `name` identifies the file in error messages.
     ///
     /// # Errors
-    /// `Overloaded`: the client has too many files open.
+    /// `Overloaded` if the client has too many open files.
     pub fn new(client: Client, inode: InodeId, name: String) -> Result<Arc<SharedFile>> {
         let table = client.files.clone();
         Ok(SharedFile::from_reader(
@@ -143,11 +147,11 @@ impl SharedFile {
         ))
     }
 
-    /// The same as whoever `client` acts for, in one step with what was written before if that is possible: for those who may
-    /// write to the file.
+    /// Like [`SharedFile::set_attr`], but with the identity that `client` acts as. If possible, the attributes and the
+    /// pending writes are committed in one mutation, so that identity must be allowed to write the file.
     ///
     /// # Errors
-    /// As [`SharedFile::set_attr`].
+    /// Same as [`SharedFile::set_attr`].
     pub async fn set_attr_as(self: &Arc<Self>, client: Client, set: SetAttr) -> Result<Attr> {
         self.set_attr_with(client.context, set).await
     }

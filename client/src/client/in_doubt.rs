@@ -1,5 +1,5 @@
-//! What was published without an answer: whether it is what has the name. To publish it again instead could
-//! replace what another client published since.
+//! In-doubt resolution: after the reply to a publish was lost, checks whether the file at the name is the one that was
+//! published. Publishing again instead could replace a newer file from another client.
 
 use super::publish::PublishOptions;
 use crate::client::Client;
@@ -11,7 +11,7 @@ use quarry_common::wire::meta::{
     Attr, Contents, Extent, ExtentSource, FileKind, NewExtent, Read, ReadReply, Source,
 };
 
-/// What has the name.
+/// The result of looking up the published name.
 enum Found {
     Ours(Attr),
     Another,
@@ -19,10 +19,10 @@ enum Found {
 }
 
 impl Client {
-    /// Looks at what has the name after `error`.
+    /// Resolves a publish that failed with `error` and an unknown outcome.
     ///
     /// # Errors
-    /// `UnknownOutcome` if it is not what was published; the text says what to do.
+    /// `UnknownOutcome` if the name does not refer to the published file. The message says what to do.
     pub(crate) async fn resolve_in_doubt(
         &self,
         parent: InodeId,
@@ -34,16 +34,16 @@ impl Client {
         let advice = match self.find(parent, name, options, contents).await {
             Ok(Found::Ours(attr)) => return Ok(attr),
             Ok(Found::Another) => {
-                "what has its name is another file, which may be newer: look at it before you store this one again"
+                "the name refers to another file, which may be newer: check it before you store this one again"
                     .to_owned()
             }
-            Ok(Found::Nothing) => "nothing has its name now: store it again".to_owned(),
+            Ok(Found::Nothing) => "no file has that name: store it again".to_owned(),
             Err(failed) => {
-                format!("look whether it is there before you store it again ({failed})")
+                format!("check whether it exists before you store it again ({failed})")
             }
         };
         let text = format!(
-            "whether it was stored is not known: {advice}: {}",
+            "cannot tell whether the file was stored: {advice}: {}",
             error.text
         );
         Err(Error::new(Code::UnknownOutcome, text))
@@ -75,7 +75,7 @@ impl Client {
                     let found = self.extents(attr.inode, extent.offset, extent.len).await?;
                     found.iter().any(|extent| chunk_of(extent) == Some(chunk))
                 }
-                // What is equal in everything is as good.
+                // Without chunks, a file that is identical in every respect is equivalent.
                 None if is_like(&attr, *size, options) => {
                     let found = self.extents(attr.inode, FileOffset(0), *size).await?;
                     are_same(&found, extents)
@@ -89,7 +89,7 @@ impl Client {
         })
     }
 
-    /// The first extents of a range: as many as one command publishes fit an answer.
+    /// Returns the first page of extents of a range. One page holds as many extents as one mutation can publish.
     pub(crate) async fn extents(
         &self,
         inode: InodeId,
@@ -129,13 +129,13 @@ fn chunk_of(extent: &Extent) -> Option<ChunkId> {
 fn is_like(attr: &Attr, size: u64, options: &PublishOptions) -> bool {
     attr.size == size
         && options.mtime.is_none_or(|mtime| mtime == attr.mtime)
-        // Lists that it inherited say more than was asked for.
+        // Inherited ACLs change the requested mode and extended attributes.
         && (attr.has_acl
             || attr.mode == options.mode.masked()
                 && attr.has_xattrs != options.xattrs.is_empty())
 }
 
-/// Whether all extents are inline, and the same.
+/// Returns whether all extents are inline and equal.
 fn are_same(found: &[Extent], published: &[NewExtent]) -> bool {
     let same = |(found, published): (&Extent, &NewExtent)| match (&found.source, &published.source)
     {

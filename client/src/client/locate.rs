@@ -1,4 +1,4 @@
-//! Where the bytes of a file are, and what each replica says of them.
+//! Locates the data of a file: its extents, and the state of each replica.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -13,69 +13,71 @@ use quarry_common::wire::meta::{Extent, ExtentSource, FileKind};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// A server that does not answer for so long is reported as such.
+/// A dataserver that does not reply within this time is reported as unresponsive.
 const STAT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A range of a file and where it is.
+/// A range of a file and its location, as returned by [`Client::locate`].
 #[derive(Clone, Debug)]
 pub struct Located {
-    /// The first byte's place in the file.
+    /// Offset of the range in the file.
     pub offset: u64,
-    /// Bytes.
+    /// Length of the range in bytes.
     pub len: u64,
-    /// Where they are.
+    /// Where the range is stored.
     pub at: Place,
 }
 
-/// Where a range is.
+/// Where a range of a file is stored.
 #[derive(Clone, Debug)]
 pub enum Place {
-    /// In the metadata.
+    /// The data is stored inline in the metadata.
     Inline,
-    /// Nowhere: zeros.
+    /// The range is a hole: it reads as zeros and takes no space.
     Hole,
-    /// In a chunk.
+    /// The data is stored in a chunk.
     Chunk {
-        /// The pool.
+        /// The pool that contains the chunk.
         pool: PoolId,
-        /// The chunk.
+        /// The chunk's ID.
         chunk: ChunkId,
-        /// The first byte's place in it.
+        /// Offset of the range in the chunk.
         chunk_offset: u32,
         /// The committed length of the chunk.
         chunk_len: u32,
-        /// Its placement group.
+        /// The chunk's placement group.
         pg: PgId,
-        /// The epoch of the group's members.
+        /// The epoch of the placement group's membership.
         pg_epoch: Epoch,
-        /// The disks that have or should have it.
+        /// The disks that hold a replica or are supposed to.
         replicas: Vec<ReplicaAt>,
     },
 }
 
-/// A replica and what its disk says.
+/// The location of one replica, and its state as reported by the disk.
 #[derive(Clone, Debug)]
 pub struct ReplicaAt {
-    /// The disk.
+    /// The disk that holds the replica.
     pub disk: DiskId,
-    /// The server that has the disk.
+    /// The dataserver that owns the disk.
     pub server: ServerId,
-    /// Where that is.
+    /// The dataserver's address, as `host:port`.
     pub address: String,
-    /// Its failure domain.
+    /// The dataserver's failure domain.
     pub host: String,
-    /// `complete`, `filling` or `holder`.
+    /// The disk's role in the placement group: `complete`, `filling` (being backfilled) or `holder` (not a member, but
+    /// may still hold chunks).
     pub role: &'static str,
-    /// What the disk knows of the chunk; `None`: nothing.
+    /// The disk's record of the chunk, `None` if it has none, or the error of the query.
     pub info: Result<Option<ReplicaInfo>>,
 }
 
 impl Client {
-    /// Where a file is: its ranges in order, holes included, with the replicas of each chunk as
-    /// their disks see them now.
+    /// Returns the ranges of the file at `path` in order, including holes, and queries the disks for the state of each
+    /// replica.
     ///
     /// # Errors
-    /// `NotFound`, `IsDirectory`, `AccessDenied`. A disk that does not answer is no error here.
+    /// `NotFound`, `IsDirectory`, `AccessDenied`. An unresponsive disk is reported in [`ReplicaAt::info`] and does not
+    /// fail the call.
     pub async fn locate(&self, path: &[u8]) -> Result<Vec<Located>> {
         let attr = self.stat(path).await?;
         if attr.kind != FileKind::File {
@@ -152,7 +154,7 @@ impl Client {
                 let reply = transport.data(&peer, &request, STAT_TIMEOUT).await;
                 replica.info = reply.and_then(|reply| match reply {
                     DataReply::Chunk(info) => Ok(info),
-                    _ => Err(Error::malformed("a dataserver answered something else")),
+                    _ => Err(Error::malformed("unexpected reply from a dataserver")),
                 });
                 (order, replica)
             });
@@ -187,7 +189,7 @@ fn push_hole(found: &mut Vec<Located>, from: u64, to: u64) {
     if from >= to {
         return;
     }
-    // A hole that goes on in the next window is one hole.
+    // Merge a hole that continues across a window boundary.
     if let Some(Located {
         offset,
         len,

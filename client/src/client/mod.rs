@@ -1,4 +1,4 @@
-//! A client: the one object that a program opens.
+//! [`Client`], the entry point of the library. Its methods are grouped by topic in the submodules.
 
 mod admin;
 mod atime;
@@ -31,7 +31,10 @@ use quarry_common::wire::meta::{
 use std::sync::{Arc, PoisonError, RwLockReadGuard};
 use tokio_util::task::AbortOnDropHandle;
 
-/// A connection to a cluster as one user. Cheap to clone; clones share session and connections.
+/// A connection to a cluster as one user.
+///
+/// Create one with [`Client::connect`]. Cloning is cheap: clones share the session, the caches and the network
+/// connections.
 #[derive(Clone)]
 pub struct Client {
     context: RequestContext,
@@ -49,13 +52,16 @@ impl Client {
         }
     }
 
-    /// The same client, whose requests are checked and owned as `caller`'s. For admins.
+    /// Returns a client that acts as `caller`: permissions are checked for that user, who also owns new files. Only
+    /// administrators may act as another user.
     pub fn act_as(&self, caller: Caller) -> Client {
         self.with_context(self.context.acting_as(caller))
     }
 
-    /// From now on the metaserver tells of what others change: what it shows is kept, and `handler` hears when that does not
-    /// count any more. Once, for all clones.
+    /// Opens an invalidation stream to the leader and enables the metadata cache. `handler` is called whenever cached
+    /// metadata becomes invalid.
+    ///
+    /// Call this at most once per connection; it applies to all clones.
     pub fn subscribe_invalidations(&self, handler: Arc<dyn InvalidationHandler>) {
         let task = tokio::spawn(invalidation::maintain(
             self.context.shared.meta.clone(),
@@ -66,17 +72,18 @@ impl Client {
             Some(AbortOnDropHandle::new(task));
     }
 
-    /// What is known of the namespace, as long as this is held: see [`Client::subscribe_invalidations`]. Not to be held for long, or across an
-    /// await.
+    /// Locks the metadata cache for reading. The cache is empty without [`Client::subscribe_invalidations`].
+    ///
+    /// The guard delays invalidations, so hold it briefly and never across an `await`.
     pub fn metadata_cache(&self) -> RwLockReadGuard<'_, MetadataCache> {
         self.context.shared.meta.cache.entries()
     }
 
-    /// Ends the session, so that nothing waits for its lease. Other clones may go on; their next
-    /// mutation opens a new one.
+    /// Flushes access times and closes the session, so that the metaserver releases its resources without waiting for
+    /// the lease to expire. Clones remain usable: their next mutation opens a new session.
     ///
     /// # Errors
-    /// None today.
+    /// Currently never fails.
     pub async fn close(&self) -> Result<()> {
         let shared = &self.context.shared;
         shared.access_times.flush(&shared.meta).await;
@@ -84,26 +91,27 @@ impl Client {
         Ok(())
     }
 
-    /// The file that this client was made from.
+    /// Returns the client file that this client was created from.
     pub fn file(&self) -> &ClientFile {
         &self.context.shared.file
     }
 
-    /// What to do about the file that this client was made from, if half of the metaservers that it names are no more.
+    /// Returns advice for updating the client file if at least half of the metaservers that it lists have left the
+    /// cluster.
     pub fn outdated(&self) -> Option<String> {
         let map = self.map();
         self.file().outdated(&map.topology.metaservers)
     }
 
-    /// The cluster map as far as this client knows it.
+    /// Returns the cached cluster map.
     pub fn map(&self) -> Arc<ClusterMap> {
         self.context.shared.data.map.get()
     }
 
-    /// Fetches what changed in the cluster map.
+    /// Updates the cached cluster map from the leader and returns it.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as [`Client::read`].
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
         let deadline = self.context.meta_deadline();
         let map = &self.context.shared.data.map;
@@ -112,37 +120,41 @@ impl Client {
         Ok(map)
     }
 
-    /// Bytes that this client and its clones have read past the network, from dataservers on this host.
+    /// Returns the number of bytes that this client and its clones have read directly from the chunk files of
+    /// dataservers on this host, bypassing the network.
     pub fn same_host_len(&self) -> u64 {
         self.context.shared.data.same_host.read_len()
     }
 
-    /// Waits until there is room in memory to read so many bytes; it is to be held until they are not needed any more.
+    /// Waits until `len` bytes of the read memory budget are free, and reserves them. Keep the permit for as long as
+    /// the data is in memory.
     pub async fn reserve_read_memory(&self, len: u64) -> MemoryPermit {
         self.context.shared.budget.read(len).await
     }
 
-    /// Reads some state of the namespace.
+    /// Sends a low-level read request to the leader.
     ///
     /// # Errors
-    /// The metaserver's own; `Unreachable` after the deadline.
+    /// The error that the metaserver returns; `Unreachable` if there is no reply within
+    /// [`Options::meta_deadline`](crate::Options::meta_deadline).
     pub async fn read(&self, read: Read) -> Result<ReadReply> {
         self.context.read(read).await
     }
 
-    /// Changes the namespace exactly once.
+    /// Applies a low-level mutation exactly once, across retries and failovers.
     ///
     /// # Errors
-    /// The operation's own; `UnknownOutcome` if the session was lost or the deadline passed first; `ReadOnly` for a client that sees a
-    /// snapshot.
+    /// The error of the operation; `UnknownOutcome` if the session was lost or the deadline passed before a reply
+    /// arrived; `ReadOnly` if this client reads a snapshot.
     pub async fn mutate(&self, op: Op) -> Result<OpReply> {
         self.context.mutate(op).await
     }
 
-    /// An admin's request.
+    /// Sends a low-level administration request to the leader.
     ///
     /// # Errors
-    /// The metaserver's own; `Unreachable` after the deadline.
+    /// The error that the metaserver returns; `Unreachable` if there is no reply within
+    /// [`Options::meta_deadline`](crate::Options::meta_deadline).
     pub async fn admin(&self, op: AdminOp) -> Result<AdminReply> {
         let body = MetaBody::Admin(op);
         let caller = self.context.act_as.as_deref();
@@ -154,7 +166,7 @@ impl Client {
             .await?
         {
             MetaReply::Admin(reply) => Ok(reply),
-            _ => Err(unexpected("an admin's reply")),
+            _ => Err(unexpected("the result of an administration request")),
         }
     }
 }

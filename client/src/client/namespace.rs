@@ -1,4 +1,4 @@
-//! The namespace: names, attributes, directories. Paths are absolute and bytes.
+//! Namespace operations addressed by path: names, attributes and directories. Paths are absolute byte strings.
 
 use crate::client::Client;
 use crate::client::dir::Dir;
@@ -13,12 +13,12 @@ use quarry_common::wire::meta::{
 };
 use std::borrow::Cow;
 
-/// A path for a message.
+/// Escapes a path for use in a message.
 pub(crate) fn shown(path: &[u8]) -> Cow<'_, str> {
     Cow::Owned(escaped(path))
 }
 
-/// Whether a path ends in a name of its own, not in `/`, `.` or `..`.
+/// Returns whether the last component of a path is a name, rather than `/`, `.` or `..`.
 fn ends_in_a_name(path: &[u8]) -> bool {
     let mut names = path.rsplit(|byte| *byte == b'/');
     let last = names.find(|name| !name.is_empty());
@@ -28,15 +28,15 @@ fn ends_in_a_name(path: &[u8]) -> bool {
 pub(crate) fn not_found(path: &[u8]) -> Error {
     Error::new(
         Code::NotFound,
-        format!("{}: there is no such file or directory", shown(path)),
+        format!("{}: no such file or directory", shown(path)),
     )
 }
 
 impl Client {
-    /// Walks a path; `follow` says whether a symbolic link at its end is followed.
+    /// Resolves a path. If `follow` is set, a symbolic link in the last component is followed.
     ///
     /// # Errors
-    /// `NotFound` if any part of it, the last one included, does not exist.
+    /// `NotFound` if any component does not exist, including the last.
     pub async fn resolve(&self, path: &[u8], follow: bool) -> Result<Resolved> {
         let (base, rest) = self.begin(path)?;
         let read = Read::Resolve {
@@ -48,15 +48,15 @@ impl Client {
         match self.read(read).await {
             Ok(ReadReply::Resolved(resolved)) if resolved.attr.is_some() => Ok(resolved),
             Ok(ReadReply::Resolved(_)) => Err(not_found(path)),
-            Ok(_) => Err(unexpected("the end of a path")),
+            Ok(_) => Err(unexpected("a resolved path")),
             Err(error) => Err(error.context(shown(path))),
         }
     }
 
-    /// Walks to the directory of the last name; `attr` is what has that name, if anything has it.
+    /// Resolves all but the last component of a path. The result's `attr` is set if the last component exists.
     ///
     /// # Errors
-    /// `NotFound`, `NotDirectory` for the directories on the way.
+    /// `NotFound` or `NotDirectory` for the directories in the path.
     pub async fn resolve_parent(&self, path: &[u8]) -> Result<Resolved> {
         let (base, rest) = self.begin(path)?;
         let read = Read::ResolveParent {
@@ -66,16 +66,16 @@ impl Client {
         };
         match self.read(read).await {
             Ok(ReadReply::Resolved(resolved)) => Ok(resolved),
-            Ok(_) => Err(unexpected("the end of a path")),
+            Ok(_) => Err(unexpected("a resolved path")),
             Err(error) => Err(error.context(shown(path))),
         }
     }
 
-    /// Walks to the name that contents which are stored at a path get: where a symbolic link there leads to, so
-    /// that it stays.
+    /// Resolves the name that a write to `path` would replace. If `path` is a symbolic link, that is the link's target,
+    /// so the link itself is kept.
     ///
     /// # Errors
-    /// As [`Client::resolve_parent`]; `NotFound` for a link that leads to nothing.
+    /// `NotFound` for a dangling symbolic link; otherwise the same as [`Client::resolve_parent`].
     pub async fn resolve_through(&self, path: &[u8]) -> Result<Resolved> {
         let place = self.resolve_parent(path).await?;
         let is_link = |attr: &Attr| attr.kind == FileKind::Symlink;
@@ -84,7 +84,7 @@ impl Client {
         }
         match self.resolve(path, true).await {
             Err(error) if error.code == Code::NotFound => {
-                let text = format!("{}: is a dangling link: not written through", shown(path));
+                let text = format!("{}: cannot write through a dangling link", shown(path));
                 Err(Error::new(Code::NotFound, text))
             }
             found => found,
@@ -96,7 +96,7 @@ impl Client {
         resolved.attr.ok_or_else(|| not_found(path))
     }
 
-    /// Attributes; a symbolic link is followed.
+    /// Returns the attributes of the file at `path`, following symbolic links.
     ///
     /// # Errors
     /// `NotFound`, `AccessDenied`, `TooManySymlinks`.
@@ -104,7 +104,7 @@ impl Client {
         self.inode(path, true).await
     }
 
-    /// Attributes; those of a symbolic link itself.
+    /// Returns the attributes of the file at `path`, without following a symbolic link in the last component.
     ///
     /// # Errors
     /// `NotFound`, `AccessDenied`.
@@ -112,7 +112,7 @@ impl Client {
         self.inode(path, false).await
     }
 
-    /// One name in a directory; a symbolic link is not followed.
+    /// Looks up one name in a directory, without following a symbolic link.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
@@ -129,12 +129,13 @@ impl Client {
         }
     }
 
-    /// The entries of a directory, in byte order of their names.
+    /// Lists a directory by inode, in byte order of the names. If `with_attrs` is set, entries include their
+    /// attributes.
     pub fn list(&self, dir: InodeId, with_attrs: bool) -> Dir {
         Dir::new(self.clone(), dir, with_attrs)
     }
 
-    /// The entries of the directory at a path.
+    /// Lists the directory at `path`, like [`Client::list`].
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
@@ -142,7 +143,7 @@ impl Client {
         Ok(self.list(self.directory(path).await?, with_attrs))
     }
 
-    /// The directory at a path; errors as of [`Client::open_dir`].
+    /// Resolves a path that must be a directory. Fails like [`Client::open_dir`].
     pub(crate) async fn directory(&self, path: &[u8]) -> Result<InodeId> {
         let attr = self.stat(path).await?;
         if attr.kind != FileKind::Directory {
@@ -152,7 +153,7 @@ impl Client {
         Ok(attr.inode)
     }
 
-    /// Does something to a name in its directory.
+    /// Resolves the parent of `path`, and applies a mutation to the last component.
     async fn change_at<T>(
         &self,
         path: &[u8],
@@ -165,7 +166,7 @@ impl Client {
         done.map_err(|error| error.context(shown(path)))
     }
 
-    /// Makes a directory.
+    /// Creates a directory.
     ///
     /// # Errors
     /// `Exists`, `NotFound`, `AccessDenied`.
@@ -173,17 +174,17 @@ impl Client {
         let mode = mode.into();
         if !ends_in_a_name(path) {
             self.stat(path).await?;
-            let text = format!("{}: exists", shown(path));
+            let text = format!("{}: already exists", shown(path));
             return Err(Error::new(Code::Exists, text));
         }
         let op = |parent, name| Op::Mkdir { parent, name, mode };
         self.change_at(path, op, attr_of).await
     }
 
-    /// Makes a directory and those above it that are missing; one that exists is fine.
+    /// Creates a directory and any missing parents, like `mkdir -p`. An existing directory is not an error.
     ///
     /// # Errors
-    /// `NotDirectory` if something else is in the way.
+    /// `NotDirectory` if a component exists and is not a directory.
     pub async fn mkdir_all(&self, path: &[u8], mode: impl Into<NewMode>) -> Result<Attr> {
         let mode = mode.into();
         let in_the_way = || {
@@ -205,7 +206,7 @@ impl Client {
             let part = &path[..end];
             made = Some(match self.mkdir(part, mode).await {
                 Err(error) if error.code == Code::Exists => self.stat(part).await?,
-                // A directory above that the caller may only pass through is there already.
+                // The directory may already exist under a parent that the caller can search but not write.
                 Err(error) if error.code == Code::AccessDenied && end < path.len() => {
                     self.stat(part).await.map_err(|_| error)?
                 }
@@ -219,10 +220,10 @@ impl Client {
         }
     }
 
-    /// Makes an empty file; without `exclusive`, an existing one is returned as it is.
+    /// Creates an empty file. Unless `exclusive` is set, an existing file is returned unchanged.
     ///
     /// # Errors
-    /// `Exists`, `NotFound`, `AccessDenied`; `IsDirectory` for a path that ends in a slash.
+    /// `Exists`, `NotFound`, `AccessDenied`; `IsDirectory` if `path` ends in a slash.
     pub async fn create(
         &self,
         path: &[u8],
@@ -231,7 +232,7 @@ impl Client {
     ) -> Result<Attr> {
         let mode = mode.into();
         if path.ends_with(b"/") {
-            let text = format!("{}: a file's name can not end in '/'", shown(path));
+            let text = format!("{}: a file name cannot end in '/'", shown(path));
             return Err(Error::new(Code::IsDirectory, text));
         }
         let op = |parent, name| Op::Create {
@@ -243,10 +244,10 @@ impl Client {
         self.change_at(path, op, attr_of).await
     }
 
-    /// Makes a pipe, a socket or a device.
+    /// Creates a FIFO, socket or device node.
     ///
     /// # Errors
-    /// `Exists`, `NotPermitted` for devices.
+    /// `Exists`; `NotPermitted` if the caller may not create devices.
     pub async fn make_node(
         &self,
         path: &[u8],
@@ -263,7 +264,7 @@ impl Client {
         self.change_at(path, op, attr_of).await
     }
 
-    /// Makes a symbolic link at `path`.
+    /// Creates a symbolic link at `path` that points to `target`.
     ///
     /// # Errors
     /// `Exists`, `NotFound`, `AccessDenied`.
@@ -277,10 +278,10 @@ impl Client {
         self.change_at(path, op, attr_of).await
     }
 
-    /// The target of a symbolic link.
+    /// Returns the target of a symbolic link.
     ///
     /// # Errors
-    /// `Invalid` for anything but a symbolic link.
+    /// `Invalid` if `path` is not a symbolic link.
     pub async fn read_link(&self, path: &[u8]) -> Result<Vec<u8>> {
         let inode = self.lstat(path).await?.inode;
         self.read_link_inode(inode)
@@ -288,10 +289,10 @@ impl Client {
             .map_err(|error| error.context(shown(path)))
     }
 
-    /// Gives the file at `existing` the name `new` as well.
+    /// Creates `new` as a hard link to the file at `existing`.
     ///
     /// # Errors
-    /// `NotPermitted` for directories, `Exists`, `TooManyLinks`.
+    /// `Exists`, `TooManyLinks`; `NotPermitted` if `existing` is a directory.
     pub async fn link(&self, existing: &[u8], new: &[u8]) -> Result<Attr> {
         let inode = self.lstat(existing).await?.inode;
         let op = |parent, name| Op::Link {
@@ -302,10 +303,10 @@ impl Client {
         self.change_at(new, op, attr_of).await
     }
 
-    /// Moves a name.
+    /// Renames a file or directory atomically.
     ///
     /// # Errors
-    /// As rename(2).
+    /// Same as rename(2).
     pub async fn rename(&self, from: &[u8], to: &[u8], mode: RenameMode) -> Result<()> {
         let source = self.resolve_parent(from).await?;
         let target = self.resolve_parent(to).await?;
@@ -322,7 +323,7 @@ impl Client {
         })
     }
 
-    /// Removes a name of anything but a directory.
+    /// Removes an entry that is not a directory.
     ///
     /// # Errors
     /// `NotFound`, `IsDirectory`, `AccessDenied`.
@@ -340,7 +341,7 @@ impl Client {
         self.change_at(path, op, |_| Ok(())).await
     }
 
-    /// Sets attributes of what is at a path.
+    /// Sets attributes of the file at `path`. If `follow` is set, a symbolic link in the last component is followed.
     ///
     /// # Errors
     /// `NotPermitted`, `AccessDenied`, `NotFound`.
@@ -350,7 +351,7 @@ impl Client {
         done.map_err(|error| error.context(shown(path)))
     }
 
-    /// The value of an extended attribute.
+    /// Returns the value of an extended attribute.
     ///
     /// # Errors
     /// `NoAttribute`, `NotFound`.
@@ -360,7 +361,7 @@ impl Client {
         value.map_err(|error| error.context(shown(path)))
     }
 
-    /// The names of all extended attributes.
+    /// Returns the names of a file's extended attributes.
     ///
     /// # Errors
     /// `NotFound`, `AccessDenied`.
@@ -370,7 +371,7 @@ impl Client {
         names.map_err(|error| error.context(shown(path)))
     }
 
-    /// The extended attributes with these names, and their values.
+    /// Returns the names and values of the extended attributes of an inode for which `is_wanted` returns true.
     ///
     /// # Errors
     /// `Stale`.
@@ -387,7 +388,7 @@ impl Client {
         for name in names.into_iter().filter(|name| is_wanted(name)) {
             match self.get_xattr_inode(attr.inode, &name).await {
                 Ok(value) => xattrs.push((name, value)),
-                // It was removed meanwhile.
+                // It was removed after the listing.
                 Err(error) if error.code == Code::NoAttribute => {}
                 Err(error) => return Err(error),
             }
@@ -398,7 +399,7 @@ impl Client {
     /// Sets an extended attribute.
     ///
     /// # Errors
-    /// `Exists`, `NoAttribute` as `mode` says; `TooBig`.
+    /// `Exists` or `NoAttribute`, depending on `mode`; `TooBig`.
     pub async fn set_xattr(
         &self,
         path: &[u8],

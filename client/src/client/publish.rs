@@ -1,4 +1,4 @@
-//! The upload path: a file appears with all its contents in one step, or not at all.
+//! Atomic uploads: a published file appears with all of its contents in one step, or not at all.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -16,23 +16,23 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::io::AsyncRead;
 
-/// Extents of one command; a file with more is assembled under an inode without a name.
+/// Extents per mutation. A file with more is assembled in an unnamed inode.
 const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
 
-/// What a published file is like.
+/// Options for [`Client::publish`].
 #[derive(Clone, Debug)]
 pub struct PublishOptions {
-    /// Permission bits.
+    /// Permission bits of the new file.
     pub mode: NewMode,
-    /// Last change of the contents; the time of the publishing if left out.
+    /// Modification time. Defaults to the time of publication.
     pub mtime: Option<Nanos>,
     /// Whether an existing file may be replaced.
     pub replace: bool,
-    /// Extended attributes.
+    /// Extended attributes of the new file, as pairs of name and value.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// Counts the bytes.
+    /// Counters to update as the upload proceeds.
     pub progress: Option<Arc<Progress>>,
 }
 
@@ -49,15 +49,23 @@ impl Default for PublishOptions {
 }
 
 impl Client {
-    /// Uploads what `reader` gives to `path`, or to where a symbolic link there leads. The file becomes visible
-    /// whole, in one step; when this is dropped or fails, nothing becomes visible.
+    /// Uploads the contents of `reader` to `path`, or to the target of a symbolic link at `path`.
+    ///
+    /// The file appears atomically with all of its contents. If the future is dropped or the upload fails, no file
+    /// appears. Outages are retried until there has been no progress for
+    /// [`Options::data_deadline`](crate::Options::data_deadline).
     ///
     /// # Errors
-    /// `Exists` with `replace: false`; `ClusterFull`; `Io` if the reader fails; outages are ridden out
-    /// until nothing has moved for the data deadline. `UnknownOutcome` if the last answer was lost and what has
-    /// the name then is not what was published: the text says what to do. `OldReceipt`, at once, if disks of the cluster came or
-    /// went during the upload, and `SessionLost` if this client's session was lost meanwhile, since its machine slept or no
-    /// metaserver was reached for long: nothing was published, and it is to be done again with a reader that begins anew.
+    /// - `Exists` if the file exists and [`PublishOptions::replace`] is false.
+    /// - `ClusterFull` if there is no space.
+    /// - `Io` if `reader` fails.
+    /// - `UnknownOutcome` if the final reply was lost and the name does not refer to the uploaded file. The message
+    ///   says what to do.
+    /// - `OldReceipt`, without retries, if disks joined or left the cluster during the upload.
+    /// - `SessionLost` if the session expired during the upload, because the machine was suspended or the metaservers
+    ///   were unreachable for too long.
+    ///
+    /// After the last two, nothing was published: repeat the upload with a new reader (see [`is_upload_retryable`]).
     pub async fn publish(
         &self,
         path: &[u8],
@@ -71,10 +79,10 @@ impl Client {
             .map_err(|error| error.context(shown(path)))
     }
 
-    /// As [`Client::publish`], from any source, to a name in a directory.
+    /// Like [`Client::publish`], but reads from a [`Source`] and publishes to a name in the directory `parent`.
     ///
     /// # Errors
-    /// As [`Client::publish`].
+    /// Same as [`Client::publish`].
     pub async fn publish_at(
         &self,
         parent: InodeId,
@@ -87,7 +95,7 @@ impl Client {
             .publish_contents(parent, name, options, &contents)
             .await;
         let is_lost = any_lost(&written);
-        // Until here the chunks were to be committed.
+        // The chunks had to stay open until the commit was answered.
         drop(written);
         match published {
             Err(error) if error.code == Code::BadReceipt && is_lost => {
@@ -97,12 +105,12 @@ impl Client {
                 self.resolve_in_doubt(parent, name, options, &contents, error)
                     .await
             }
-            // No look at it: another one may have replaced it already.
+            // Do not check the name: another client may already have replaced the file.
             published => published,
         }
     }
 
-    /// Makes durable what `source` gives; nobody sees it yet.
+    /// Writes the contents of `source` durably, without making them visible.
     async fn upload(
         &self,
         parent: InodeId,
@@ -175,7 +183,8 @@ impl Client {
         }
     }
 
-    /// An error of what nobody sees before it is published: if it may have been done, that makes no difference.
+    /// Maps an unknown outcome to a definite error. The step is invisible until publication, so its outcome does not
+    /// matter.
     fn unseen(&self, mut error: Error, begun: Instant) -> Error {
         if error.code == Code::UnknownOutcome {
             error.code = match begun.elapsed() < self.context.shared.options.meta_deadline {
@@ -186,7 +195,7 @@ impl Client {
         error
     }
 
-    /// Commits ranges to the inode without a name, which is made with the first.
+    /// Commits ranges to the unnamed inode, which the first call creates.
     async fn commit_unnamed(
         &self,
         parent: InodeId,
@@ -213,7 +222,7 @@ impl Client {
         Ok(())
     }
 
-    /// Writes ranges into a file.
+    /// Commits written ranges to a file.
     async fn commit_extents(
         &self,
         inode: InodeId,
@@ -236,8 +245,10 @@ impl Client {
     }
 }
 
-/// Whether doing an upload again from the start can help: the session, or the members that
-/// confirmed the chunks, are no more. Nothing was published then.
+/// Returns whether an upload that failed with `error` may succeed if it is repeated from the start.
+///
+/// This is the case if its session was lost, or the disks that acknowledged its chunks were replaced. Nothing was
+/// published.
 pub fn is_upload_retryable(error: &Error) -> bool {
     matches!(
         error.code,

@@ -10,23 +10,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 impl Client {
-    /// The open file of an inode, the same for all who hold it, and its attributes. It is read and written as the user of this
-    /// client, whomever the client acts as. Whoever opens it sees what was committed before; one that lost bytes is not shared
-    /// any more.
+    /// Opens an inode, and returns its [`SharedFile`] and attributes. All callers on this connection get the same
+    /// `SharedFile` for an inode, until that file loses uncommitted data.
+    ///
+    /// The caller sees everything that was committed before the call. The file is read and written as the connection's
+    /// own user, regardless of [`Client::act_as`].
     ///
     /// # Errors
-    /// `Stale`, `IsDirectory`; `Invalid` for what has no contents; `Overloaded` for too many open files.
+    /// `Stale`, `IsDirectory`; `Invalid` if the inode is not a regular file; `Overloaded` if the client has too many
+    /// open files.
     pub async fn open_shared(&self, inode: InodeId) -> Result<(Arc<SharedFile>, Attr)> {
-        // Known attributes are as good as new ones, and ask nobody.
+        // Cached attributes are current, and save a request.
         let attr = self.context.as_own_user().stat_inode(inode).await?;
         Ok((self.shared_file(&attr)?, attr))
     }
 
-    /// The same, after a check whether the user of this client may do all that with it (bits of a class of a mode). From then on
-    /// it may, as POSIX has it, whatever becomes of the mode.
+    /// Like [`Client::open_shared`], but first checks that the connection's user has the access in `want` (access(2)
+    /// bits). As in POSIX, the open file keeps that access even if its mode changes later.
     ///
     /// # Errors
-    /// `AccessDenied`; as [`Client::open_shared`].
+    /// `AccessDenied`; otherwise the same as [`Client::open_shared`].
     pub async fn open_shared_to(
         &self,
         inode: InodeId,
@@ -38,10 +41,11 @@ impl Client {
         Ok((file, attr))
     }
 
-    /// Makes a regular file, under a name that must be free or without one, and opens it to read and write, whatever its mode is.
+    /// Creates a regular file in `parent`, and opens it for reading and writing regardless of its mode. `name` must not
+    /// exist; `None` creates an unnamed file.
     ///
     /// # Errors
-    /// `Exists`, `Stale` for the directory, `AccessDenied`; as [`Client::open_shared`].
+    /// `Exists`, `AccessDenied`; `Stale` if `parent` no longer exists; otherwise the same as [`Client::open_shared`].
     pub async fn make_shared(
         &self,
         parent: InodeId,
@@ -66,10 +70,10 @@ impl Client {
         Ok((file, attr))
     }
 
-    /// The same for a file whose attributes were asked for just now.
+    /// Like [`Client::open_shared`], for a file whose attributes the caller has just fetched.
     ///
     /// # Errors
-    /// As [`Client::open_shared`].
+    /// Same as [`Client::open_shared`].
     pub fn shared_file(&self, attr: &Attr) -> Result<Arc<SharedFile>> {
         let inode = attr.inode;
         let name = format!("inode {inode}");
@@ -94,22 +98,24 @@ impl Client {
         })
     }
 
-    /// How often bytes of open files were lost: what was read before may be what is nowhere any more.
+    /// Returns how often an open file has lost uncommitted writes. When the count grows, data that the caller read and
+    /// cached earlier may no longer exist.
     pub fn losses(&self) -> u64 {
         self.files.losses()
     }
 
-    /// The open file of an inode, if anybody in this client holds it.
+    /// Returns the shared file of an inode if it is open on this connection.
     pub fn shared_if_open(&self, inode: InodeId) -> Option<Arc<SharedFile>> {
         self.files.get(inode)
     }
 
-    /// Syncs all open files, each for at most so long; returns those of which bytes are lost, and why.
+    /// Syncs all shared files concurrently, waiting at most `timeout` for each. Returns the files whose writes were not
+    /// committed, with the cause.
     pub async fn sync_shared(&self, timeout: Duration) -> Vec<(InodeId, Error)> {
         self.files.sync_all(timeout).await
     }
 
-    /// Refuses what the caller may not do with an inode: bits of a class of a mode, as access(2) has them.
+    /// Checks that the caller has the access in `want` (access(2) bits) to an inode, and returns its attributes.
     ///
     /// # Errors
     /// `AccessDenied`, `Stale`.
@@ -117,7 +123,8 @@ impl Client {
         Ok(self.context.open_token(inode, want).await?.0)
     }
 
-    /// The same client, which has an inode open from now on: whatever becomes of its mode.
+    /// Checks access like [`Client::check_access`], and returns a client that keeps that access to the inode even if
+    /// its mode changes. The returned client acts as the connection's own user.
     ///
     /// # Errors
     /// `AccessDenied`, `Stale`.

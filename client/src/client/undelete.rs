@@ -1,4 +1,4 @@
-//! Having back what was removed, and for how long that is possible.
+//! Undelete: listing and restoring deleted files, and setting how long they are kept.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -9,19 +9,20 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{Attr, FileKind, Op, Policy, Read, ReadReply, Removed};
 
-/// What came of it.
+/// The result of [`Client::undelete`].
 #[derive(Debug)]
 pub struct Undeleted {
-    /// What has its name again.
+    /// Attributes of the restored file or directory.
     pub attr: Attr,
-    /// What was in it and came back too, if it was a directory that was emptied name by name.
+    /// Number of entries restored below it, if it is a directory whose contents were deleted one by one.
     pub names: u64,
-    /// What did not, and why.
+    /// One error for each entry that could not be restored.
     pub failed: Vec<Error>,
 }
 
 impl Client {
-    /// What was removed from the directory at a path and can be had back: by name, the oldest first.
+    /// Lists the deleted entries of the directory at `path` that can still be restored, sorted by name and then oldest
+    /// first.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
@@ -31,14 +32,14 @@ impl Client {
         removed.map_err(|error| error.context(shown(path)))
     }
 
-    /// What had a name in a directory, the oldest first: without a look at all the others.
+    /// Lists the deleted versions of one name, oldest first, without listing the whole directory.
     async fn removed_as(&self, dir: InodeId, name: &[u8]) -> Result<Vec<Removed>> {
         let mut all: Vec<Removed> = Vec::new();
         loop {
             let after = all.last().map_or(Version(0), |last| last.at);
             let after = Some((name.to_vec(), after));
             let ReadReply::Removed(page) = self.read(Read::Removed { dir, after }).await? else {
-                return Err(unexpected("removed names"));
+                return Err(unexpected("deleted entries"));
             };
             let is_last = page.last().is_none_or(|last| last.name != name);
             all.extend(page.into_iter().take_while(|removed| removed.name == name));
@@ -55,21 +56,24 @@ impl Client {
             match self.read(Read::Removed { dir, after }).await? {
                 ReadReply::Removed(page) if page.is_empty() => return Ok(all),
                 ReadReply::Removed(page) => all.extend(page),
-                _ => return Err(unexpected("removed names")),
+                _ => return Err(unexpected("deleted entries")),
             }
         }
     }
 
-    /// Gives what was removed from a path a name again, at `to`, which must be free: what went last, or at a version. A directory that was
-    /// emptied name by name gets back what was removed from it since something was last put into it.
+    /// Restores the file that was deleted from `path` to `to`, which must not exist. `at` selects a version; the
+    /// default is the most recently deleted one.
+    ///
+    /// If a directory's contents were deleted one by one, this also restores everything deleted from it since the last
+    /// entry was added.
     ///
     /// # Errors
-    /// `NotFound`: nothing of that name can be had back; `Exists`; `AccessDenied` for who could not have removed it.
+    /// `NotFound` if there is nothing to restore; `Exists` if `to` exists; `AccessDenied` if the caller would not have
+    /// been allowed to delete the file.
     pub async fn undelete(&self, path: &[u8], at: Option<Version>, to: &[u8]) -> Result<Undeleted> {
         let place = self.resolve_parent(path).await.map_err(|mut error| {
             if error.code == Code::NotFound {
-                error.text +=
-                    ": if a directory on the way was removed as well, have that back first";
+                error.text += ": if a parent directory was deleted too, restore it first";
             }
             error
         })?;
@@ -78,9 +82,9 @@ impl Client {
         let is_it = |removed: &&Removed| at.is_none_or(|at| removed.at == at);
         let removed = all.iter().rfind(is_it).ok_or_else(|| {
             let why = match all.is_empty() {
-                true => "nothing of that name can be had back: it was not removed, or too long ago",
+                true => "nothing to restore: no file of that name was deleted, or it was deleted too long ago",
                 false => {
-                    "no version with that number can be had back: 'quarry undelete list' shows them"
+                    "no deleted version has that number: 'quarry undelete list' shows the versions"
                 }
             };
             Error::new(Code::NotFound, format!("{}: {why}", shown(path)))
@@ -110,7 +114,7 @@ impl Client {
         while let Some(dir) = emptied.pop() {
             let all = self.removed_from(dir).await?;
             let last_named = all.iter().map(|removed| removed.named_at).max();
-            // What went before was not in it when it was removed.
+            // Entries deleted before the last one was added were not part of the directory's final contents.
             let last: Vec<&Removed> = all
                 .iter()
                 .filter(|removed| Some(removed.at) > last_named)
@@ -132,7 +136,7 @@ impl Client {
         Ok(undeleted)
     }
 
-    /// Returns several names to their directory, in one step if nothing is refused.
+    /// Restores several entries of a directory, in one mutation if none is rejected.
     async fn return_all(&self, dir: InodeId, some: &[&Removed]) -> Result<Vec<Result<()>>> {
         let back = |removed: &&Removed| Op::Undelete {
             dir,
@@ -158,7 +162,7 @@ impl Client {
         Ok(done)
     }
 
-    /// What counts for the directory at a path.
+    /// Returns the policy in effect for the directory at `path`.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
@@ -171,11 +175,11 @@ impl Client {
         }
     }
 
-    /// How long what is removed from the directory at a path and those below can be had back, in seconds: 0 for not at all, `None` for
-    /// what the directory above it says.
+    /// Sets how many seconds files deleted from the directory at `path` and its subdirectories stay restorable. 0
+    /// disables undelete, and `None` inherits the parent directory's setting.
     ///
     /// # Errors
-    /// As [`Client::policy`]; `NotPermitted` for who does not own it.
+    /// `NotPermitted` unless the caller owns the directory; otherwise the same as [`Client::policy`].
     pub async fn set_undelete(&self, path: &[u8], seconds: Option<u32>) -> Result<()> {
         let dir = self.stat(path).await?.inode;
         let set = self.mutate(Op::SetUndelete { dir, seconds }).await;

@@ -1,4 +1,4 @@
-//! What is below a directory.
+//! Space usage of directory trees.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -8,21 +8,22 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};
 use std::collections::HashSet;
 
-/// What is below a directory.
+/// Totals for a directory tree, as returned by [`Client::usage`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
-    /// Bytes of files.
+    /// Total size of the files in bytes.
     pub bytes: u64,
-    /// Everything but directories.
+    /// Number of entries other than directories.
     pub files: u64,
-    /// Directories.
+    /// Number of directories.
     pub directories: u64,
-    /// Bytes of files that were removed and can be had back.
+    /// Total size in bytes of the deleted files that can still be restored.
     pub removed: u64,
 }
 
 impl Client {
-    /// What is below a directory, from counters; of one inside a snapshot it is added up.
+    /// Returns the totals for the tree at `path`. Live trees have counters; a tree in a snapshot is walked and added
+    /// up.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`.
@@ -45,7 +46,7 @@ impl Client {
                 directories,
                 removed,
             }),
-            Ok(_) => Err(unexpected("a usage")),
+            Ok(_) => Err(unexpected("usage totals")),
             Err(error) => Err(error.context(shown(path))),
         }
     }

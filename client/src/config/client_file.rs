@@ -1,5 +1,5 @@
-//! The client file: what a program needs to reach a cluster as one user. TOML; it holds the
-//! user's private key, so it is written readable by its owner alone.
+//! The client file: a TOML file with everything a program needs to connect to a cluster as one user. It contains the
+//! user's private key, so it is written with mode 0600.
 
 use quarry_common::config::values;
 use quarry_common::durable;
@@ -13,33 +13,33 @@ use std::path::{Path, PathBuf};
 use std::sync::Once;
 use std::time::SystemTime;
 
-/// The environment variable that names the client file.
+/// The environment variable that holds the path of the client file.
 pub const CLUSTER_VARIABLE: &str = "QUARRY_CLUSTER";
 
-/// Where a cluster is, and as whom to speak to it.
+/// The contents of a client file: the addresses of a cluster and the identity of one user.
 #[derive(Clone, PartialEq, Eq)]
 pub struct ClientFile {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster: ClusterId,
-    /// Its metaservers; which of them leads is found by asking.
+    /// The cluster's metaservers. The client discovers which of them is the leader.
     pub metaservers: Vec<MetaAddress>,
-    /// Certificate, key and CA, in PEM.
+    /// The user's certificate and private key, and the CA certificate, in PEM format.
     pub identity: String,
-    /// The user's name in the cluster, for people; the certificate is what counts.
+    /// The user's name, for display only. The certificate determines the identity.
     pub user: String,
 }
 
-/// One metaserver.
+/// The ID and address of a metaserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct MetaAddress {
-    /// Its number, as in its certificate.
+    /// The server ID, as in the metaserver's certificate.
     pub id: ServerId,
-    /// `host:port`.
+    /// The address, as `host:port`.
     pub address: String,
 }
 
-/// The fields as they stand in the file.
+/// The TOML layout of the file.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Layout {
@@ -50,7 +50,7 @@ struct Layout {
 }
 
 impl std::fmt::Debug for ClientFile {
-    /// Without the key.
+    /// Omits the private key.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClientFile")
             .field("cluster", &self.cluster)
@@ -61,11 +61,11 @@ impl std::fmt::Debug for ClientFile {
 }
 
 impl ClientFile {
-    /// The client file to use and where it was found: `explicit`, else what `QUARRY_CLUSTER`
-    /// names, else [`ClientFile::default_path`].
+    /// Finds and loads the client file, and returns it with its path. The path is `explicit` if given, otherwise the
+    /// value of `QUARRY_CLUSTER`, otherwise [`ClientFile::default_path`].
     ///
     /// # Errors
-    /// `Configuration`: there is none (the text says how to get one), or it can not be used.
+    /// `Configuration` if the file is missing or unusable. The message says how to get one.
     pub fn find(explicit: Option<&Path>) -> Result<(PathBuf, ClientFile)> {
         let named = std::env::var_os(CLUSTER_VARIABLE).filter(|value| !value.is_empty());
         let path = match (explicit, named) {
@@ -74,16 +74,17 @@ impl ClientFile {
             (None, None) => ClientFile::default_path()?,
         };
         let file = ClientFile::load(&path)?;
-        // Found damaged when it is used, it would be an error that names no file.
+        // Check the identity here, where the error can name the file.
         file.identity()
             .map_err(|error| error.context(path.display()))?;
         Ok((path, file))
     }
 
-    /// The identity in it, which is a user's of the cluster; its validity is for the metaservers to judge.
+    /// Parses the identity, and checks that it belongs to a user of this cluster. The metaservers check its validity
+    /// period.
     ///
     /// # Errors
-    /// `Configuration`: it is none, a server's, or another cluster's.
+    /// `Configuration` if the identity is malformed, or belongs to a server or to another cluster.
     pub fn identity(&self) -> Result<Identity> {
         let wrong = |what: String| {
             let text = format!(
@@ -92,23 +93,24 @@ impl ClientFile {
             Error::new(Code::Configuration, text)
         };
         let identity = Identity::from_pem(&self.identity)
-            .map_err(|error| wrong(format!("its identity can not be used: {}", error.text)))?;
+            .map_err(|error| wrong(format!("invalid identity: {}", error.text)))?;
         let name = identity.name();
         if name.role != Role::User {
             return Err(wrong(format!(
-                "its identity is of {name}, which is no user"
+                "the identity belongs to {name}, which is not a user"
             )));
         }
         if name.cluster != self.cluster {
             return Err(wrong(format!(
-                "its identity is of cluster {}, the file of cluster {}",
+                "the identity belongs to cluster {}, but the client file is for cluster {}",
                 name.cluster, self.cluster
             )));
         }
         Ok(identity)
     }
 
-    /// What to do about a file half of whose metaservers were replaced: with the last of them it finds the cluster no more.
+    /// Returns advice if at least half of the listed metaservers were replaced. Once all are, the file cannot reach the
+    /// cluster.
     pub(crate) fn outdated(&self, present: &BTreeMap<ServerId, String>) -> Option<String> {
         let named = self.metaservers.len();
         let there = self.metaservers.iter();
@@ -125,26 +127,26 @@ impl ClientFile {
         let entries: Vec<String> = entries.collect();
         let are = if left == 1 { "is" } else { "are" };
         Some(format!(
-            "of the {named} metaservers that it names {left} {are} left: write metaservers = [{}] in the place of its \
-             [[metaservers]], or it will not find the cluster when those are replaced too",
+            "{left} of the {named} metaservers that it lists {are} still in the cluster: replace its \
+             [[metaservers]] entries with metaservers = [{}], or it will stop working when the rest are replaced",
             entries.join(", ")
         ))
     }
 
-    /// Why the metaservers refuse its certificate at `now`, if that can be seen here, with what to do.
+    /// Returns an error with advice if the certificate is not valid at `now`, so that the metaservers would reject it.
     pub fn unfit_at(&self, now: SystemTime) -> Option<Error> {
         let unfit = self.identity().ok()?.check_valid(now).err()?;
         let text = format!(
-            "{}; 'quarry user renew {}', run by an admin, prints a client file with a new one",
+            "{}; an admin can run 'quarry user renew {}' to print a client file with a new certificate",
             unfit.text, self.user
         );
         Some(Error::new(unfit.code, text))
     }
 
-    /// `$XDG_CONFIG_HOME/quarry/client.toml`, or the same under `~/.config`.
+    /// Returns `$XDG_CONFIG_HOME/quarry/client.toml`, or `~/.config/quarry/client.toml` if that variable is not set.
     ///
     /// # Errors
-    /// `Configuration` when neither `XDG_CONFIG_HOME` nor `HOME` is set.
+    /// `Configuration` if neither `XDG_CONFIG_HOME` nor `HOME` is set.
     pub fn default_path() -> Result<PathBuf> {
         let folder = |name: &str| {
             std::env::var_os(name)
@@ -156,32 +158,32 @@ impl ClientFile {
             .map(|config| config.join("quarry/client.toml"))
             .ok_or_else(|| {
                 let text = format!(
-                    "neither {CLUSTER_VARIABLE}, XDG_CONFIG_HOME nor HOME is set: \
-                     name the client file with {CLUSTER_VARIABLE}"
+                    "cannot find the client file: none of {CLUSTER_VARIABLE}, XDG_CONFIG_HOME and HOME is set; \
+                     set {CLUSTER_VARIABLE} to its path"
                 );
                 Error::new(Code::Configuration, text)
             })
     }
 
-    /// Reads a client file; warns, once for a process, if others may read it too.
+    /// Loads a client file. Logs a warning, once per process, if other users can read it.
     ///
     /// # Errors
-    /// `Configuration`, naming the file, with what to do.
+    /// `Configuration`. The message names the file and says what to do.
     pub fn load(path: &Path) -> Result<ClientFile> {
         let file = given_file::read(path).map_err(|error| {
             let remedy = if error.kind() == std::io::ErrorKind::NotFound {
-                "there is no client file: start a cluster of your own with 'quarry dev', \
-                 or ask an admin for one ('quarry user add NAME' prints it)"
+                "no client file found: start your own cluster with 'quarry dev', or ask an admin for a client \
+                 file ('quarry user add NAME' prints one)"
                     .to_owned()
             } else {
-                format!("the client file can not be read: {error}")
+                format!("cannot read the client file: {error}")
             };
             Error::new(Code::Configuration, remedy).context(path.display())
         })?;
         let parsed =
             ClientFile::parse(&file.text).map_err(|error| error.context(path.display()))?;
         static WARNED: Once = Once::new();
-        // No refusal: the keys of a user who gives them away are the user's.
+        // Only warn: who may read the key is the user's decision.
         if let Some(open) =
             file.key_is_open(format_args!("the client file {}", path.display()), path)
         {
@@ -190,23 +192,23 @@ impl ClientFile {
         Ok(parsed)
     }
 
-    /// Reads the text of a client file.
+    /// Parses the text of a client file.
     ///
     /// # Errors
-    /// `Configuration` with the line that is wrong, or with how to get one.
+    /// `Configuration`. The message names the invalid line and says how to get a valid file.
     pub fn parse(text: &str) -> Result<ClientFile> {
         let wrong = |text: String| Error::new(Code::Configuration, text);
         let layout: Layout = toml::from_str(text).map_err(|error: toml::de::Error| {
             let before = error.span().and_then(|span| text.get(..span.start));
             let line = before.map_or(1, |before| 1 + before.matches('\n').count());
             wrong(format!(
-                "is no client file (line {line}: {}): ask an admin for one ('quarry user add NAME' or \
-                 'quarry user renew NAME' prints it)",
+                "invalid client file (line {line}: {}): ask an admin for one ('quarry user add NAME' or 'quarry \
+                 user renew NAME' prints it)",
                 error.message()
             ))
         })?;
         if layout.metaservers.is_empty() {
-            return Err(wrong("the client file names no metaserver".into()));
+            return Err(wrong("the client file lists no metaservers".into()));
         }
         let metaservers = layout.metaservers.iter();
         values::check_metaservers(metaservers.map(|there| (there.id, there.address.as_str())))?;
@@ -218,7 +220,7 @@ impl ClientFile {
         })
     }
 
-    /// The text of the file.
+    /// Serializes the client file as TOML, including the private key.
     pub fn to_toml(&self) -> String {
         let layout = Layout {
             cluster: self.cluster.to_string(),
@@ -229,10 +231,10 @@ impl ClientFile {
         toml::to_string_pretty(&layout).expect("strings and numbers can be written as TOML")
     }
 
-    /// Writes the file whole or not at all, mode 0600, with the folders above it.
+    /// Writes the client file atomically with mode 0600, creating missing parent directories.
     ///
     /// # Errors
-    /// `Configuration`, naming the file.
+    /// `Configuration`. The message names the file.
     pub fn save(&self, path: &Path) -> Result<()> {
         let folder = path
             .parent()
@@ -241,7 +243,7 @@ impl ClientFile {
             .map_or(Ok(()), std::fs::create_dir_all)
             .and_then(|()| durable::replace_private(path, self.to_toml().as_bytes()))
             .map_err(|error| {
-                let text = format!("{}: can not be written: {error}", path.display());
+                let text = format!("cannot write {}: {error}", path.display());
                 Error::new(Code::Configuration, text)
             })
     }
@@ -331,7 +333,7 @@ mod tests {
             ClientFile::load(&path).unwrap_err()
         });
         for part in [
-            "passwd: is no client file (line 2: ",
+            "passwd: invalid client file (line 2: ",
             "user add",
             "user renew",
         ] {
@@ -368,8 +370,8 @@ mod tests {
         }
         for outdated in [&[1][..], &[1, 2], &[1, 2, 3]] {
             let words = named(outdated).outdated(&present).unwrap();
-            let (_, after) = words.split_once("write ").unwrap();
-            let (line, _) = after.split_once(" in the place").unwrap();
+            let (_, after) = words.split_once("entries with ").unwrap();
+            let (line, _) = after.split_once(", or it will stop").unwrap();
             // As somebody does what it says.
             let text = named(outdated).to_toml();
             let (head, _) = text.split_once("[[metaservers]]").unwrap();
@@ -412,15 +414,15 @@ mod tests {
         let mut cut = good.clone();
         cut.identity.truncate(good.identity.len() / 2);
         for (file, said) in [
-            (empty, "can not be used"),
-            (cut, "can not be used"),
+            (empty, "invalid identity"),
+            (cut, "invalid identity"),
             (
                 of(cluster, PeerName::metaserver(cluster, ServerId(1))),
-                "no user",
+                "not a user",
             ),
             (
                 of(other, PeerName::user(other, "anna").unwrap()),
-                "its identity is of cluster 0808",
+                "the identity belongs to cluster 0808",
             ),
         ] {
             let text = file.identity().unwrap_err().text;

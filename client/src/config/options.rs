@@ -4,25 +4,28 @@ use quarry_common::ids::PoolId;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How long to try, and where to write.
+/// Options for [`Client::connect_with`](crate::Client::connect_with).
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// How long a metadata operation is retried.
+    /// How long a metadata request is retried before it fails. Default: 60 s.
     pub meta_deadline: Duration,
-    /// How long a transfer may make no progress at all before it fails.
+    /// How long a data transfer may make no progress before it fails. Default: 300 s.
     pub data_deadline: Duration,
-    /// The pool of new chunks; the cluster's first if left out.
+    /// The pool for new chunks. Default: the cluster's first pool.
     pub pool: Option<PoolId>,
-    /// The failure domain of this machine: its replicas are read first. The host's name if left out.
+    /// The failure domain of this machine. Reads prefer replicas in it. Default: the host name.
     pub host: Option<String>,
-    /// Memory for bytes of files that are written and not committed, or being read: with more, writers and readers wait.
+    /// Memory limit in bytes for uncommitted writes and reads in progress. At the limit, writers and readers wait.
+    /// Default: 256 MiB.
     pub memory_max: u64,
-    /// Whether chunks of dataservers on this host are read from their files, past the network. The
-    /// bytes are checked either way; off is for measuring the network.
+    /// Whether to read chunks of dataservers on this host directly from their files, bypassing the network. Checksums
+    /// are verified either way; turn this off to measure the network. Default: on.
     pub same_host_reads: bool,
-    /// Whether reading whole files and through [`crate::File`] changes their access times, as on a local disk.
+    /// Whether reading a whole file, or opening a [`File`](crate::File) for reading, updates its access time as on a
+    /// local file system. Default: on.
     pub access_times: bool,
-    /// A directory in which chunks that were read are kept, and how many bytes of them at most.
+    /// A local directory in which to cache chunks that were read, and the cache's size limit in bytes. Default: no
+    /// cache.
     pub disk_cache: Option<(PathBuf, u64)>,
 }
 

@@ -1,7 +1,9 @@
-//! Committing what was written. A commit is refused while a chunk's group has too few members, or while they do not
-//! confirm yet, so it is asked again until they do. That present members confirm what former ones signed is the metaserver's part
-//! (DESIGN §4.2.7); a receipt that it says is too old for that fails at once: no waiting makes it count, and only who
-//! has the bytes can write them again.
+//! Commits written data. The metaserver rejects a commit while a chunk's placement group has too few members or they
+//! have not confirmed the chunk yet, so the commit is retried.
+//!
+//! When membership changes, the metaserver asks the current members to confirm what former members signed. If it
+//! reports that a receipt is too old for that, the commit fails at once: waiting cannot help, and only the caller has
+//! the data to write again.
 
 use super::RequestContext;
 use crate::meta::backoff::Backoff;
@@ -14,18 +16,18 @@ use std::time::{Duration, Instant};
 pub(crate) const RETRIES_MAX: u32 = 3;
 
 impl RequestContext {
-    /// A mutation that hands in receipts, asked again while their groups are not ready for it.
+    /// Applies a mutation that carries receipts, retrying while their placement groups are not ready.
     ///
     /// # Errors
-    /// The operation's own; `OldReceipt` if the members of a group have changed since it was written.
+    /// The error of the operation; `OldReceipt` if the members of a group changed after the chunk was written.
     pub(crate) async fn commit(&self, op: Op) -> Result<OpReply> {
         self.commit_in(None, op).await
     }
 
-    /// The same, if one is given in that session alone.
+    /// Like [`RequestContext::commit`], but only in session `only` if that is given.
     ///
     /// # Errors
-    /// As [`RequestContext::commit`]; `SessionLost` if the session that was given has ended: it was not done.
+    /// `SessionLost` if that session has ended, in which case nothing was committed; otherwise as for `commit`.
     pub(crate) async fn commit_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
         let begun = Instant::now();
         let deadline = begun + self.shared.options.data_deadline;
@@ -38,9 +40,9 @@ impl RequestContext {
                         Code::TooFewDisks | Code::NotYet | Code::Overloaded
                     ) && Instant::now() < deadline =>
                 {
-                    tracing::debug!(%error, "a commit has to wait");
+                    tracing::debug!(%error, "commit delayed, retrying");
                     self.shared.data.stall_warning.warn(begun, deadline, || {
-                        format!("what was written can not be committed yet ({error})")
+                        format!("cannot commit the written data yet ({error})")
                     });
                     backoff.wait(deadline).await;
                 }

@@ -70,7 +70,7 @@ impl RequestContext {
             };
             match self.with_view(None).mutate(Op::Clone(range)).await {
                 Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
-                // More extents than one command may have.
+                // The range has more extents than one mutation allows.
                 Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,
                 Err(error) => return Err(error),
             }
@@ -87,7 +87,7 @@ impl RequestContext {
         let view = self.view();
         match self.read(Read::Open { view, inode, want }).await? {
             ReadReply::Opened { attr, opening } => Ok((attr, opening)),
-            _ => Err(unexpected("whether a file may be opened")),
+            _ => Err(unexpected("the result of an open request")),
         }
     }
 
@@ -99,7 +99,7 @@ impl RequestContext {
                 Ok((_, Some(new))) => self.tokens.add(new),
                 Ok((_, None)) => {}
                 Err(error) if error.code == Code::Stale => {}
-                Err(error) => tracing::warn!(%inode, %error, "what is open can not be renewed"),
+                Err(error) => tracing::warn!(%inode, %error, "cannot renew the open-file token"),
             }
         }
     }

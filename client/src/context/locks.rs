@@ -1,5 +1,6 @@
-//! What was open and locked in a session that was lost: it goes on in another one where nothing has happened meanwhile, and
-//! fails where something has.
+//! Acquires and releases locks, and sends writes to locked files in the session that holds the locks. After a session
+//! is lost, its locks are reacquired in a new one if no other client has locked or changed the file; otherwise the file
+//! fails.
 
 use super::RequestContext;
 use crate::meta::cache::BoxFuture;
@@ -14,13 +15,13 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Between attempts of what has to be done some time.
+/// Delay between retries of background work that must eventually succeed.
 pub(crate) const PAUSE: Duration = Duration::from_secs(1);
 
-/// What was sent in a session that was lost is answered so soon after there is another one.
+/// How long to wait, once a new session exists, for replies to requests sent in the lost one.
 const ANSWERED_WITHIN: Duration = Duration::from_secs(10);
 
-/// Locks that are taken again in one step.
+/// Number of locks reacquired in one mutation.
 const AT_ONCE: usize = 500;
 
 /// Lets the file layer fail an open file whose locks could not be reacquired.
@@ -30,7 +31,7 @@ pub(crate) trait LockLossHandler: Send + Sync {
 }
 
 impl RequestContext {
-    /// Locks, in the session that has the other locks of the file.
+    /// Acquires a lock in the session that holds the file's other locks.
     pub(crate) async fn acquire_lock(
         &self,
         locked: &InUse,
@@ -54,18 +55,18 @@ impl RequestContext {
                     if let (Code::UnknownOutcome, Some(session)) =
                         (error.code, self.shared.sessions.current())
                     {
-                        // It may have it: then it is given back with the next close.
+                        // The lock may have been granted. Record it, so that the next close releases it.
                         locked.handle_doubted(session, lock);
                     }
                     return Err(error);
                 }
-                // What it had or not went with the session.
+                // Any lock that was granted ended with the session: retry.
                 Err(_) => {}
             }
         }
     }
 
-    /// Gives back, if the session that has the locks is still there.
+    /// Releases a range of locks, unless their session has already ended.
     pub(crate) async fn release_lock(
         &self,
         locked: &InUse,
@@ -91,7 +92,7 @@ impl RequestContext {
             .mutate_in(Some(session), None, op, deadline);
         match done.await {
             Ok(_) => {}
-            // It ended with the session.
+            // The lock ended with the session.
             Err(error) if is_session_gone(&error) => {}
             Err(error) => return Err(error),
         }
@@ -99,7 +100,8 @@ impl RequestContext {
         Ok(())
     }
 
-    /// The session that has the locks of a file, after they were taken again if it was lost; `None` if there are none.
+    /// Returns the session that holds a file's locks, after reacquiring them if necessary, or `None` if there are no
+    /// locks.
     pub(crate) async fn lock_session(
         &self,
         locked: &InUse,
@@ -114,7 +116,7 @@ impl RequestContext {
         }
     }
 
-    /// The same for who has the turn.
+    /// Like `lock_session`, for a caller that already holds the file's turn.
     pub(crate) async fn lock_session_in_turn(
         &self,
         locked: &InUse,
@@ -128,12 +130,12 @@ impl RequestContext {
             if session == before {
                 return Ok(Some(session));
             }
-            // Their answers say which contents are this client's own.
+            // The replies to writes in flight tell which data version is this client's own.
             timeout(ANSWERED_WITHIN, locked.none_changes()).await.ok();
             match self.reacquire_locks(locked, session, deadline).await {
                 Ok(()) => {
                     locked.handle_moved(session);
-                    tracing::info!(inode = %locked.inode(), "its locks were taken again in a new session");
+                    tracing::info!(inode = %locked.inode(), "reacquired the file's locks in a new session");
                 }
                 Err(error) if is_session_gone(&error) && Instant::now() < deadline => {}
                 Err(error) if is_conflict(&error) => return Err(self.lose_locks(locked, error)),
@@ -142,7 +144,8 @@ impl RequestContext {
         }
     }
 
-    /// Takes all locks of a file if nobody has one that excludes them, nor has changed the file since they were last known to be held.
+    /// Reacquires all locks of a file, provided that no other client holds a conflicting lock or has changed the file
+    /// since they were last known to be held.
     async fn reacquire_locks(
         &self,
         locked: &InUse,
@@ -171,12 +174,12 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Others have locked or changed the file: all who have it open here are told, and whoever opens it anew goes on.
+    /// Fails the open file after another client locked or changed it. Opening it again works.
     fn lose_locks(&self, locked: &InUse, why: Error) -> Error {
-        let text = format!("its locks were lost with the session: {why}");
+        let text = format!("the file's locks were lost when the session expired: {why}");
         let lost = Error::new(Code::Io, text);
         locked.handle_lost(lost.clone());
-        // The one that is shared now, not one that is opened later.
+        // Fail the file that is open now, not one that is opened later.
         let handler = &self.shared.lock_loss_handler;
         let fail_file = handler.fail_open_file(locked.inode(), lost.clone());
         let again = self.shared.locks.find(locked.inode());
@@ -189,11 +192,10 @@ impl RequestContext {
         lost
     }
 
-    /// Changes the contents of a file with locks, in the session that has them; in `only`, if one is given, where there are none
-    /// any more.
+    /// Changes the contents of a locked file in the session that holds the locks. If no locks remain, `only` applies.
     ///
     /// # Errors
-    /// As any change; `Io` if the locks were lost: nothing was changed.
+    /// `Io` if the locks were lost, in which case nothing was changed; otherwise as for any mutation.
     pub(crate) async fn mutate_locked(
         &self,
         locked: &InUse,
@@ -225,12 +227,12 @@ impl RequestContext {
     }
 }
 
-/// Whether locks are refused for good.
+/// Returns whether an error means that the locks cannot be reacquired.
 fn is_conflict(error: &Error) -> bool {
     matches!(error.code, Code::Changed | Code::Locked) || matches!(error.kind(), Kind::Posix(_))
 }
 
-/// Whether the session ended in which something was to be done.
+/// Returns whether an error means that the request's session may have ended.
 pub(crate) fn is_session_gone(error: &Error) -> bool {
     matches!(error.code, Code::SessionLost | Code::UnknownOutcome)
 }

@@ -117,7 +117,7 @@ impl RequestContext {
     pub fn check_writable(&self) -> Result<()> {
         match self.snapshot_view {
             None => Ok(()),
-            Some(_) => Err(Error::new(Code::ReadOnly, "snapshots are never changed")),
+            Some(_) => Err(Error::new(Code::ReadOnly, "snapshots are read-only")),
         }
     }
 
@@ -145,7 +145,7 @@ impl RequestContext {
             .await?
         {
             MetaReply::Read(reply) => Ok(reply),
-            _ => Err(unexpected("what was read")),
+            _ => Err(unexpected("the result of a read request")),
         }
     }
 

@@ -1,5 +1,5 @@
-//! Puts the contents of a file together: cuts bytes into ranges along multiples of 64 MiB, keeps
-//! several ranges in flight, and collects the extents in order.
+//! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB, keeps several ranges in flight,
+//! and collects their extents in order.
 
 use super::writer::{RangeWriter, WrittenPart};
 use crate::data::DataLink;
@@ -13,12 +13,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Ranges that were ended and are not durable yet: bounded in number, and in bytes so that
-/// what they hold for resending stays small.
+/// Limits on ranges that are complete but not yet durable. The byte limit bounds the data held for resending.
 const ENDED_MAX: usize = 32;
 const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
 
-/// Writes at increasing or any offsets; the extents are collected in the order of the writes.
+/// Accepts writes at any offsets, and collects the extents in the order of the writes.
 pub struct Assembler {
     link: Arc<DataLink>,
     current: Option<Current>,
@@ -27,26 +26,26 @@ pub struct Assembler {
     done: Vec<Written>,
 }
 
-/// The range that takes bytes.
+/// The range that currently accepts data.
 struct Current {
     base: u64,
     len: u64,
-    /// The first bytes: as long as there are so few, they may go inline.
+    /// The first bytes of the range, while it is short enough to be stored inline.
     inline: Vec<u8>,
     writer: Option<RangeWriter>,
 }
 
-/// A range of the file whose bytes are durable, or are to go inline.
+/// A range of the file that is durable or will be stored inline.
 #[derive(Debug)]
 pub enum Written {
-    /// Bytes that go into the metadata.
+    /// Data to store in the metadata, and its file offset.
     Inline(u64, Vec<u8>),
-    /// In a chunk, from the offset in the file on.
+    /// Data in a chunk, and its file offset.
     Part(u64, WrittenPart),
 }
 
 impl Written {
-    /// Where it is in the file.
+    /// Returns the range's position in the file.
     pub fn range(&self) -> Range<u64> {
         match self {
             Written::Inline(at, bytes) => *at..*at + bytes.len() as u64,
@@ -58,7 +57,7 @@ impl Written {
     }
 }
 
-/// Whether the session in which some of these were written was lost: then they can not be committed any more.
+/// Returns whether any range was written in a session that was lost, and so cannot be committed.
 pub fn any_lost(written: &[Written]) -> bool {
     written.iter().any(|range| match range {
         Written::Inline(..) => false,
@@ -66,7 +65,7 @@ pub fn any_lost(written: &[Written]) -> bool {
     })
 }
 
-/// What a commit sends. The parts are to be held until it is answered.
+/// The payload of a commit. The caller must keep the [`Written`] ranges until the commit is answered.
 #[derive(Debug, Default)]
 pub struct Batch {
     /// The extents.
@@ -105,7 +104,7 @@ impl Batch {
 }
 
 impl Assembler {
-    /// Nothing yet.
+    /// Creates an empty assembler.
     pub fn new(link: Arc<DataLink>) -> Assembler {
         Assembler {
             link,
@@ -116,18 +115,21 @@ impl Assembler {
         }
     }
 
-    /// Ranges that are durable and were not taken yet.
+    /// Returns the number of durable ranges that have not been taken yet.
     pub fn done_count(&self) -> usize {
         self.done.len()
     }
 
-    /// Writes at an offset of the file.
+    /// Writes at a file offset.
     ///
     /// # Errors
-    /// Why an earlier range could not be made durable; `FileTooBig`.
+    /// `FileTooBig`, or the failure of an earlier range.
     pub async fn write(&mut self, mut offset: u64, mut bytes: Bytes) -> Result<()> {
         if offset.saturating_add(bytes.len() as u64) > FILE_LEN_MAX {
-            return Err(Error::new(Code::FileTooBig, "the file would be too long"));
+            return Err(Error::new(
+                Code::FileTooBig,
+                "the file would exceed the maximum file size",
+            ));
         }
         while !bytes.is_empty() {
             let stride = u64::from(CHUNK_LEN_MAX);
@@ -155,7 +157,7 @@ impl Assembler {
     /// Seals the current range in the background.
     ///
     /// # Errors
-    /// Why an earlier range could not be made durable.
+    /// The failure of an earlier range.
     pub async fn end_range(&mut self) -> Result<()> {
         let Some(current) = self.current.take() else {
             return Ok(());
@@ -167,7 +169,7 @@ impl Assembler {
                 self.ended.push_back((current.base, current.len, writer));
             }
             None => {
-                // In order with the ranges before it, which may overlap it.
+                // Keep the order of writes: earlier ranges may overlap this one.
                 self.settle(0, 0).await?;
                 self.done
                     .push(Written::Inline(current.base, current.inline));
@@ -176,7 +178,7 @@ impl Assembler {
         self.settle(ENDED_MAX, ENDED_LEN_MAX).await
     }
 
-    /// Waits for the oldest ranges until no more than these are in flight.
+    /// Waits for the oldest ranges until at most `count` ranges and `len` bytes are in flight.
     async fn settle(&mut self, count: usize, len: u64) -> Result<()> {
         while self.ended.len() > count || (self.ended_len > len && !self.ended.is_empty()) {
             let Some((base, range_len, writer)) = self.ended.pop_front() else {
@@ -190,25 +192,25 @@ impl Assembler {
         Ok(())
     }
 
-    /// Waits for the oldest range that was ended. Whether there was one.
+    /// Waits for the oldest sealed range, and returns whether there was one.
     ///
     /// # Errors
-    /// Why it could not be made durable.
+    /// The failure of that range.
     pub async fn settle_oldest(&mut self) -> Result<bool> {
         let count = self.ended.len();
         self.settle(count.saturating_sub(1), u64::MAX).await?;
         Ok(count > 0)
     }
 
-    /// Takes what is durable already.
+    /// Takes the ranges that are already durable.
     pub fn take_done(&mut self) -> Vec<Written> {
         std::mem::take(&mut self.done)
     }
 
-    /// Ends the current range, waits for all, and takes them.
+    /// Seals the current range, waits for all ranges, and takes them.
     ///
     /// # Errors
-    /// Why a range could not be made durable; the others are lost with it.
+    /// The failure of any range. The other ranges are then lost too.
     pub async fn take(&mut self) -> Result<Vec<Written>> {
         self.end_range().await?;
         self.settle(0, 0).await?;

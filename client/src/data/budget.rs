@@ -1,38 +1,39 @@
-//! How much memory a client takes for bytes of files: those that were written and are not committed, and those that are being
-//! read. What was read and answered is kept by nobody here, but by the kernel of a mount.
+//! The client's memory budget for file data: uncommitted writes and reads in progress. The client does not cache data
+//! after a read completes; in a mount, the kernel does.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-/// What is read counts in units of this many bytes.
+/// Read memory is reserved in units of this many bytes.
 const UNIT_LEN: u64 = 64 << 10;
 
-/// However little there is to be taken, so much may be read at a time: as much as keeps several servers busy.
+/// Minimum read budget, however small the total: enough to keep several dataservers busy.
 const READS_LEAST: u64 = 4 << 20;
 
-/// A count with a bound that each user is asked to respect: three quarters for what is written, one for what is read.
+/// A cooperative memory limit: three quarters for writes, one quarter for reads.
 #[derive(Debug)]
 pub struct MemoryBudget {
     written_max: u64,
     written: AtomicU64,
-    /// Some of it was given back.
+    /// Notified when write memory is released.
     fewer: Notify,
     reads: Arc<Semaphore>,
     reads_max: u32,
 }
 
-/// Room for bytes that are being read, given back when this is dropped.
+/// A reservation of read memory, released on drop. See
+/// [`Client::reserve_read_memory`](crate::Client::reserve_read_memory).
 #[derive(Debug)]
 pub struct MemoryPermit {
     _units: Option<OwnedSemaphorePermit>,
 }
 
 impl MemoryBudget {
-    /// Of so many bytes.
+    /// Creates a budget of `most` bytes.
     pub fn new(most: u64) -> MemoryBudget {
         let reads = (most / 4).max(READS_LEAST) / UNIT_LEN;
-        // More than a machine has would not be a number of units.
+        // Clamp a limit that is larger than any machine's memory.
         let reads_max = u32::try_from(reads).unwrap_or(u32::MAX >> 4);
         MemoryBudget {
             written_max: most - most / 4,
@@ -43,12 +44,12 @@ impl MemoryBudget {
         }
     }
 
-    /// Whether more may be written.
+    /// Returns whether the write budget allows more data.
     pub fn has_space(&self) -> bool {
         self.written.load(Ordering::Relaxed) < self.written_max
     }
 
-    /// Somebody who held `before` written bytes holds `after` now.
+    /// Records that a writer's buffered data changed from `before` to `after` bytes.
     pub fn change(&self, before: u64, after: u64) {
         match after.checked_sub(before) {
             Some(more) => self.written.fetch_add(more, Ordering::Relaxed),
@@ -62,17 +63,18 @@ impl MemoryBudget {
         };
     }
 
-    /// Ends when some was given back of a budget that was used up. Who looks before it waits may miss that.
+    /// Waits until memory is released from an exhausted write budget. A release between a check and this call is
+    /// missed.
     pub async fn wait(&self) {
         self.fewer.notified().await;
     }
 
-    /// Waits for room to read so many bytes.
+    /// Waits until `len` bytes of read memory are free, and reserves them.
     pub async fn read(&self, len: u64) -> MemoryPermit {
         let units = len.div_ceil(UNIT_LEN).min(u64::from(self.reads_max)) as u32;
         let units = self.reads.clone().acquire_many_owned(units).await;
         MemoryPermit {
-            // It is never closed.
+            // The semaphore is never closed.
             _units: units.ok(),
         }
     }

@@ -5,21 +5,21 @@ use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::token::Capability;
 use std::sync::Arc;
 
-/// A range of a chunk and the right to read it.
+/// A range of a chunk, with the capability to read it.
 #[derive(Clone, Debug)]
 pub struct ChunkRange {
-    /// The pool.
+    /// The pool that contains the chunk.
     pub pool: PoolId,
-    /// The chunk.
+    /// The chunk's ID.
     pub chunk: ChunkId,
-    /// The first byte's place in the chunk.
+    /// Offset of the range in the chunk.
     pub offset: u32,
-    /// Bytes.
+    /// Length of the range in bytes.
     pub len: u32,
-    /// The committed length of the chunk: a replica that is shorter is damaged.
+    /// The committed length of the chunk. A shorter replica is damaged.
     pub chunk_len: u32,
-    /// The committed CRC of those bytes.
+    /// The committed CRC of the whole chunk.
     pub chunk_crc: Crc,
-    /// The right.
+    /// The capability to read the chunk.
     pub capability: Arc<Capability>,
 }

@@ -1,18 +1,17 @@
-//! Bytes of chunks that were read, kept on a disk of this machine: for clients that are far from the cluster.
+//! A local disk cache of chunk data, for clients that are far from the cluster.
 //!
-//! Chunks never change, so what is here is never old. Bytes are looked for here only by who has got the extents of a file from the
-//! metaserver, which checks rights. Several clients may use one directory, also at the same time, and it may be emptied at any
-//! time.
+//! Chunks are immutable, so cached data is never stale. It is only looked up with extents from the metaserver, which checks
+//! permissions. Several clients may share one directory concurrently, and it may be emptied at any time.
 //!
-//! A file holds blocks of a mebibyte of a chunk (integers little-endian):
+//! Each file holds the blocks of one MiB of a chunk (integers are little-endian):
 //!
 //! ```text
 //! "quarry cache 1 \n" | pool u16 | chunk u64 | number of the mebibyte u32 | zeros up to 64
-//! a length u32 and a CRC u32 for each of 16 blocks; 0 where there is none
+//! a length u32 and a CRC u32 for each of 16 blocks; 0 for a missing block
 //! the blocks, from 4,096 on, each at a multiple of 64 KiB after that
 //! ```
 //!
-//! Nothing is synced: what a crash has left half written does not match its CRC, and is as if it were not there.
+//! Nothing is synced. A block that a crash left half written fails its CRC check and counts as a cache miss.
 
 use crate::data::chunk_range::ChunkRange;
 use bytes::{Bytes, BytesMut};
@@ -34,37 +33,37 @@ const ENTRIES_AT: usize = 64;
 const ENTRY_LEN: usize = 8;
 const BLOCKS_AT: usize = 4_096;
 
-/// A file has so much of a chunk.
+/// Bytes of a chunk per cache file.
 const UNIT_LEN: u32 = 1 << 20;
 const BLOCKS: usize = UNIT_LEN as usize / BLOCK_LEN;
 
-/// Files that are being written. What is read beyond that is not kept.
+/// Maximum number of concurrent cache writes. Data read beyond that is not cached.
 const WRITES_MAX: usize = 16;
 
-/// A file that is used is marked as such again after so long.
+/// Minimum interval between updates of a cache file's last-use time.
 const TOUCH_AFTER: Duration = Duration::from_secs(60);
 
-/// A file that was not finished in that time is nobody's.
+/// An unfinished file older than this has been abandoned.
 const UNFINISHED_FOR: Duration = Duration::from_secs(600);
 
-/// It is looked how much there is whenever a part of what there may be was written.
-const LOOK_AFTER_PART: u64 = 32;
+/// The cache's size is checked whenever this fraction of its limit (1/n) has been written.
+const EVICT_AFTER_PART: u64 = 32;
 
-/// Beyond its size the cache is emptied to so many eighths of it.
+/// Eviction shrinks the cache to this many eighths of its limit.
 const KEPT_EIGHTHS: u64 = 7;
 
-/// A directory with chunks that were read.
+/// A local directory that caches chunk data.
 #[derive(Debug)]
 pub struct DiskCache {
     dir: PathBuf,
     size: u64,
     writes: Arc<Semaphore>,
-    /// Bytes written since it was looked how much there is.
+    /// Bytes written since the last size check.
     written: AtomicU64,
-    is_looked: AtomicBool,
+    is_evicting: AtomicBool,
 }
 
-/// A mebibyte of a chunk.
+/// One MiB of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Unit {
     pool: PoolId,
@@ -82,7 +81,7 @@ impl Unit {
         head
     }
 
-    /// `1a/1-0000000000007b1a-3`
+    /// Returns the path of the cache file, such as `1a/1-0000000000007b1a-3`.
     fn path(&self, dir: &Path) -> PathBuf {
         let Unit {
             pool,
@@ -95,7 +94,7 @@ impl Unit {
     }
 }
 
-/// Where a range of a chunk is: each mebibyte of it with the first and the last byte in that.
+/// Splits a range of a chunk into units, each with the start and end of the range within it.
 fn units(range: &ChunkRange) -> impl Iterator<Item = (Unit, u32, u32)> {
     let (pool, chunk) = (range.pool, range.chunk);
     let (start, end) = (range.offset, range.offset + range.len);
@@ -114,7 +113,7 @@ fn units(range: &ChunkRange) -> impl Iterator<Item = (Unit, u32, u32)> {
     })
 }
 
-/// What of a chunk is to be fetched for a range of it to be kept: whole blocks, which travel in any case.
+/// Extends a range to whole blocks, so that it can be cached. Whole blocks are transferred in any case.
 pub fn whole_blocks(range: &ChunkRange) -> ChunkRange {
     let block = BLOCK_LEN as u32;
     let end = range.offset + range.len;
@@ -129,24 +128,25 @@ pub fn whole_blocks(range: &ChunkRange) -> ChunkRange {
 }
 
 impl DiskCache {
-    /// The cache of a cluster in a directory, which is made if it is not there; it has at most so many bytes.
+    /// Opens the cache of a cluster in `dir`, creating it if necessary, with a limit of `size` bytes.
     ///
     /// # Errors
-    /// `Configuration`: it can not be used, with what to do.
+    /// `Configuration` if the directory is unusable. The message says what to do.
     pub fn open(dir: &Path, size: u64, cluster: ClusterId) -> Result<Arc<DiskCache>> {
         let unfit = |text: String| {
-            let text = format!("the cache directory {}: {text}", dir.display());
+            let text = format!("cache directory {}: {text}", dir.display());
             Error::new(Code::Configuration, text)
         };
         let own = dir.join(format!("quarry-{cluster}"));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(&own);
-        made.map_err(|error| unfit(format!("can not be made: {error}")))?;
-        // Not what a link leads to: where everybody may write, anybody may have made one, to files that would be removed as old.
+        made.map_err(|error| unfit(format!("cannot create it: {error}")))?;
+        // Do not follow a symbolic link: in a world-writable directory, another user could point it at files that
+        // eviction would delete.
         let about = fs::symlink_metadata(&own).map_err(|error| unfit(error.to_string()))?;
         let uid = rustix::process::geteuid().as_raw();
         if !about.is_dir() || about.uid() != uid || about.mode() & 0o077 != 0 {
             return Err(unfit(format!(
-                "{} is a link or another user's, or others may read it: use another directory, or remove it",
+                "{} is a symbolic link, belongs to another user or is accessible to others: use another directory, or remove it",
                 own.display()
             )));
         }
@@ -155,13 +155,13 @@ impl DiskCache {
             size,
             writes: Arc::new(Semaphore::new(WRITES_MAX)),
             written: AtomicU64::new(0),
-            is_looked: AtomicBool::new(false),
+            is_evicting: AtomicBool::new(false),
         });
-        cache.look_soon();
+        cache.spawn_eviction();
         Ok(cache)
     }
 
-    /// The bytes of a range, if all of them are here.
+    /// Returns a range if all of it is cached.
     pub async fn get(self: &Arc<Self>, range: &ChunkRange) -> Option<Bytes> {
         let (cache, wanted) = (self.clone(), range.clone());
         let reading = tokio::task::spawn_blocking(move || cache.read(&wanted));
@@ -192,7 +192,7 @@ impl DiskCache {
         Some(data.freeze())
     }
 
-    /// Keeps the bytes of a range of [`whole_blocks`], unless there is too much to do. Nobody waits for it.
+    /// Caches a range of [`whole_blocks`] in the background, unless too many writes are pending.
     pub fn put(self: &Arc<Self>, range: &ChunkRange, pieces: &[Bytes]) {
         let Ok(turn) = self.writes.clone().try_acquire_owned() else {
             return;
@@ -214,15 +214,15 @@ impl DiskCache {
             let len = (end - start) as usize;
             if let Err(error) = self.write_unit(unit, start, &data[at..at + len]) {
                 tracing::debug!("{}: {error}", unit.path(&self.dir).display());
-                // There may be no room left: others fill the disk as well.
-                self.look_soon();
+                // The disk may be full, since other programs use it too.
+                self.spawn_eviction();
                 return;
             }
             at += len;
         }
         let written = self.written.fetch_add(at as u64, Ordering::Relaxed);
-        if written > self.size / LOOK_AFTER_PART {
-            self.look_soon();
+        if written > self.size / EVICT_AFTER_PART {
+            self.spawn_eviction();
         }
     }
 
@@ -239,7 +239,7 @@ impl DiskCache {
             .recursive(true)
             .mode(0o700)
             .create(folder)?;
-        // It has its name when it is whole, whoever else makes the same.
+        // Rename the file into place once it is complete, since another client may create the same one.
         let new = folder.join(format!("new-{:016x}", rand::random::<u64>()));
         let file = OpenOptions::new()
             .write(true)
@@ -251,24 +251,27 @@ impl DiskCache {
             .and_then(|()| write_blocks(&file, start, data))
             .and_then(|()| fs::rename(&new, &path));
         if written.is_err() {
-            // It is in the way of nobody, and goes later.
+            // A leftover is harmless and is evicted later.
             fs::remove_file(&new).ok();
         }
         written
     }
 
-    /// Looks in the background how much there is, and removes what was not used for longest if it is too much.
-    fn look_soon(self: &Arc<Self>) {
-        if self.is_looked.swap(true, Ordering::AcqRel) {
+    /// Checks the cache's size in the background, and evicts the least recently used files if it is over the limit.
+    fn spawn_eviction(self: &Arc<Self>) {
+        if self.is_evicting.swap(true, Ordering::AcqRel) {
             return;
         }
         let cache = self.clone();
         std::thread::spawn(move || {
             cache.written.store(0, Ordering::Relaxed);
             if let Err(error) = cache.tidy(SystemTime::now()) {
-                tracing::warn!("the cache in {}: {error}", cache.dir.display());
+                tracing::warn!(
+                    "cannot clean up the cache in {}: {error}",
+                    cache.dir.display()
+                );
             }
-            cache.is_looked.store(false, Ordering::Release);
+            cache.is_evicting.store(false, Ordering::Release);
         });
     }
 
@@ -278,7 +281,7 @@ impl DiskCache {
         for folder in fs::read_dir(&self.dir)? {
             let folder = folder?;
             if !folder.file_type()?.is_dir() {
-                // None of ours.
+                // Not a cache entry.
                 continue;
             }
             for file in fs::read_dir(folder.path())? {
@@ -317,7 +320,7 @@ impl DiskCache {
     }
 }
 
-/// Whether a file is what its name says.
+/// Returns whether a file's header matches its name.
 fn is_of(file: &File, unit: Unit) -> io::Result<bool> {
     let mut head = [0; ENTRIES_AT];
     match file.read_exact_at(&mut head, 0) {
@@ -327,7 +330,7 @@ fn is_of(file: &File, unit: Unit) -> io::Result<bool> {
     }
 }
 
-/// Writes whole blocks, and then that they are there.
+/// Writes whole blocks, and then their index entries.
 fn write_blocks(file: &File, start: u32, data: &[u8]) -> io::Result<()> {
     file.write_all_at(data, (BLOCKS_AT + start as usize) as u64)?;
     let first = start as usize / BLOCK_LEN;
@@ -339,7 +342,7 @@ fn write_blocks(file: &File, start: u32, data: &[u8]) -> io::Result<()> {
     file.write_all_at(&entries, (ENTRIES_AT + first * ENTRY_LEN) as u64)
 }
 
-/// Bytes of a mebibyte, if all of their blocks are there and good.
+/// Reads part of a unit, if all of its blocks are present and intact.
 fn read_unit(file: &File, unit: Unit, start: u32, end: u32) -> io::Result<Option<Bytes>> {
     let mut head = [0; ENTRIES_AT + BLOCKS * ENTRY_LEN];
     let read = file.read_at(&mut head, 0)?;
@@ -352,7 +355,7 @@ fn read_unit(file: &File, unit: Unit, start: u32, end: u32) -> io::Result<Option
         let bytes = head.get(at..at + 4).and_then(|bytes| bytes.try_into().ok());
         bytes.map_or(0, u32::from_le_bytes)
     };
-    // Of the last one there may be more than is wanted, or less.
+    // The last block may be longer or shorter than the requested range.
     let mut lens = Vec::with_capacity(blocks.len());
     for block in blocks.clone() {
         let entry = ENTRIES_AT + block * ENTRY_LEN;
@@ -377,12 +380,12 @@ fn read_unit(file: &File, unit: Unit, start: u32, end: u32) -> io::Result<Option
     Ok(Some(Bytes::from(data).slice(start - from..end - from)))
 }
 
-/// Marks a file as used, now and then.
+/// Updates a file's last-use time, at most once per [`TOUCH_AFTER`].
 fn touch(file: &File) {
     let age = file.metadata().and_then(|about| about.modified());
     let age = age.map(|used_at| used_at.elapsed().unwrap_or_default());
     if age.is_ok_and(|age| age > TOUCH_AFTER) {
-        // Else it goes sooner than it should.
+        // On failure, the file is merely evicted early.
         file.set_modified(SystemTime::now()).ok();
     }
 }
@@ -506,11 +509,11 @@ mod tests {
     async fn what_was_not_used_for_longest_goes_first() {
         let folder = tempfile::tempdir().unwrap();
         let cache = DiskCache::open(folder.path(), 2_500_000, CLUSTER).unwrap();
-        while cache.is_looked.load(Ordering::Acquire) {
+        while cache.is_evicting.load(Ordering::Acquire) {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         // Not in between.
-        cache.is_looked.store(true, Ordering::Release);
+        cache.is_evicting.store(true, Ordering::Release);
         // Somebody's, and in nobody's way.
         fs::write(cache.dir.join("note"), "x").unwrap();
         let all = chunk(4 << 20);
@@ -545,7 +548,10 @@ mod tests {
         DirBuilder::new().mode(0o755).create(&own).unwrap();
         let refused = DiskCache::open(folder.path(), SIZE, CLUSTER).err().unwrap();
         assert_eq!(refused.code, Code::Configuration);
-        assert!(refused.text.contains("others may read it"), "{refused}");
+        assert!(
+            refused.text.contains("is accessible to others"),
+            "{refused}"
+        );
     }
 
     #[test]
@@ -557,6 +563,6 @@ mod tests {
         std::os::unix::fs::symlink(&own, &place).unwrap();
         let refused = DiskCache::open(folder.path(), SIZE, CLUSTER).unwrap_err();
         assert_eq!(refused.code, Code::Configuration);
-        assert!(refused.text.contains("is a link"), "{refused}");
+        assert!(refused.text.contains("is a symbolic link"), "{refused}");
     }
 }

@@ -1,5 +1,5 @@
-//! Fetching a range of a chunk from its replicas, verified, from another one whenever one is wrong
-//! or late (DESIGN §4.3).
+//! Reads a range of a chunk and verifies its checksums. Fails over to another replica on an error, and sends a hedged
+//! read when a replica is slow.
 
 use super::disk_cache::whole_blocks;
 use super::same_host::ChunkFile;
@@ -21,11 +21,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// One replica may take so long for a small answer or for the next frame, which may take longer over a slow link
-/// ([`with_stall_timeout`]); longer each round.
-const PATIENCE: Duration = Duration::from_secs(4);
+/// Stall timeout for a small reply or the next frame from one replica. It grows with each round, and on slow links (see
+/// [`with_stall_timeout`]).
+const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// A replica is believed to be bad for good when it was so in this many rounds.
+/// A replica counts as permanently bad after it was bad in this many rounds.
 const ROUNDS_OF_BAD: u32 = 2;
 
 /// A disk to read from.
@@ -37,22 +37,22 @@ struct Source {
     here: bool,
 }
 
-/// What came of the first step of an attempt.
+/// The result of the first step of an attempt.
 enum Answer {
-    /// A small read is over with it.
+    /// The complete data of a small read.
     Whole(Vec<Bytes>),
-    /// Frames follow from that server, from the first byte of a block to the end of one.
+    /// A stream of frames from that server, with its block-aligned start and end.
     Frames(Peer, ReadStream, u32, u32),
-    /// The replica is on this host: its file.
+    /// The chunk file of a replica on this host.
     File(Arc<ChunkFile>),
 }
 
 impl DataLink {
-    /// Reads a range of a chunk, from the cache on this machine's disk if there is one. `file` names the file in errors.
+    /// Reads a range of a chunk, from the disk cache if possible. `file` names the file in errors.
     ///
     /// # Errors
-    /// `Io` with every replica's fault when all are bad, or none could be read within the data
-    /// deadline; `BadCapability` when the extents have to be asked for again.
+    /// `Io`, listing each replica's failure, if all replicas are bad or none was readable within the data deadline;
+    /// `BadCapability` if the caller must fetch the extents again.
     pub async fn fetch(&self, file: &str, range: &ChunkRange) -> Result<Vec<Bytes>> {
         let Some(cache) = &self.disk_cache else {
             return self.fetch_from_replicas(file, range).await;
@@ -76,7 +76,7 @@ impl DataLink {
         let deadline = begun + self.deadline;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
         let mut faults: BTreeMap<DiskId, (u32, Error)> = BTreeMap::new();
-        // What one replica delivered before it failed need not be fetched again.
+        // Keep the data that a replica delivered before it failed.
         let mut have: Vec<Bytes> = Vec::new();
         for round in 0.. {
             let map = self.map.get();
@@ -85,7 +85,7 @@ impl DataLink {
                 Err(error) if Instant::now() >= deadline => return Err(error.context(file)),
                 Err(error) => {
                     self.stall_warning.warn(begun, deadline, || {
-                        format!("no dataserver is known to have the bytes of {file} now ({error})")
+                        format!("cannot locate a dataserver that has the data of {file} ({error})")
                     });
                     Vec::new()
                 }
@@ -94,21 +94,28 @@ impl DataLink {
                 let known = faults.get(&source.disk);
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
             });
-            let patience = PATIENCE * 2u32.pow(round.min(3));
+            let stall_timeout = STALL_TIMEOUT * 2u32.pow(round.min(3));
             let mut untried = sources.into_iter();
             let mut failed: Vec<(DiskId, Error)> = Vec::new();
             while let Some(source) = untried.next() {
-                let answered = self.race(range, &have, source, &mut untried, patience, &mut failed);
+                let answered = self.race(
+                    range,
+                    &have,
+                    source,
+                    &mut untried,
+                    stall_timeout,
+                    &mut failed,
+                );
                 let Some((disk, answer)) = answered.await else {
                     continue;
                 };
-                let done = self.drain(range, &mut have, answer, patience).await;
+                let done = self.drain(range, &mut have, answer, stall_timeout).await;
                 let done = done.and_then(|()| check_whole(range, &mut have));
                 match done {
                     Ok(()) => {
                         self.health.handle_success(disk, IoKind::Read);
                         self.report_bad(range, &failed);
-                        // The next unit need not wait for them again.
+                        // Record the failures, so that the next read does not wait for these disks.
                         for (disk, error) in &failed {
                             self.note_failure(*disk, error);
                         }
@@ -118,15 +125,15 @@ impl DataLink {
                 }
             }
             self.report_bad(range, &failed);
-            // Who has them and does not answer is worth more words than a member that never had them.
-            let told = failed.iter().rfind(|(_, error)| has_part(error));
-            if let Some((disk, error)) = told.or(failed.last()) {
+            // Prefer to report an unresponsive disk that has the chunk over one that never had it.
+            let reported = failed.iter().rfind(|(_, error)| has_part(error));
+            if let Some((disk, error)) = reported.or(failed.last()) {
                 self.stall_warning.warn(begun, deadline, || {
-                    format!("no dataserver gives the bytes of {file} yet (disk {disk}: {error})")
+                    format!("cannot read {file} from any dataserver yet (disk {disk}: {error})")
                 });
             }
             for (disk, error) in failed {
-                tracing::debug!(%disk, %error, chunk = %range.chunk, "a replica could not be read");
+                tracing::debug!(%disk, %error, chunk = %range.chunk, "cannot read a replica");
                 if error.code == Code::BadCapability {
                     return Err(error);
                 }
@@ -156,7 +163,7 @@ impl DataLink {
             .map(|(disk, (_, error))| format!("disk {disk}: {error}"))
             .collect();
         let text = format!(
-            "{file}: chunk {} of pool {} can not be read from any replica ({})",
+            "{file}: cannot read chunk {} of pool {} from any replica ({})",
             range.chunk,
             range.pool,
             faults.join("; ")
@@ -164,8 +171,7 @@ impl DataLink {
         Err(Error::new(Code::Io, text))
     }
 
-    /// Remembers that a disk could not be read; not if it is only that one of us knows an older map, or the right to
-    /// read has expired.
+    /// Records a read failure of a disk, unless the cause is an outdated cluster map or an expired capability.
     fn note_failure(&self, disk: DiskId, error: &Error) {
         if !matches!(
             error.code,
@@ -175,14 +181,14 @@ impl DataLink {
         }
     }
 
-    /// Tells the disks that gave wrong bytes, or lack what a complete member has, which look at their copies and replace
-    /// bad ones. Nobody waits for it.
+    /// Asks disks that returned corrupt data, or lack a chunk that they should have, to verify and repair their
+    /// replicas. Runs in the background.
     fn report_bad(&self, range: &ChunkRange, failed: &[(DiskId, Error)]) {
         let map = self.map.get();
         for (disk, error) in failed.iter().filter(|(_, error)| is_bad(error)) {
-            // A server that was away may not know yet that it became a holder.
+            // A server that was offline may not know yet that it became a holder.
             if error.code == Code::ChunkMissing && !is_complete(&map, range, *disk) {
-                tracing::debug!(%disk, %error, chunk = %range.chunk, "a replica lacks the chunk");
+                tracing::debug!(%disk, %error, chunk = %range.chunk, "a replica is missing the chunk");
                 continue;
             }
             let Ok(peer) = peer_of(&map, *disk) else {
@@ -197,25 +203,25 @@ impl DataLink {
             };
             let transport = Arc::clone(&self.transport);
             tokio::spawn(async move {
-                if let Err(error) = transport.data(&peer, &request, PATIENCE).await {
-                    tracing::debug!(%error, "a bad replica could not be reported");
+                if let Err(error) = transport.data(&peer, &request, STALL_TIMEOUT).await {
+                    tracing::debug!(%error, "cannot report a bad replica");
                 }
             });
         }
     }
 
-    /// Asks one replica, and another as well when the first is late. Failures go to `failed`.
+    /// Reads from one replica, and sends a hedged read to another if the first is slow. Failures are added to `failed`.
     async fn race(
         &self,
         range: &ChunkRange,
         have: &[Bytes],
         source: Source,
         untried: &mut impl Iterator<Item = Source>,
-        patience: Duration,
+        stall_timeout: Duration,
         failed: &mut Vec<(DiskId, Error)>,
     ) -> Option<(DiskId, Answer)> {
-        let late = tokio::time::sleep(self.health.suspect_after());
-        let first = self.ask(range, have, &source, patience);
+        let late = tokio::time::sleep(self.health.hedge_after());
+        let first = self.ask(range, have, &source, stall_timeout);
         tokio::pin!(first);
         let mut settle = |disk: DiskId, outcome: Result<Answer>| match outcome {
             Ok(answer) => Some((disk, answer)),
@@ -232,8 +238,8 @@ impl DataLink {
             let outcome = first.await;
             return settle(source.disk, outcome);
         };
-        tracing::debug!(disk = %source.disk, other = %other.disk, "an answer is late, another replica is asked");
-        let second = self.ask(range, have, &other, patience);
+        tracing::debug!(disk = %source.disk, other = %other.disk, "slow reply, sending a hedged read to another replica");
+        let second = self.ask(range, have, &other, stall_timeout);
         tokio::pin!(second);
         tokio::select! {
             outcome = &mut first => match settle(source.disk, outcome) {
@@ -242,7 +248,7 @@ impl DataLink {
             },
             outcome = &mut second => match settle(other.disk, outcome) {
                 Some(answer) => {
-                    // Late once more it would hold up each unit. It may be slow and alive: nobody is told.
+                    // Avoid the slow disk, or it would delay every read. It may be alive, so do not report it.
                     self.health.handle_failure(source.disk, IoKind::Read, Instant::now());
                     Some(answer)
                 }
@@ -251,23 +257,23 @@ impl DataLink {
         }
     }
 
-    /// Asks one replica for what is still missing.
+    /// Requests the part of the range that is still missing from one replica.
     async fn ask(
         &self,
         range: &ChunkRange,
         have: &[Bytes],
         source: &Source,
-        patience: Duration,
+        stall_timeout: Duration,
     ) -> Result<Answer> {
         let have_len = total(have);
         let (offset, len) = (range.offset + have_len, range.len - have_len);
-        // Whole blocks travel: what is asked may grow by one at each end.
+        // Whole blocks are transferred, so the range may grow by one block at each end.
         let small = len.saturating_add(2 * BLOCK_LEN as u32) <= SMALL_READ_LEN_MAX;
         if source.here {
             let (transport, from) = (&*self.transport, (source.disk, &source.peer));
             let file = self
                 .same_host
-                .file(transport, range, from, (small, patience));
+                .file(transport, range, from, (small, stall_timeout));
             if let Some(file) = file.await? {
                 return Ok(Answer::File(file));
             }
@@ -283,7 +289,7 @@ impl DataLink {
         };
         let answer = if small {
             let request = DataRequest::Read(request);
-            let reply = self.transport.data(&source.peer, &request, patience);
+            let reply = self.transport.data(&source.peer, &request, stall_timeout);
             let DataReply::Data {
                 start,
                 chunk_len,
@@ -291,7 +297,7 @@ impl DataLink {
                 data,
             } = reply.await?
             else {
-                return Err(Error::malformed("a dataserver answered something else"));
+                return Err(Error::malformed("unexpected reply from a dataserver"));
             };
             let end = start.saturating_add(data.len() as u32);
             check_bounds(range, (offset, len), (start, end), chunk_len)?;
@@ -300,7 +306,7 @@ impl DataLink {
             Answer::Whole(vec![data.slice(skip..skip + len as usize)])
         } else {
             let opening = self.transport.read(&source.peer, request);
-            let opened = tokio::time::timeout(patience, opening).await;
+            let opened = tokio::time::timeout(stall_timeout, opening).await;
             let stream = opened.unwrap_or_else(|_| Err(too_late()))?;
             match stream.reply {
                 ReadReply::Failed(error) => return Err(error),
@@ -319,13 +325,13 @@ impl DataLink {
         Ok(answer)
     }
 
-    /// Takes the frames, checks them, and keeps what was wanted of them.
+    /// Receives and verifies the frames, and keeps the requested part.
     async fn drain(
         &self,
         range: &ChunkRange,
         have: &mut Vec<Bytes>,
         answer: Answer,
-        patience: Duration,
+        stall_timeout: Duration,
     ) -> Result<()> {
         let (peer, mut stream, start, end) = match answer {
             Answer::Whole(pieces) => {
@@ -335,7 +341,7 @@ impl DataLink {
             Answer::Frames(peer, stream, start, end) => (peer, stream, start, end),
             Answer::File(file) => {
                 let wanted = (range.offset + total(have), range.offset + range.len);
-                let (pieces, done) = self.same_host.read(file, wanted, patience).await;
+                let (pieces, done) = self.same_host.read(file, wanted, stall_timeout).await;
                 have.extend(pieces);
                 return done;
             }
@@ -344,12 +350,12 @@ impl DataLink {
         let moved = || self.transport.moved(&peer);
         let mut at = start;
         while at < end {
-            let next = with_stall_timeout(patience, moved, stream.frames.next()).await;
+            let next = with_stall_timeout(stall_timeout, moved, stream.frames.next()).await;
             let Some(frame) = next.unwrap_or_else(|| Err(too_late()))? else {
-                return Err(Error::malformed("a chunk's data ended early"));
+                return Err(Error::malformed("the chunk data ended early"));
             };
             if frame.offset != at || frame.is_empty() || frame.len() > end - at {
-                return Err(Error::malformed("a chunk's data came out of order"));
+                return Err(Error::malformed("the chunk data arrived out of order"));
             }
             check_crcs(frame.offset, &frame.pieces, &frame.crcs)?;
             for piece in frame.pieces {
@@ -364,7 +370,7 @@ impl DataLink {
         Ok(())
     }
 
-    /// Disks to read from, the best first.
+    /// Returns the disks to read from, best first.
     fn sources(&self, map: &ClusterMap, range: &ChunkRange) -> Result<Vec<Source>> {
         let (_, row) = map.locate(range.pool, range.chunk)?;
         let now = Instant::now();
@@ -389,7 +395,7 @@ impl DataLink {
                 .find(|member| member.disk == disk);
             let state = member.map(|member| member.state);
             let here = self.same_host.is_here(server, &self.host);
-            // Only powers of two tell: close ones share the load by the chunk's number.
+            // Compare latencies by powers of two, so that similar servers share the load by chunk ID.
             let speed = self.health.usual(peer.server).map_or(0, |usual| {
                 (usual.as_micros() as u64 / 256)
                     .checked_ilog2()
@@ -413,7 +419,7 @@ impl DataLink {
     }
 }
 
-/// Whether a disk should have every chunk of a range's group.
+/// Returns whether a disk should have every chunk of the range's placement group.
 fn is_complete(map: &ClusterMap, range: &ChunkRange, disk: DiskId) -> bool {
     let Ok((_, row)) = map.locate(range.pool, range.chunk) else {
         return false;
@@ -422,7 +428,7 @@ fn is_complete(map: &ClusterMap, range: &ChunkRange, disk: DiskId) -> bool {
     members.any(|member| member.disk == disk && member.state == MemberState::Complete)
 }
 
-/// Whether the disk may have the chunk, as far as its failure tells.
+/// Returns whether the disk may have the chunk despite this error.
 fn has_part(error: &Error) -> bool {
     !matches!(
         error.code,
@@ -430,12 +436,12 @@ fn has_part(error: &Error) -> bool {
     )
 }
 
-/// Whether a replica has wrong bytes, or none.
+/// Returns whether an error means that the replica is corrupt or missing.
 fn is_bad(error: &Error) -> bool {
     error.kind() == Kind::Corrupt || error.code == Code::DamagedOnTheWay
 }
 
-/// Leaves `len` bytes from `from` on.
+/// Keeps `len` bytes starting at `from`.
 fn cut(pieces: &mut Vec<Bytes>, mut from: usize, mut len: usize) {
     for piece in pieces.iter_mut() {
         let skipped = from.min(piece.len());
@@ -451,22 +457,22 @@ fn total(pieces: &[Bytes]) -> u32 {
 }
 
 fn too_late() -> Error {
-    Error::new(Code::Disconnected, "the answer did not come in time")
+    Error::new(Code::Disconnected, "timed out waiting for a reply")
 }
 
-/// A chunk that was read from end to end is checked against what was committed as well: this finds
-/// a replica that is whole in itself and is not the chunk.
+/// Checks a completely read chunk against its committed CRC. This detects a replica that is internally consistent but
+/// has the wrong contents.
 fn check_whole(range: &ChunkRange, have: &mut Vec<Bytes>) -> Result<()> {
     let whole = range.offset == 0 && range.len == range.chunk_len;
     if !whole || Crc::of_pieces(have.iter().map(|piece| &piece[..])) == range.chunk_crc {
         return Ok(());
     }
     have.clear();
-    let text = "its bytes are not those that were committed";
+    let text = "the replica does not match the committed checksum";
     Err(Error::new(Code::ChecksumMismatch, text))
 }
 
-/// Checks what a replica says it sends against what was asked and what was committed.
+/// Checks the range that a replica announces against the request and the committed length.
 fn check_bounds(
     range: &ChunkRange,
     (offset, len): (u32, u32),
@@ -475,7 +481,7 @@ fn check_bounds(
 ) -> Result<()> {
     if chunk_len < range.chunk_len {
         let text = format!(
-            "it has {chunk_len} bytes of the chunk, {} were committed",
+            "the replica has {chunk_len} bytes, but {} were committed",
             range.chunk_len
         );
         return Err(Error::new(Code::ChunkMissing, text));
@@ -483,7 +489,7 @@ fn check_bounds(
     let aligned = (start as usize).is_multiple_of(BLOCK_LEN);
     if !aligned || start > offset || u64::from(end) < u64::from(offset) + u64::from(len) {
         return Err(Error::malformed(format!(
-            "bytes {start} to {end} came, not {len} from {offset}"
+            "received bytes {start} to {end}, expected {len} bytes at offset {offset}"
         )));
     }
     Ok(())

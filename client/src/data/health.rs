@@ -1,32 +1,32 @@
-//! What this client has seen of disks and servers lately: whom to avoid, who is fast.
+//! Tracks recent failures and latencies of disks and dataservers, to choose which to avoid and which to prefer.
 
 use quarry_common::ids::{DiskId, ServerId};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// A disk that failed once is avoided this long, then twice as long each time.
+/// How long a disk is avoided after its first failure. Each further failure doubles it.
 const AVOID_FIRST: Duration = Duration::from_millis(500);
 
-/// No disk is avoided longer than this after one more failure.
+/// The longest time that a disk is avoided after a failure.
 const AVOID_LONGEST: Duration = Duration::from_secs(15);
 
-/// A full disk is asked again after this long.
+/// How long a disk counts as full after it reported so.
 const FULL_FOR: Duration = Duration::from_secs(20);
 
-/// A server that does not answer is reported again after this long at the earliest.
+/// Minimum interval between reports of the same unresponsive dataserver.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-/// Answers over which the 95th percentile is taken.
+/// Number of latency samples from which the 95th percentile is taken.
 const SAMPLES: usize = 128;
 
-/// A slow answer is never suspected sooner than this.
-const SUSPECT_AFTER_LEAST: Duration = Duration::from_millis(100);
+/// Minimum delay before a hedged read.
+const HEDGE_AFTER_MIN: Duration = Duration::from_millis(100);
 
-/// Nor later than this.
-const SUSPECT_AFTER_MOST: Duration = Duration::from_secs(2);
+/// Maximum delay before a hedged read.
+const HEDGE_AFTER_MAX: Duration = Duration::from_secs(2);
 
-/// What was seen, bounded by the number of disks of the cluster.
+/// Recent observations. Their size is bounded by the number of disks in the cluster.
 #[derive(Debug, Default)]
 pub struct Health {
     state: Mutex<State>,
@@ -39,7 +39,7 @@ struct State {
     reported_at: HashMap<ServerId, Instant>,
     answers: VecDeque<Duration>,
     since_computed: usize,
-    suspect_after: Option<Duration>,
+    hedge_after: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -49,19 +49,19 @@ struct Disk {
     full_until: Option<Instant>,
 }
 
-/// Failures in a row.
+/// Consecutive failures of a disk.
 #[derive(Debug, Default)]
 struct Failures {
     count: u32,
     avoid_until: Option<Instant>,
 }
 
-/// What a disk was asked to do.
+/// The kind of operation that a disk performed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoKind {
-    /// To give bytes.
+    /// A chunk read.
     Read,
-    /// To take them.
+    /// A chunk write.
     Write,
 }
 
@@ -76,10 +76,10 @@ impl Disk {
 
 impl Health {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics with this lock")
+        self.state.lock().expect("no holder of this lock panics")
     }
 
-    /// A disk did not do its part.
+    /// Records that an operation on a disk failed.
     pub fn handle_failure(&self, disk: DiskId, kind: IoKind, now: Instant) {
         let mut state = self.state();
         let failures = state.disks.entry(disk).or_default().failures(kind);
@@ -88,7 +88,7 @@ impl Health {
         failures.avoid_until = Some(now + pause.min(AVOID_LONGEST));
     }
 
-    /// A server did not answer. Whether that is to be reported: not when it just was.
+    /// Records that a server did not reply, and returns whether to report it. Reports are rate-limited.
     pub fn handle_silence(&self, server: ServerId, now: Instant) -> bool {
         let mut state = self.state();
         let before = state.reported_at.get(&server);
@@ -99,12 +99,12 @@ impl Health {
         due
     }
 
-    /// A disk said that it is full.
+    /// Records that a disk reported being full.
     pub fn handle_full(&self, disk: DiskId, now: Instant) {
         self.state().disks.entry(disk).or_default().full_until = Some(now + FULL_FOR);
     }
 
-    /// A disk did its part. One that can be read may still be full, or fail whenever it is written to.
+    /// Records that an operation succeeded. A readable disk may still be full or fail writes.
     pub fn handle_success(&self, disk: DiskId, kind: IoKind) {
         let mut state = self.state();
         match (kind, state.disks.get_mut(&disk)) {
@@ -114,7 +114,7 @@ impl Health {
         }
     }
 
-    /// Whether it failed lately.
+    /// Returns whether the disk failed recently.
     pub fn is_avoided(&self, disk: DiskId, now: Instant) -> bool {
         let state = self.state();
         let failed = |failures: &Failures| failures.avoid_until.is_some_and(|until| until > now);
@@ -122,14 +122,14 @@ impl Health {
         disk.is_some_and(|disk| failed(&disk.reads) || failed(&disk.writes))
     }
 
-    /// Whether it said lately that it is full.
+    /// Returns whether the disk recently reported being full.
     pub fn is_full(&self, disk: DiskId, now: Instant) -> bool {
         let state = self.state();
         let until = state.disks.get(&disk).and_then(|disk| disk.full_until);
         until.is_some_and(|until| until > now)
     }
 
-    /// A server answered a read after `took`.
+    /// Records the latency of a read.
     pub fn handle_answer(&self, server: ServerId, took: Duration) {
         let mut state = self.state();
         let mean = state.servers.entry(server).or_insert(took);
@@ -144,18 +144,16 @@ impl Health {
             let mut sorted: Vec<Duration> = state.answers.iter().copied().collect();
             sorted.sort_unstable();
             let p95 = sorted[(sorted.len() * 95 / 100).min(sorted.len() - 1)];
-            state.suspect_after = Some((p95 * 2).clamp(SUSPECT_AFTER_LEAST, SUSPECT_AFTER_MOST));
+            state.hedge_after = Some((p95 * 2).clamp(HEDGE_AFTER_MIN, HEDGE_AFTER_MAX));
         }
     }
 
-    /// After how long an answer is so late that another replica is asked as well.
-    pub fn suspect_after(&self) -> Duration {
-        self.state()
-            .suspect_after
-            .unwrap_or(SUSPECT_AFTER_LEAST * 5)
+    /// Returns the delay after which to send a hedged read.
+    pub fn hedge_after(&self) -> Duration {
+        self.state().hedge_after.unwrap_or(HEDGE_AFTER_MIN * 5)
     }
 
-    /// How long this server takes to answer, as far as is known.
+    /// Returns the server's typical read latency, if known.
     pub fn usual(&self, server: ServerId) -> Option<Duration> {
         self.state().servers.get(&server).copied()
     }
@@ -208,10 +206,10 @@ mod tests {
         for _ in 0..SAMPLES {
             health.handle_answer(ServerId(1), Duration::from_millis(300));
         }
-        assert_eq!(health.suspect_after(), Duration::from_millis(600));
+        assert_eq!(health.hedge_after(), Duration::from_millis(600));
         for _ in 0..SAMPLES {
             health.handle_answer(ServerId(1), Duration::from_micros(300));
         }
-        assert_eq!(health.suspect_after(), SUSPECT_AFTER_LEAST);
+        assert_eq!(health.hedge_after(), HEDGE_AFTER_MIN);
     }
 }

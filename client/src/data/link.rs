@@ -1,4 +1,5 @@
-//! The way to the dataservers: map, chunk ids, health, and where a chunk goes.
+//! The state that chunk readers and writers share (transport, cluster map and disk health), and the placement of new
+//! chunks.
 
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
@@ -17,24 +18,24 @@ use quarry_common::wire::meta::MetaBody;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// A report that takes longer is of no more use.
+/// Timeout for reporting an unresponsive dataserver. A later report is useless.
 const REPORT_WITHIN: Duration = Duration::from_secs(2);
 
-/// So many full disks are named.
+/// Maximum number of full disks listed in a message.
 const FULL_NAMED: usize = 8;
 
 /// Settings of the data plane.
 #[derive(Clone, Debug)]
 pub struct DataOptions {
-    /// How long a transfer may make no progress at all.
+    /// How long a transfer may make no progress.
     pub deadline: Duration,
-    /// The pool of new chunks; the first of the map if left out.
+    /// The pool for new chunks. Defaults to the first pool in the map.
     pub pool: Option<PoolId>,
     /// The failure domain of this machine.
     pub host: Option<String>,
-    /// Whether chunks on this host are read past the network.
+    /// Whether to read chunks on this host directly from their files.
     pub same_host_reads: bool,
-    /// Where what was read is kept on a disk.
+    /// The local disk cache, if any.
     pub disk_cache: Option<Arc<DiskCache>>,
 }
 
@@ -56,20 +57,20 @@ pub struct DataLink {
 
 /// A chunk id and the head of the pipeline to write it to.
 pub struct Target {
-    /// The chunk.
+    /// The chunk to write.
     pub chunk: OpenChunk,
-    /// The server of the head.
+    /// The dataserver at the head of the pipeline.
     pub head: Peer,
-    /// Its disk.
+    /// The disk at the head of the pipeline.
     pub disk: DiskId,
     /// All disks of the pipeline.
     pub members: Vec<DiskId>,
-    /// The epoch of the group's row.
+    /// The epoch of the placement group's membership.
     pub pg_epoch: Epoch,
 }
 
 impl Target {
-    /// The chunk as the head wants it named.
+    /// Returns the target in its wire form.
     pub fn wire(&self) -> WriteTarget {
         WriteTarget {
             disk: self.disk,
@@ -83,7 +84,7 @@ impl Target {
 }
 
 impl DataLink {
-    /// A way to the dataservers of the map.
+    /// Creates a link to the dataservers in the cluster map.
     pub fn new(
         transport: Arc<dyn Transport>,
         meta: Arc<MetaLink>,
@@ -110,15 +111,15 @@ impl DataLink {
         }
     }
 
-    /// All members of a pipeline did their part.
+    /// Records a successful write on all members of a pipeline.
     pub(crate) fn handle_written(&self, target: &Target) {
         for disk in &target.members {
             self.health.handle_success(*disk, IoKind::Write);
         }
     }
 
-    /// A disk did not do its part: it is avoided, and if its server did not answer, the metaserver is told so, which asks it
-    /// and finds others for its groups sooner than its silence would make it.
+    /// Records a failure, so that the disk is avoided. An unresponsive server is also reported to the leader, which
+    /// probes it and replaces it sooner than missed heartbeats would.
     pub(crate) fn handle_failure(&self, disk: DiskId, kind: IoKind, error: &Error) {
         let now = Instant::now();
         self.health.handle_failure(disk, kind, now);
@@ -134,23 +135,23 @@ impl DataLink {
             tokio::spawn(async move {
                 let body = MetaBody::Suspect(peer.server);
                 if let Err(error) = meta.call(None, body, now + REPORT_WITHIN).await {
-                    tracing::debug!(%error, "a dataserver that does not answer was not reported");
+                    tracing::debug!(%error, "cannot report an unresponsive dataserver");
                 }
             });
         }
     }
 
-    /// Fetches the map after a server said that ours is old, or a member failed. A failure is not
-    /// one of the transfer: it goes on with the map there is.
+    /// Refreshes the cluster map after a server reported it outdated or a member failed. If that fails, the transfer
+    /// continues with the cached map.
     pub async fn refresh(&self) {
         let deadline = Instant::now() + Duration::from_secs(5);
         if let Err(error) = self.map.fetch(&self.meta, None, deadline).await {
-            tracing::debug!(%error, "the cluster map could not be fetched");
+            tracing::debug!(%error, "cannot fetch the cluster map");
         }
     }
 
-    /// How little an id suits: 0 is good. Full members weigh more than failing ones: a write to
-    /// a full one can not succeed.
+    /// Returns the placement penalty of a chunk ID; 0 is best. Full members weigh more than failing ones, because a
+    /// write to a full disk cannot succeed.
     fn score(&self, map: &ClusterMap, pool: PoolId, chunk: ChunkId, small: bool) -> u32 {
         let now = Instant::now();
         let Ok((_, row)) = map.locate(pool, chunk) else {
@@ -183,10 +184,10 @@ impl DataLink {
         score
     }
 
-    /// Takes a chunk id whose members seem fit, and says where to write it.
+    /// Takes a chunk ID whose placement group looks healthy, and returns where to write it.
     ///
     /// # Errors
-    /// `TooFewDisks` when the group of every id in sight has too few members.
+    /// `TooFewDisks` if the groups of all candidate IDs have too few members.
     pub async fn target(&self, small: bool, deadline: Instant) -> Result<Target> {
         let map = self.map.get();
         let first = || map.topology.pools.keys().next().copied();
@@ -200,8 +201,8 @@ impl DataLink {
         let min_members = map.pool(pool)?.redundancy.min_members();
         if row.present() < min_members {
             let text = format!(
-                "placement group {pool}.{pg} has {} of at least {min_members} disks: \
-                 start the dataservers that are down (quarry status shows them)",
+                "placement group {pool}.{pg} has {} of the required {min_members} disks: start the dataservers \
+                 that are down ('quarry status' lists them)",
                 row.present()
             );
             return Err(Error::new(Code::TooFewDisks, text));
@@ -217,7 +218,7 @@ impl DataLink {
         })
     }
 
-    /// Whether every placement group of a pool has a disk that said lately that it is full.
+    /// Returns whether every placement group of a pool has a disk that recently reported being full.
     pub fn all_full(&self, pool: PoolId) -> bool {
         let now = Instant::now();
         let map = self.map.get();
@@ -228,7 +229,7 @@ impl DataLink {
         placed.all(|row| row.chain().any(|disk| self.health.is_full(disk, now)))
     }
 
-    /// The disks that said lately that they are full, for people.
+    /// Lists the disks that recently reported being full, for a message.
     pub fn full_disks(&self) -> String {
         let (map, now) = (self.map.get(), Instant::now());
         let disks = map.topology.disks.keys();
@@ -241,10 +242,10 @@ impl DataLink {
     }
 }
 
-/// The server of a disk.
+/// Returns the dataserver that owns a disk.
 ///
 /// # Errors
-/// `OldMap` if this map has no such disk.
+/// `OldMap` if the disk is not in this map.
 pub fn peer_of(map: &ClusterMap, disk: DiskId) -> Result<Peer> {
     let (found, server) = map.disk(disk)?;
     Ok(Peer {

@@ -1,8 +1,8 @@
-//! Reading past the network: a dataserver on this host hands out the files of its chunks, and they
-//! are read and checked here (DESIGN §4.3).
+//! Short-circuit reads: a dataserver on this host passes the client the files of its chunks, which the client reads and
+//! verifies itself.
 //!
-//! A replica that can not be read so is read over the network; nothing fails that would not fail
-//! there. Only a wrong checksum counts against it, as it does on the network.
+//! If that is not possible, the replica is read over the network, so this path adds no failures. Only a checksum
+//! mismatch counts against a replica, as it does on the network.
 
 use crate::data::chunk_range::ChunkRange;
 use crate::transport::{Peer, Transport};
@@ -26,19 +26,19 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
 
-/// A server whose file could not be had or read is read over the network for this long.
+/// After a failure to obtain or read a file, its server is read over the network for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
-/// How often files that were kept long enough are closed.
+/// Interval at which expired files are closed.
 const SWEEP_EVERY: Duration = Duration::from_secs(10);
 
-/// Bytes are checked this many at a time, while they are in the processor's cache.
+/// Bytes read and verified at a time, so that they are still in the CPU cache.
 const STEP_LEN: usize = 4 * BLOCK_LEN;
 
 /// A replica on this host.
 type Replica = (DiskId, PoolId, ChunkId);
 
-/// The files that this client has open, and where it gets them.
+/// The cache of open chunk files.
 pub struct SameHost {
     enabled: bool,
     kept: Mutex<Kept>,
@@ -48,10 +48,10 @@ pub struct SameHost {
 
 #[derive(Default)]
 struct Kept {
-    /// The one used last is first.
+    /// Most recently used first.
     files: VecDeque<KeptFile>,
     paused: HashMap<ServerId, Instant>,
-    /// Whether an address of a server is this host's.
+    /// Whether each server address belongs to this host.
     here: HashMap<String, bool>,
 }
 
@@ -61,7 +61,7 @@ struct KeptFile {
     file: Place,
 }
 
-/// Empty while the file is being fetched: all who want it wait for the same outcome.
+/// Empty while the file is being obtained. Concurrent readers wait for the same result.
 type Place = Arc<OnceCell<Result<Arc<ChunkFile>>>>;
 
 /// The file of a chunk, open for reading.
@@ -73,7 +73,7 @@ pub struct ChunkFile {
 }
 
 impl SameHost {
-    /// Without files; with `enabled` false for ever. Needs a tokio runtime.
+    /// Creates an empty cache, which stays empty unless `enabled`. Requires a Tokio runtime.
     pub fn new(enabled: bool) -> Arc<SameHost> {
         let same_host = Arc::new(SameHost {
             enabled,
@@ -95,15 +95,15 @@ impl SameHost {
     }
 
     fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().expect("nobody panics with this lock")
+        self.kept.lock().expect("no holder of this lock panics")
     }
 
-    /// Bytes that were read so.
+    /// Returns the number of bytes read through this path.
     pub fn read_len(&self) -> u64 {
         self.read_len.load(Ordering::Relaxed)
     }
 
-    /// Whether a server is on the host that is named `host`: its label says so, or its address.
+    /// Returns whether a server runs on `host`, judging by its host label or its address.
     pub fn is_here(&self, server: &Server, host: &str) -> bool {
         if server.host == host {
             return true;
@@ -117,7 +117,7 @@ impl SameHost {
         here
     }
 
-    /// Closes what was kept long enough.
+    /// Closes expired files.
     fn sweep(&self, now: Instant) {
         let mut kept = self.kept();
         kept.files.retain(|kept| kept.until > now);
@@ -131,7 +131,7 @@ impl SameHost {
         kept.paused.get(&server).is_some_and(|until| *until > now)
     }
 
-    /// Its server is read over the network for a while, and the file is closed.
+    /// Closes a file, and reads its server over the network for a while.
     fn pause(&self, server: ServerId, replica: Replica, now: Instant) {
         self.kept().paused.insert(server, now + PAUSE);
         self.forget(replica);
@@ -141,7 +141,7 @@ impl SameHost {
         self.kept().files.retain(|kept| kept.replica != replica);
     }
 
-    /// The place of a file, which is made if `fetch` says so.
+    /// Returns the slot of a file, creating it if `fetch` is set.
     fn place(&self, replica: Replica, fetch: bool, now: Instant) -> Option<Place> {
         let mut kept = self.kept();
         let found = kept.files.iter().position(|kept| kept.replica == replica);
@@ -159,17 +159,17 @@ impl SameHost {
         Some(file)
     }
 
-    /// The file of a replica, if it can be had. Fetched for large reads only: a small one takes no
-    /// longer over the network than the fetching.
+    /// Returns the file of a replica, if available. It is only obtained for large reads, because a small read over the
+    /// network takes no longer than obtaining the file.
     ///
     /// # Errors
-    /// Those that the replica would give over the network as well: it is bad.
+    /// Only those that mean that the replica is bad, which a network read would return too.
     pub async fn file(
         &self,
         transport: &dyn Transport,
         range: &ChunkRange,
         (disk, peer): (DiskId, &Peer),
-        (small, patience): (bool, Duration),
+        (small, stall_timeout): (bool, Duration),
     ) -> Result<Option<Arc<ChunkFile>>> {
         let now = Instant::now();
         let has_file = range.chunk_len as usize > SMALL_CHUNK_LEN_MAX;
@@ -181,10 +181,10 @@ impl SameHost {
             return Ok(None);
         };
         let fetching = || async {
-            let fetched = fetch(transport, range, replica, peer, patience).await;
+            let fetched = fetch(transport, range, replica, peer, stall_timeout).await;
             match &fetched {
                 Ok(_) => {}
-                // The replica is bad, not the way to it.
+                // The replica itself is bad.
                 Err(error) if error.kind() == Kind::Corrupt => self.forget(replica),
                 Err(_) => self.pause(peer.server, replica, now),
             }
@@ -192,23 +192,22 @@ impl SameHost {
         };
         match place.get_or_init(fetching).await {
             Ok(file) if file.covers(range) => Ok(Some(file.clone())),
-            // The network's answer says what is wrong.
+            // The network read will report the cause.
             Ok(_) => Ok(None),
             Err(error) if error.kind() == Kind::Corrupt => Err(error.clone()),
             Err(error) => {
-                tracing::debug!(%error, %disk, chunk = %range.chunk, "a chunk is read over the network");
+                tracing::debug!(%error, %disk, chunk = %range.chunk, "falling back to a network read");
                 Ok(None)
             }
         }
     }
 
-    /// Reads bytes `from` to `to` of a chunk, checked, from its file; what was good before a fault
-    /// is returned with it.
+    /// Reads and verifies bytes `from` to `to` of a chunk file. On failure, also returns the data verified so far.
     pub async fn read(
         &self,
         file: Arc<ChunkFile>,
         (from, to): (u32, u32),
-        patience: Duration,
+        stall_timeout: Duration,
     ) -> (Vec<Bytes>, Result<()>) {
         let (server, replica) = (file.server, file.replica);
         let buffers = self.buffers.clone();
@@ -217,14 +216,14 @@ impl SameHost {
             let done = file.read(&buffers, (from, to), &mut pieces);
             (pieces, done)
         });
-        let (pieces, done) = match tokio::time::timeout(patience, reading).await {
+        let (pieces, done) = match tokio::time::timeout(stall_timeout, reading).await {
             Ok(Ok(read)) => read,
             Ok(Err(error)) => {
-                let error = Error::bug("the reading of a file was lost").with_source(error);
+                let error = Error::bug("the task reading a chunk file failed").with_source(error);
                 (Vec::new(), Err(error))
             }
             Err(_) => {
-                let error = Error::new(Code::Disconnected, "the disk did not answer in time");
+                let error = Error::new(Code::Disconnected, "timed out reading the disk");
                 (Vec::new(), Err(error))
             }
         };
@@ -237,10 +236,10 @@ impl SameHost {
     }
 }
 
-/// Whether a server at `host:port` is on this host.
+/// Returns whether `host:port` is an address of this host.
 fn is_own_address(address: &str) -> bool {
     if let Ok(address) = address.parse::<SocketAddr>() {
-        // A socket can be bound to the addresses of this host alone.
+        // A socket can only be bound to a local address.
         return UdpSocket::bind((address.ip(), 0)).is_ok();
     }
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
@@ -249,16 +248,19 @@ fn is_own_address(address: &str) -> bool {
 }
 
 fn no_file(why: &str) -> Error {
-    Error::new(Code::Unreachable, format!("no file was had: {why}"))
+    Error::new(
+        Code::Unreachable,
+        format!("cannot obtain the chunk file: {why}"),
+    )
 }
 
-/// Gets a ticket and redeems it.
+/// Requests a ticket from the dataserver, and redeems it for the file.
 async fn fetch(
     transport: &dyn Transport,
     range: &ChunkRange,
     replica: Replica,
     peer: &Peer,
-    patience: Duration,
+    stall_timeout: Duration,
 ) -> Result<Arc<ChunkFile>> {
     let (disk, pool, chunk) = replica;
     let request = DataRequest::FileTicket {
@@ -267,15 +269,15 @@ async fn fetch(
         chunk,
         capability: (*range.capability).clone(),
     };
-    let ticket = match transport.data(peer, &request, patience).await? {
+    let ticket = match transport.data(peer, &request, stall_timeout).await? {
         DataReply::FileTicket(Some(ticket)) => ticket,
-        DataReply::FileTicket(None) => return Err(no_file("its dataserver gives none now")),
-        _ => return Err(Error::malformed("a dataserver answered something else")),
+        DataReply::FileTicket(None) => return Err(no_file("the dataserver issued no ticket")),
+        _ => return Err(Error::malformed("unexpected reply from a dataserver")),
     };
     ticket.check()?;
-    // A replica may be whole in itself and not be the chunk.
+    // A replica can be internally consistent but have the wrong contents.
     if ticket.len == range.chunk_len && ticket.crc != range.chunk_crc {
-        let text = "its bytes are not those that were committed";
+        let text = "the replica does not match the committed checksum";
         return Err(Error::new(Code::ChecksumMismatch, text));
     }
     let file = transport.redeem(&ticket).await?;
@@ -288,13 +290,13 @@ async fn fetch(
 }
 
 impl ChunkFile {
-    /// Whether it has what was committed, and the range.
+    /// Returns whether the file contains the committed data and the range.
     fn covers(&self, range: &ChunkRange) -> bool {
         let end = u64::from(range.offset) + u64::from(range.len);
         self.ticket.len >= range.chunk_len && end <= u64::from(self.ticket.len)
     }
 
-    /// Reads whole blocks, checks them, and keeps what was wanted of them. Blocks.
+    /// Reads and verifies whole blocks, and keeps the requested part. Blocks the thread.
     fn read(
         &self,
         buffers: &Arc<ReadBuffers>,
@@ -306,7 +308,7 @@ impl ChunkFile {
             let len = (self.ticket.len - at).min(FRAME_LEN_MAX as u32);
             let len = len.min((to - at).next_multiple_of(BLOCK_LEN as u32));
             let bytes = if len <= SMALL_READ_LEN_MAX {
-                // Whoever keeps a few bytes keeps no buffer of a frame.
+                // Allocate only what is needed, so that a short result does not pin a frame-sized buffer.
                 let mut bytes = vec![0; len as usize];
                 self.fill(at, &mut bytes)?;
                 Bytes::from(bytes)
@@ -329,12 +331,12 @@ impl ChunkFile {
         for step in bytes.chunks_mut(STEP_LEN) {
             self.read_exact((block * BLOCK_LEN) as u32, step)
                 .map_err(|error| {
-                    let text = format!("its file can not be read: {error}");
+                    let text = format!("cannot read the chunk file: {error}");
                     Error::new(Code::ChecksumMismatch, text)
                 })?;
             for bytes in step.chunks(BLOCK_LEN) {
                 if self.ticket.crcs.get(block) != Some(&Crc::of(bytes)) {
-                    let text = format!("block {block} of its file does not match its checksum");
+                    let text = format!("checksum mismatch in block {block} of the chunk file");
                     return Err(Error::new(Code::ChecksumMismatch, text));
                 }
                 block += 1;

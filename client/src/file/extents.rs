@@ -1,4 +1,4 @@
-//! Where the bytes of a file are, asked of the metaserver a window at a time.
+//! The extents of a file, fetched from the leader one window at a time.
 
 use crate::context::RequestContext;
 use crate::data::chunk_range::ChunkRange;
@@ -12,30 +12,31 @@ use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, Read, ReadRepl
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Extents are asked for this far ahead of a read: sixteen chunks.
+/// How far ahead of a read extents are fetched: sixteen chunks.
 const AHEAD: u64 = 1 << 30;
 
-/// What is known is asked again after this long, since others may write to the file.
+/// How long a window is used without an invalidation stream, since other clients may write to the file.
 pub const TTL: Duration = Duration::from_secs(2);
 
-/// The same where the metaserver would tell of that: chunks may be merged, and the old ones are deleted after a while.
+/// How long a window is used with an invalidation stream. It must still expire, because extent merging replaces chunks
+/// and the old ones are deleted after a grace period.
 const TTL_WITH_INVALIDATIONS: Duration = Duration::from_secs(60);
 
 const _: () = assert!(TTL_WITH_INVALIDATIONS.as_secs() * 2 < DOOM_GRACE.as_secs());
 
-/// Bytes of a file that are read in one go.
+/// A contiguous part of a file with a single source.
 #[derive(Clone, Debug)]
 pub enum Segment {
     /// Zeros that take no space.
     Hole(u64),
-    /// Bytes that stand in the metadata.
+    /// Data stored in the metadata.
     Inline(Bytes),
     /// Bytes of a chunk.
     Chunk(ChunkRange),
 }
 
 impl Segment {
-    /// Bytes of the file that it stands for.
+    /// Returns the segment's length in the file.
     pub fn span(&self) -> u64 {
         match self {
             Segment::Hole(len) => *len,
@@ -60,15 +61,15 @@ pub struct Window {
 }
 
 impl Window {
-    /// Asks for the extents from an offset on.
+    /// Fetches the extents starting at `offset`.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as any read request.
     pub async fn fetch(context: &RequestContext, inode: InodeId, offset: u64) -> Result<Window> {
         Window::fetch_to(context, inode, offset, offset.saturating_add(AHEAD)).await
     }
 
-    /// As [`Window::fetch`], up to `to` or to where one answer has no room for more.
+    /// Like [`Window::fetch`], up to `to` or as far as fits in one reply.
     pub async fn fetch_to(
         context: &RequestContext,
         inode: InodeId,
@@ -110,7 +111,7 @@ impl Window {
         }
     }
 
-    /// Whether it can answer for an offset of its inode now.
+    /// Returns whether the window is still valid and contains `offset`.
     pub fn covers(&self, context: &RequestContext, inode: InodeId, offset: u64) -> bool {
         let ttl = || match context
             .shared
@@ -125,7 +126,7 @@ impl Window {
         offset >= self.from && offset < self.to && self.fetched_at.elapsed() < ttl()
     }
 
-    /// Whether others would have told if they had changed the contents since it was asked for.
+    /// Returns whether the invalidation stream guarantees that the file has not changed since the window was fetched.
     pub fn is_unchanged(&self, context: &RequestContext, inode: InodeId) -> bool {
         context
             .shared
@@ -135,8 +136,7 @@ impl Window {
             == Some(true)
     }
 
-    /// What stands at `offset`, at most `len` bytes of it; `None` at the end of the file and
-    /// of the window.
+    /// Returns the segment at `offset`, at most `len` bytes long, or `None` at the end of the file or window.
     pub fn at(&self, offset: u64, len: u64) -> Option<Segment> {
         let end = offset.saturating_add(len).min(self.size).min(self.to);
         if offset >= end {
@@ -161,7 +161,7 @@ impl Window {
                 let all = Bytes::copy_from_slice(bytes);
                 let end = (inside + len).min(all.len() as u64);
                 if inside >= end {
-                    // The metaserver's lengths disagree: zeros, as a short inline extent reads.
+                    // The inline data is shorter than its extent: the rest reads as zeros.
                     return Some(Segment::Hole(len));
                 }
                 Segment::Inline(all.slice(inside as usize..end as usize))
@@ -174,7 +174,7 @@ impl Window {
                 chunk_crc,
                 capability,
             } => {
-                // Lengths come from the network: a chunk's are bounded before they are cast.
+                // These lengths come from the network, so bound them before casting.
                 let most = u64::from(u32::MAX - chunk_offset.0);
                 let inside = inside.min(most);
                 Segment::Chunk(ChunkRange {

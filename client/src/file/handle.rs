@@ -1,7 +1,7 @@
-//! An open file of a program's own.
+//! [`File`], a file handle for application code.
 //!
-//! What was written becomes visible to others with `sync`, `close`, or soon after it was written. A read through the same
-//! handle sees what it wrote.
+//! Writes become visible to other clients on `sync` or `close`, or shortly after they are made. Reads through the same
+//! handle see them at once.
 
 use super::shared::SharedFile;
 use bytes::Bytes;
@@ -14,20 +14,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// How a file is opened.
+/// Options for [`Client::open`](crate::Client::open). The default opens an existing file for reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// For reading.
+    /// Allow reading.
     pub read: bool,
-    /// For writing.
+    /// Allow writing.
     pub write: bool,
-    /// Made if it does not exist.
+    /// Create the file if it does not exist.
     pub create: bool,
-    /// Made; it must not exist.
+    /// Create the file, and fail if it exists.
     pub create_new: bool,
-    /// Every write goes to the end, wherever that is by then.
+    /// Make every stream write an atomic append at the current end of the file.
     pub append: bool,
-    /// Emptied.
+    /// Truncate the file to length 0 when it is opened for writing.
     pub truncate: bool,
     /// Permission bits of a new file.
     pub mode: NewMode,
@@ -48,12 +48,12 @@ impl Default for OpenOptions {
 }
 
 impl OpenOptions {
-    /// An existing file, for reading.
+    /// Returns options that open an existing file for reading.
     pub fn reading() -> OpenOptions {
         OpenOptions::default()
     }
 
-    /// A new or emptied file, for reading and writing.
+    /// Returns options that create or truncate a file, and open it for reading and writing.
     pub fn writing() -> OpenOptions {
         OpenOptions {
             write: true,
@@ -68,20 +68,23 @@ impl OpenOptions {
     }
 }
 
-/// An open file. Dropping it without [`File::close`] loses what was not synced.
+/// An open file. It implements Tokio's `AsyncRead`, `AsyncWrite` and `AsyncSeek`.
+///
+/// Writes are buffered. Call [`File::sync`] or [`File::close`] to make them durable and to learn of failures; a file
+/// that is merely dropped may lose its unsynced writes.
 pub struct File {
-    /// Missing only while a task of a stream has it.
+    /// `None` only while a stream operation owns it.
     open: Option<Box<Open>>,
     pub(super) position: u64,
     pub(super) seeking: Option<SeekFrom>,
-    /// What the stream has read ahead, and from where.
+    /// The offset and data that the stream has read ahead.
     pub(super) ahead: (u64, Bytes),
     pub(super) work: Option<Work>,
 }
 
 pub(super) type Work = Pin<Box<dyn Future<Output = (Box<Open>, Result<Done>)> + Send>>;
 
-/// What a task of a stream did.
+/// The result of a stream operation.
 pub(super) enum Done {
     Read(u64, Bytes),
     Wrote(u64),
@@ -102,8 +105,8 @@ impl Open {
         if right {
             return Ok(());
         }
-        // EBADF in POSIX, which has no code of its own here.
-        let text = format!("{}: was not opened for {doing}", self.name);
+        // POSIX has EBADF for this, which has no equivalent error code.
+        let text = format!("{}: not open for {doing}", self.name);
         Err(Error::new(Code::Invalid, text))
     }
 
@@ -116,13 +119,13 @@ impl Open {
         })
     }
 
-    /// Whether so many bytes may be taken at all.
+    /// Checks that the file is writable and that the write fits the maximum file size.
     fn check_write(&self, offset: u64, len: usize) -> Result<()> {
         self.may(self.options.writes(), "writing")?;
         self.file.check_len(offset, len)
     }
 
-    /// Whether nothing was lost so far.
+    /// Fails if an earlier write was lost.
     fn check_failed(&self) -> Result<()> {
         match &self.failed {
             Some(error) => Err(error.clone()),
@@ -137,7 +140,7 @@ impl Open {
         self.keep(written)
     }
 
-    /// Remembers a failure: bytes that were taken are lost with it.
+    /// Records a failure that lost accepted data.
     pub(super) fn keep<T>(&mut self, result: Result<T>) -> Result<T> {
         result.map_err(|error| self.failed.get_or_insert(error).clone())
     }
@@ -185,16 +188,16 @@ impl File {
         }
     }
 
-    /// Waits for what a stream has begun.
+    /// Waits for any pending stream operation.
     async fn ready(&mut self) -> Result<&mut Open> {
         std::future::poll_fn(|context| self.poll_idle(context)).await;
         match &mut self.open {
             Some(open) => Ok(open),
-            None => Err(Error::bug("an open file was lost")),
+            None => Err(Error::bug("the state of an open file is missing")),
         }
     }
 
-    /// The inode.
+    /// Returns the file's inode.
     ///
     /// # Errors
     /// None in practice.
@@ -202,7 +205,7 @@ impl File {
         Ok(self.ready().await?.file.inode())
     }
 
-    /// The file as all who have it open in this client share it: it is locked there.
+    /// Returns the underlying [`SharedFile`], which provides locking.
     ///
     /// # Errors
     /// None in practice.
@@ -210,15 +213,15 @@ impl File {
         Ok(self.ready().await?.file.clone())
     }
 
-    /// Reads at an offset; fewer bytes than asked for only at the end of the file.
+    /// Reads up to `len` bytes at `offset`. The result is shorter only at the end of the file.
     ///
     /// # Errors
-    /// `Io` when no replica can be read, naming the file; never wrong bytes.
+    /// `Io`, naming the file, if no replica is readable. Corrupt data is never returned.
     pub async fn read_at(&mut self, offset: u64, len: usize) -> Result<Bytes> {
         self.ready().await?.read_at(offset, len).await
     }
 
-    /// Writes at an offset. Durable and visible to others after [`File::sync`].
+    /// Writes at `offset`. The data is durable and visible to other clients after [`File::sync`].
     ///
     /// # Errors
     /// The first failure of this or an earlier write.
@@ -227,17 +230,17 @@ impl File {
         self.ready().await?.write_at(offset, bytes).await
     }
 
-    /// Adds bytes, at most 64 MiB, at the end of the file, wherever that is by then, whole and exactly
-    /// once; returns where they went. Durable and visible when this returns.
+    /// Appends up to 64 MiB at the current end of the file, atomically and exactly once, and returns the offset of the
+    /// data. The data is durable and visible to other clients when this returns.
     ///
     /// # Errors
-    /// `TooBig`; `UnknownOutcome` if the session was lost before the answer.
+    /// `TooBig`; `UnknownOutcome` if the session was lost before the reply arrived.
     pub async fn append(&mut self, bytes: Bytes) -> Result<u64> {
         self.ahead.1.clear();
         self.ready().await?.append(bytes).await
     }
 
-    /// Makes everything written so far durable and visible to all.
+    /// Makes all earlier writes durable and visible to other clients.
     ///
     /// # Errors
     /// The first failure of any write.
@@ -245,16 +248,16 @@ impl File {
         self.ready().await?.sync().await
     }
 
-    /// Cuts the file, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// `FileTooBig`; the first failure of any write.
+    /// `FileTooBig`, or the first failure of any write.
     pub async fn set_len(&mut self, len: u64) -> Result<()> {
         self.ahead.1.clear();
         self.ready().await?.set_len(len).await
     }
 
-    /// The attributes, with everything written so far.
+    /// Syncs the file and returns its attributes.
     ///
     /// # Errors
     /// The first failure of any write.
@@ -262,34 +265,34 @@ impl File {
         self.ready().await?.stat().await
     }
 
-    /// The length, with everything written so far.
+    /// Syncs the file and returns its length in bytes.
     ///
     /// # Errors
-    /// As [`File::stat`].
+    /// Same as [`File::stat`].
     pub async fn len(&mut self) -> Result<u64> {
         Ok(self.stat().await?.size)
     }
 
-    /// Whether it has no bytes.
+    /// Syncs the file and returns whether its length is 0.
     ///
     /// # Errors
-    /// As [`File::stat`].
+    /// Same as [`File::stat`].
     pub async fn is_empty(&mut self) -> Result<bool> {
         Ok(self.len().await? == 0)
     }
 
-    /// Syncs and closes.
+    /// Syncs and closes the file.
     ///
     /// # Errors
-    /// The first failure of any write: the bytes are not all there.
+    /// The first failure of any write, which means that some data was not stored.
     pub async fn close(mut self) -> Result<()> {
         self.ready().await?.sync().await
     }
 
-    /// Drives what a stream has begun to its end; a failure of a write was kept for `sync`.
+    /// Drives a pending stream operation to completion. A write failure has been recorded for `sync`.
     fn poll_idle(&mut self, context: &mut Context<'_>) -> Poll<()> {
         if self.work.is_some() {
-            // The stream's own call sees the outcome if it still asks; else it has no reader.
+            // The stream call that started the operation is no longer waiting for its result.
             let _outcome = ready!(self.poll_work(context));
         }
         Poll::Ready(())
@@ -297,7 +300,7 @@ impl File {
 
     pub(super) fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<Result<Done>> {
         let Some(work) = &mut self.work else {
-            return Poll::Ready(Err(Error::bug("no work of a file is under way")));
+            return Poll::Ready(Err(Error::bug("no file operation is in progress")));
         };
         let (open, done) = ready!(work.as_mut().poll(context));
         self.work = None;
@@ -305,10 +308,10 @@ impl File {
         Poll::Ready(done)
     }
 
-    /// Whether a stream may write so many bytes at its position; to be asked while no work is under way.
+    /// Checks that a stream may write `len` bytes at its position. Call this only while no operation is pending.
     pub(super) fn check_write(&self, len: usize) -> Result<()> {
         match &self.open {
-            // Where the end is shows only then.
+            // The offset of an append is not known until it is committed.
             Some(open) if open.options.append => open.check_write(0, len),
             Some(open) => open.check_write(self.position, len),
             None => Ok(()),
@@ -320,7 +323,7 @@ impl File {
         F: Future<Output = (Box<Open>, Result<Done>)> + Send + 'static,
     {
         let open = self.open.take();
-        let open = open.ok_or_else(|| Error::bug("a file is used by two streams"))?;
+        let open = open.ok_or_else(|| Error::bug("two stream operations use a file at once"))?;
         self.work = Some(Box::pin(work(open)));
         Ok(())
     }

@@ -1,5 +1,5 @@
-//! Who copies or searches a tree lists a directory and reads its files in that order, one after the other. Of small files the next ones
-//! are fetched meanwhile: else each would wait for an answer of the metaserver and one of a dataserver.
+//! Prefetches small files. Programs that copy or search a tree list a directory and then read its files in that order;
+//! without prefetching, each file would wait for one round trip to the leader and one to a dataserver.
 
 use super::reader::Reader;
 use crate::context::RequestContext;
@@ -12,40 +12,41 @@ use std::time::Duration;
 use tokio::sync::Mutex as Slot;
 use tokio::time::timeout;
 
-/// Files up to this length are fetched. Longer ones keep their readers busy by themselves.
+/// Maximum size of a prefetched file. Larger files benefit from read-ahead instead.
 const SMALL: u64 = 128 << 10;
 
-/// So many are fetched after the first file that is read of a directory, and before they are read at most.
+/// Initial and maximum number of files prefetched ahead of the reader.
 const AHEAD_FIRST: usize = 4;
 const AHEAD_MAX: usize = 32;
 
-/// So many are held, whether they are read or not: 8 MiB at most.
+/// Maximum number of prefetched files kept, read or not: at most 8 MiB.
 const HELD_MAX: usize = 2 * AHEAD_MAX;
 
-/// So many may be left out by who reads in order.
+/// Number of files that a reader may skip and still count as reading in order.
 const SKIPPED_MAX: usize = 8;
 
-/// Directories whose order is remembered, and files of each: half a megabyte.
+/// Limits on remembered directories and files per directory: about 512 KiB.
 const DIRS_MAX: usize = 16;
 const FILES_MAX: usize = 4_096;
 
-/// Who reads a file that is being fetched waits for that no longer, and reads it from another dataserver perhaps.
+/// How long a reader waits for a prefetch in progress before it reads the file itself, possibly from another
+/// dataserver.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The small files of a directory in the order in which they were listed.
 #[derive(Debug, Default)]
 struct ListingOrder {
     files: Vec<InodeId>,
-    /// Those before this one were read or left out.
+    /// Files before this index were read or skipped.
     read: usize,
-    /// Those before this one were asked for.
+    /// Files before this index were requested.
     asked: usize,
-    /// So many are to be asked for before they are read: each file that is read right after the one before it doubles that.
+    /// The prefetch depth. It doubles with each file that is read in order.
     ahead: usize,
 }
 
 impl ListingOrder {
-    /// A file is read from its beginning; returns those that are to be fetched now.
+    /// Records that a file is being read from its start, and returns the files to prefetch.
     fn handle_read(&mut self, file: InodeId) -> &[InodeId] {
         let rest = self.files.get(self.read..).unwrap_or_default();
         let Some(skipped) = rest.iter().take(SKIPPED_MAX).position(|one| *one == file) else {
@@ -61,7 +62,8 @@ impl ListingOrder {
     }
 }
 
-/// A file that is being fetched, or was, with the version of its contents; `None` if it could not be.
+/// The data version and contents of a prefetched file, or `None` if the prefetch failed. Locked while it is in
+/// progress.
 type Fetched = Arc<Slot<Option<(Version, Bytes)>>>;
 
 #[derive(Default)]
@@ -70,16 +72,16 @@ struct State {
     fetched: VecDeque<(InodeId, Fetched)>,
 }
 
-/// What a client fetches before it is read.
+/// The listing orders and prefetched files of a connection.
 #[derive(Default)]
 pub(crate) struct Prefetcher(Mutex<State>);
 
 impl Prefetcher {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("nobody panics with this lock")
+        self.0.lock().expect("no holder of this lock panics")
     }
 
-    /// Somebody lists a directory, perhaps to read what is in it: these come next, or first.
+    /// Records the order of listed entries. `are_first` marks the start of a listing.
     pub fn handle_listed(&self, dir: InodeId, entries: &[DirEntry], are_first: bool) {
         let is_small = |entry: &&DirEntry| {
             let size = entry.attr.as_ref().map_or(0, |attr| attr.size);
@@ -97,7 +99,7 @@ impl Prefetcher {
         order.files.extend(files);
     }
 
-    /// What was fetched of a range of a file, if that is what there is now. Fetches the files that are read next.
+    /// Returns a range of a file if its current version was prefetched, and starts prefetching the following files.
     pub(super) async fn read(
         self: &Arc<Self>,
         context: &RequestContext,
@@ -108,7 +110,7 @@ impl Prefetcher {
         if context.snapshot_view.is_some() || context.act_as.is_some() {
             return None;
         }
-        // Only where it would be told that others have changed it.
+        // Prefetched data is only safe to use while the invalidation stream covers the file.
         let attr = context.shared.meta.cache.attr(inode)?;
         if attr.size > SMALL {
             return None;
@@ -155,7 +157,7 @@ impl Prefetcher {
             tokio::spawn(async move {
                 match reader.read_small(SMALL).await {
                     Ok(found) => *slot = found,
-                    // Who reads it is told.
+                    // The actual read will report the error.
                     Err(error) => tracing::debug!("{error}"),
                 }
             });

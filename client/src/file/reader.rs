@@ -1,4 +1,4 @@
-//! Reading a file: single ranges, and in sequence with read-ahead.
+//! File readers: random access, and sequential access with read-ahead.
 
 use super::extents::{Segment, TTL, Window};
 use super::prefetch::Prefetcher;
@@ -16,24 +16,26 @@ use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::task::AbortOnDropHandle;
 
-/// Read ahead in units of this many bytes, each from one replica.
+/// The unit of read-ahead. Each unit is read from one replica.
 const UNIT_LEN: u64 = 1 << 20;
 
-/// Bytes on their way or waiting at a time: what the socket's buffer holds, since replicas of several
-/// servers send into it at once, and little enough that buffers stay in the processor's cache. (Measured
-/// on two cores: 1.2 GB/s at 1.4 CPU-s/GB, against 0.8 at 1.9 with 4 MiB in a window of 32.)
+/// The read-ahead window. It matches the socket buffer, into which several servers send at once, and is small enough
+/// for buffers to stay in the CPU cache. (Measured on two cores: 1.2 GB/s at 1.4 CPU-s/GB, against 0.8 GB/s at 1.9
+/// CPU-s/GB with 4 MiB units in a 32 MiB window.)
 const WINDOW_LEN: u64 = BUFFER_LEN as u64;
 
-/// A piece that is on its way or waits counts as so many bytes at least: a log of short records has as many of them.
+/// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
 
-/// A file that is open and not read holds on to where its bytes are, if it has no more extents.
+/// An idle open file keeps its extent window only if it has at most this many extents.
 const KEPT_EXTENTS: usize = 64;
 
 /// Zeros for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// One file being read. It is announced as open, so that it can be read to its end though it is removed meanwhile.
+/// A random-access reader of one file.
+///
+/// The inode is registered as open with the metaserver, so it stays readable even if the file is deleted.
 pub struct Reader {
     pub(super) context: RequestContext,
     prefetcher: Arc<Prefetcher>,
@@ -44,13 +46,13 @@ pub struct Reader {
     _held: Option<OpenInode>,
 }
 
-/// What is known of where the bytes are.
+/// The cached extent window.
 #[derive(Default)]
 struct ExtentCache {
     window: Option<Arc<Window>>,
-    /// How often all was forgotten: an answer that was on its way meanwhile is not kept.
+    /// Counts invalidations, so that a reply that was in flight during one is not cached.
     invalidations: u64,
-    /// The oldest and the newest version of the contents that was seen.
+    /// The oldest and newest data version seen.
     versions: Option<(Version, Version)>,
 }
 
@@ -62,17 +64,17 @@ impl ExtentCache {
 }
 
 impl Reader {
-    /// Reads an inode; `name` names it in errors.
+    /// Opens an inode for reading. `name` identifies the file in errors.
     ///
     /// # Errors
-    /// `Overloaded`: the client has too many files open.
+    /// `Overloaded` if the client has too many open files.
     pub(crate) fn open(
         context: RequestContext,
         prefetcher: Arc<Prefetcher>,
         inode: InodeId,
         name: String,
     ) -> Result<Reader> {
-        // What a snapshot shows stays as long as that.
+        // A file in a snapshot lives as long as the snapshot, so it needs no registration.
         let held = match context.snapshot_view {
             None => Some(context.shared.sessions.hold(inode)),
             Some(_) => None,
@@ -88,7 +90,7 @@ impl Reader {
         })
     }
 
-    /// Reads an inode that need not be there still: it is not announced as open.
+    /// Creates a reader that does not register the inode as open, so the file may disappear.
     pub(super) fn unpinned(
         context: RequestContext,
         prefetcher: Arc<Prefetcher>,
@@ -104,7 +106,7 @@ impl Reader {
         }
     }
 
-    /// All bytes of a file that has at most so many, and the version of its contents.
+    /// Reads a whole file with its data version, if it is at most `most` bytes long.
     pub(super) async fn read_small(
         self: &Arc<Self>,
         most: u64,
@@ -117,14 +119,14 @@ impl Reader {
         Ok(self.is_all_of(version).then_some((version, bytes)))
     }
 
-    /// Forgets what is known of the file, since it was written to.
+    /// Discards the cached extents. Call this after the file was written.
     pub fn forget(&self) {
         let mut cache = self.cache();
         cache.window = None;
         cache.invalidations += 1;
     }
 
-    /// Forgets what is known of the file, unless it is of this version of its contents.
+    /// Discards the cached extents unless they belong to data version `version`.
     pub fn forget_others(&self, version: Version) {
         let is_other = |window: &Arc<Window>| window.data_version != version;
         if self.cache().window.as_ref().is_none_or(is_other) {
@@ -132,17 +134,17 @@ impl Reader {
         }
     }
 
-    /// Whether all that was read so far is of this version of the contents.
+    /// Returns whether everything read so far came from data version `version`.
     pub fn is_all_of(&self, version: Version) -> bool {
         let seen = self.cache().versions;
         seen.is_none_or(|seen| seen == (version, version))
     }
 
     fn cache(&self) -> std::sync::MutexGuard<'_, ExtentCache> {
-        self.window.lock().expect("nobody panics with this lock")
+        self.window.lock().expect("no holder of this lock panics")
     }
 
-    /// Extents around an offset.
+    /// Returns a window that contains `offset`.
     async fn window(&self, offset: u64) -> Result<Arc<Window>> {
         let (cache, invalidations) = {
             let cache = self.cache();
@@ -167,18 +169,18 @@ impl Reader {
         Ok(fetched)
     }
 
-    /// The length of the file now.
+    /// Returns the length of the file in bytes.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as [`Client::read`](crate::Client::read).
     pub async fn size(&self) -> Result<u64> {
         Ok(self.window(0).await?.size)
     }
 
-    /// The length of the file now, and the version of its contents: who reads on from the beginning has asked for no more than that.
+    /// Returns the file's length and data version. A following read from the start needs no further metadata request.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as any read request.
     pub(crate) async fn size_and_version(&self) -> Result<(u64, Version)> {
         let window = self.window(0).await?;
         Ok((window.size, window.data_version))
@@ -188,7 +190,7 @@ impl Reader {
         let window = self.window(offset).await?;
         match window.at(offset, len) {
             Some(segment) => Ok(Some(segment)),
-            // It may have grown since, where nobody would have told.
+            // Without an invalidation stream, the file may have grown unnoticed.
             None if offset >= window.size && !window.is_unchanged(&self.context, self.inode) => {
                 self.forget();
                 let window = self.window(offset).await?;
@@ -211,9 +213,9 @@ impl Reader {
                 Err(error) => error,
             };
             let is_lost = match error.code {
-                // It has expired, or its key has: new ones come with the extents.
+                // The capability or its key has expired. Fresh extents carry new ones.
                 Code::BadCapability => false,
-                // The bytes may have been merged into another chunk, and this one was deleted since.
+                // Extent merging may have moved the data to another chunk and deleted this one.
                 Code::Io => true,
                 _ => return Err(error),
             };
@@ -232,14 +234,17 @@ impl Reader {
                 _ => break,
             }
         }
-        let text = format!("{}: it was written to while it was read", self.name);
+        let text = format!(
+            "{}: the file was modified while it was being read",
+            self.name
+        );
         Err(Error::new(Code::Stale, text))
     }
 
-    /// Reads at most `len` bytes at an offset; fewer only at the end of the file.
+    /// Reads up to `len` bytes at `offset`. The result is shorter only at the end of the file.
     ///
     /// # Errors
-    /// `Io` when no replica can be read, naming the file; never wrong bytes.
+    /// `Io`, naming the file, if no replica is readable. Corrupt data is never returned.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Bytes> {
         if let Some((version, bytes)) = self
             .prefetcher
@@ -278,7 +283,7 @@ impl Reader {
     }
 }
 
-/// Drops a window when it is of no more use, if nothing has taken its place: a file may stay open for years.
+/// Drops a window once it expires, unless it was replaced. A file may stay open for years.
 fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
     tokio::spawn(async move {
@@ -286,7 +291,7 @@ fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
         let Some(cache) = cache.upgrade() else {
             return;
         };
-        let mut cache = cache.lock().expect("nobody panics with this lock");
+        let mut cache = cache.lock().expect("no holder of this lock panics");
         let is_it = |kept: &Arc<Window>| std::ptr::eq(Arc::as_ptr(kept), window.as_ptr());
         if cache.window.as_ref().is_some_and(is_it) {
             cache.window = None;
@@ -299,17 +304,17 @@ enum Loaded {
     Data(Vec<Bytes>),
 }
 
-/// A piece that was asked for.
+/// A piece in the read-ahead window.
 enum ReadAhead {
-    /// What needs no dataserver.
+    /// A hole or inline data, which needs no dataserver.
     Here(Loaded),
     Loading(AbortOnDropHandle<Result<Loaded>>),
 }
 
-/// A range of a file, read in sequence with read-ahead. Dropping it stops what is on its way.
+/// Reads a range of a file sequentially, with read-ahead. Dropping it cancels the reads in flight.
 pub struct SequentialReader {
     reader: Arc<Reader>,
-    /// What is not yet asked for.
+    /// The range that has not been requested yet.
     rest: Range<u64>,
     in_flight: VecDeque<(u64, ReadAhead)>,
     in_flight_len: u64,
@@ -317,7 +322,7 @@ pub struct SequentialReader {
 }
 
 impl SequentialReader {
-    /// Reads `range`, or up to the end of the file.
+    /// Creates a reader for `range`. Reading stops early at the end of the file.
     pub fn new(reader: Arc<Reader>, range: Range<u64>) -> SequentialReader {
         SequentialReader {
             reader,
@@ -338,7 +343,7 @@ impl SequentialReader {
                 break;
             };
             let (len, held_len, in_flight) = match segment {
-                // Of any length it takes no room.
+                // A hole takes no memory, whatever its length.
                 Segment::Hole(len) => (len, 0, ReadAhead::Here(Loaded::Zeros(len))),
                 Segment::Inline(bytes) => {
                     let len = bytes.len() as u64;
@@ -360,10 +365,10 @@ impl SequentialReader {
         Ok(())
     }
 
-    /// The next piece; `None` at the end.
+    /// Returns the next piece, or `None` at the end.
     ///
     /// # Errors
-    /// As [`Reader::read_at`].
+    /// Same as [`Reader::read_at`].
     pub async fn next(&mut self) -> Result<Option<Piece>> {
         loop {
             if let Some(bytes) = self.here.pop_front() {
@@ -377,7 +382,7 @@ impl SequentialReader {
                 ReadAhead::Here(loaded) => loaded,
                 ReadAhead::Loading(load) => load
                     .await
-                    .map_err(|error| Error::bug("a reader's task failed").with_source(error))??,
+                    .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
             };
             self.in_flight_len -= cost;
             match loaded {
@@ -387,10 +392,10 @@ impl SequentialReader {
         }
     }
 
-    /// Writes everything to `writer`, holes as zeros; returns the bytes written.
+    /// Writes the rest of the range to `writer`, with holes as zeros, and returns the number of bytes written.
     ///
     /// # Errors
-    /// As [`SequentialReader::next`]; those of the writer.
+    /// Same as [`SequentialReader::next`], and the errors of `writer`.
     pub async fn write_to(
         mut self,
         writer: &mut (impl AsyncWrite + Unpin + Send),
@@ -399,7 +404,7 @@ impl SequentialReader {
         let mut written = 0;
         let failed = |error: std::io::Error| {
             let errno = error.kind();
-            let text = format!("the output can not be written: {error}");
+            let text = format!("cannot write the output: {error}");
             let code = match errno {
                 std::io::ErrorKind::StorageFull => Code::ClusterFull,
                 _ => Code::Io,

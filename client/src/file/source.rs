@@ -1,4 +1,4 @@
-//! Where the bytes of an upload come from, with runs of zeros told apart.
+//! Sources of upload data, which report runs of zeros separately so that they become holes.
 
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
@@ -10,23 +10,22 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Bytes read at a time.
 const READ_LEN: usize = 1 << 20;
 
-/// The next piece of a file.
+/// A piece of a file's contents.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Piece {
-    /// Bytes.
+    /// Literal data.
     Data(Bytes),
-    /// So many zeros.
+    /// A run of this many zero bytes, such as a hole.
     Zeros(u64),
 }
 
-/// A stream of pieces, in order.
+/// The contents of a file as a sequence of pieces, for [`Client::publish_at`](crate::Client::publish_at).
 pub trait Source: Send {
-    /// The next piece; `None` at the end.
+    /// Returns the next piece, or `None` at the end.
     fn next(&mut self) -> impl Future<Output = Result<Option<Piece>>> + Send;
 }
 
-/// Cuts bytes that start at a block boundary into data and runs of zero blocks. A part of a block
-/// counts as data.
+/// Splits block-aligned data into literal data and runs of zero blocks. A partial block counts as data.
 pub fn cut_zeros(bytes: Bytes) -> VecDeque<Piece> {
     let mut pieces = VecDeque::new();
     let mut at = 0;
@@ -56,14 +55,14 @@ pub fn cut_zeros(bytes: Bytes) -> VecDeque<Piece> {
     pieces
 }
 
-/// Looks at 32 bytes at a time: most data is found out by the first look.
+/// Checks 32 bytes at a time. Most non-zero blocks fail the first check.
 fn is_zero(block: &[u8]) -> bool {
     block
         .chunks(32)
         .all(|part| part.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
-/// Any reader.
+/// A [`Source`] that reads from an `AsyncRead`.
 pub struct ReaderSource<R> {
     reader: R,
     pieces: VecDeque<Piece>,
@@ -71,7 +70,7 @@ pub struct ReaderSource<R> {
 }
 
 impl<R: AsyncRead + Send + Unpin> ReaderSource<R> {
-    /// Reads until the end.
+    /// Creates a source that reads `reader` to its end.
     pub fn new(reader: R) -> ReaderSource<R> {
         ReaderSource {
             reader,
@@ -85,11 +84,11 @@ impl<R: AsyncRead + Send + Unpin> Source for ReaderSource<R> {
     async fn next(&mut self) -> Result<Option<Piece>> {
         while self.pieces.is_empty() && !self.ended {
             let mut buffer = BytesMut::with_capacity(READ_LEN);
-            // A full buffer each time, so that blocks stay aligned to the file.
+            // Fill the buffer completely, so that blocks stay aligned to the file.
             while buffer.len() < READ_LEN {
                 let mut room = (&mut self.reader).take((READ_LEN - buffer.len()) as u64);
                 let got = room.read_buf(&mut buffer).await.map_err(|error| {
-                    Error::new(Code::Io, format!("the source can not be read: {error}"))
+                    Error::new(Code::Io, format!("cannot read the source: {error}"))
                 })?;
                 if got == 0 {
                     self.ended = true;

@@ -1,4 +1,4 @@
-//! An open file as a stream of tokio's: position, read-ahead, writes that are taken at once.
+//! Tokio's stream traits for [`File`]: a position, read-ahead, and writes that are accepted without waiting.
 
 use super::handle::{Done, File};
 use super::shared::dirty::GATHER_LEN;
@@ -60,14 +60,14 @@ impl AsyncWrite for File {
         let file = &mut *self;
         loop {
             if file.work.is_some() {
-                // Of this write, if it was begun before: the bytes were taken then.
+                // Finish the previous write, whose data was already accepted.
                 if let Done::Wrote(end) = ready!(file.poll_work(context))? {
                     file.position = end;
                 }
                 continue;
             }
             let len = buffer.len().min(GATHER_LEN);
-            // What can not be written is not taken: a failure of bytes that were taken is the file's from then on.
+            // Reject an invalid write up front: a failure after accepting the data would fail the whole file.
             file.check_write(len)?;
             file.ahead.1.clear();
             let bytes = Bytes::copy_from_slice(&buffer[..len]);
@@ -84,7 +84,7 @@ impl AsyncWrite for File {
                 };
                 (open, written.map(Done::Wrote))
             })?;
-            // The bytes are taken; a failure is reported by the next call.
+            // The data is accepted. The next call reports any failure.
             return Poll::Ready(Ok(len));
         }
     }

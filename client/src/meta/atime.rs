@@ -1,4 +1,5 @@
-//! Access times: what was read is noted here and told now and then, in nobody's way. Who dies in between has told nothing.
+//! Access times. Reads are recorded in memory and sent to the leader periodically, off the read path. A client that
+//! crashes loses the access times that it has not sent.
 
 use crate::meta::MetaLink;
 use quarry_common::error::Result;
@@ -11,28 +12,29 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
-/// How often it is told.
+/// Interval between flushes.
 pub const FLUSH_EVERY: Duration = Duration::from_secs(30);
 
-/// How long telling may take: a leader that is away has not heard of some reads.
+/// Timeout of a flush. If the leader is unreachable, the access times are dropped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Inodes that are noted at a time. More are not.
+/// Maximum number of recorded inodes. Further reads are not recorded.
 const RECORDED_MAX: usize = 256 * ACCESSED_MAX;
 
-/// What was read and is not told yet, and when.
+/// The recorded reads of a connection.
 #[derive(Debug, Default)]
 pub(crate) struct AccessTimes(Mutex<HashMap<InodeId, Access>>);
 
-/// When something was read.
+/// One recorded read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Access {
     at: Nanos,
-    /// The metaserver has heard of it. Attributes that are kept here do not show it yet.
+    /// The read was sent to the leader. It is kept because cached attributes do not reflect it yet.
     is_flushed: bool,
 }
 
-/// The times of something that is being read, as far as its reader knows them.
+/// The access and change times of a file that is being read. Created by
+/// [`Client::begin_read`](crate::Client::begin_read).
 #[derive(Debug)]
 pub struct ReadTimes {
     inode: InodeId,
@@ -52,7 +54,7 @@ impl ReadTimes {
 
 impl AccessTimes {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Access>> {
-        self.0.lock().expect("nobody panics with this lock")
+        self.0.lock().expect("no holder of this lock panics")
     }
 
     pub fn record(&self, inode: InodeId, at: Nanos) {
@@ -66,7 +68,7 @@ impl AccessTimes {
         }
     }
 
-    /// Its access time was set: what was read before does not count any more.
+    /// Discards an inode's recorded read, because its access time was set explicitly.
     pub fn forget(&self, inode: InodeId) {
         self.lock().remove(&inode);
     }

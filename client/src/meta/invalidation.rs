@@ -14,20 +14,22 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// A leader that does not take a watch within this is asked again, or another one.
+/// Timeout for opening the stream, after which the client looks for the leader again.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Pause before a watch is opened again.
+/// Delay before reopening the stream.
 const REOPEN_AFTER: Duration = Duration::from_millis(50);
 
-/// Changes that are being handed on at a time.
+/// Maximum number of invalidations being handled concurrently.
 const IN_FLIGHT_MAX: usize = 1_024;
 
-/// Keeps a watch for as long as it runs. Cancel-safe.
+/// Keeps an invalidation stream open for as long as the future runs. Cancel-safe.
 pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
     let cache = &meta.cache;
     if cache.handler.set(handler.clone()).is_err() {
-        tracing::warn!("a client is watched by one alone: the second one hears nothing");
+        tracing::warn!(
+            "this client already has an invalidation handler; the second one is ignored"
+        );
         return;
     }
     cache.is_enabled.store(true, Ordering::Relaxed);
@@ -39,7 +41,7 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
             () = cache.unknown.notified() => Ok(()),
         };
         if let Err(error) = ended {
-            tracing::debug!(server = %peer.server, %error, "nobody tells of changes");
+            tracing::debug!(server = %peer.server, %error, "the invalidation stream ended");
         }
         let names = {
             let mut entries = cache.entries_mut();
@@ -49,9 +51,9 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
             handler.all_changed(names).await;
         }
         tokio::time::sleep(REOPEN_AFTER).await;
-        // Whoever leads now is found by whoever asks something: nobody else may do so for long.
+        // Only a request discovers the new leader, and the client may otherwise be idle for a long time.
         if let Err(error) = meta.find_leader().await {
-            tracing::debug!(%error, "nobody leads");
+            tracing::debug!(%error, "cannot find the leader");
         }
     }
 }
@@ -60,7 +62,7 @@ fn lost(why: &str) -> Error {
     Error::new(Code::Disconnected, why)
 }
 
-/// Watches at one metaserver until that ends.
+/// Runs the stream to one metaserver until it ends.
 async fn follow(
     meta: &MetaLink,
     handler: &Arc<dyn InvalidationHandler>,
@@ -72,11 +74,14 @@ async fn follow(
         stream.sink.send(PushReply::Ping(0)).await?;
         match stream.source.next().await? {
             Push::Pong(0) => Ok((stream, asked_at)),
-            _ => Err(Error::malformed("a watch began with something else")),
+            _ => Err(Error::malformed(
+                "unexpected first message on the invalidation stream",
+            )),
         }
     };
     let opened = tokio::time::timeout(OPEN_TIMEOUT, opened).await;
-    let (stream, asked_at) = opened.map_err(|_| lost("the watch was not opened in time"))??;
+    let (stream, asked_at) =
+        opened.map_err(|_| lost("timed out opening the invalidation stream"))??;
     let InvalidationStream {
         mut sink,
         mut source,
@@ -84,12 +89,12 @@ async fn follow(
     meta.cache
         .entries_mut()
         .handle_opened(asked_at + WATCH_LEASE);
-    tracing::debug!(server = %peer.server, "the metaserver tells of changes");
+    tracing::debug!(server = %peer.server, "opened the invalidation stream");
 
     let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
     let (ack, mut acks) = mpsc::channel(IN_FLIGHT_MAX);
     let pings = std::sync::Mutex::new(VecDeque::from([(0, asked_at)]));
-    let pings = || pings.lock().expect("nobody panics with this lock");
+    let pings = || pings.lock().expect("no holder of this lock panics");
     let reading = async {
         loop {
             match source.next().await? {
@@ -105,22 +110,23 @@ async fn follow(
                     }
                 }
                 Push::Changed { number, changes } => {
-                    // First here: whatever is answered from now on does not say that it was told.
+                    // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
                     meta.cache.entries_mut().handle_changed(&changes);
                     let handler = Arc::clone(handler);
                     let task = tokio::spawn(async move { handler.changed(changes).await });
                     let dispatched = dispatch.send((number, task)).await;
-                    dispatched.map_err(|_| lost("nobody waits for changes"))?;
+                    dispatched.map_err(|_| lost("the invalidation queue was closed"))?;
                 }
             }
         }
     };
     let acknowledging = async {
         while let Some((number, task)) = dispatched.recv().await {
-            task.await
-                .map_err(|error| Error::bug("a change was not handed on").with_source(error))?;
+            task.await.map_err(|error| {
+                Error::bug("the invalidation handler failed").with_source(error)
+            })?;
             let acks = ack.send(PushReply::Told(number)).await;
-            acks.map_err(|_| lost("the watch is not written to"))?;
+            acks.map_err(|_| lost("the invalidation stream's writer stopped"))?;
         }
         Ok(())
     };
@@ -147,7 +153,7 @@ async fn follow(
                 Some(until) if until > Instant::now() => {
                     tokio::time::sleep_until(until.into()).await
                 }
-                _ => return Err::<(), _>(lost("the metaserver does not say that it leads")),
+                _ => return Err::<(), _>(lost("the leader did not renew the invalidation lease")),
             }
         }
     };

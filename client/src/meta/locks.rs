@@ -1,5 +1,5 @@
-//! What a client has locked, file by file: remembered so that who never locked pays nothing at a close, and that locks can be
-//! taken again in another session.
+//! The locks that this client holds, by file. Tracking them makes closing an unlocked file free, and allows reacquiring
+//! them in a new session.
 
 use quarry_common::error::Error;
 use quarry_common::ids::{InodeId, LockOwner, SessionId, Version};
@@ -10,8 +10,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SemaphorePermit, watch};
 
-/// Requests that wait for locks at a time, a quarter of those that a connection has room for: else nobody could give one back.
-/// More take turns.
+/// Maximum number of concurrent lock waits: a quarter of a connection's request limit, so that unlock requests can
+/// still be sent. Further waiters queue.
 const WAITS_MAX: usize = 256;
 
 /// The locks of a client.
@@ -33,25 +33,25 @@ impl Default for Locks {
 
 /// The locks in one file.
 struct Locked {
-    /// Held while they are changed, so that what is remembered follows the order of the answers.
+    /// Held while the locks change, so that the recorded state follows the order of the replies.
     turn: tokio::sync::Mutex<()>,
     state: Mutex<State>,
-    /// How many closes are on their way.
+    /// The number of closes in progress.
     closing: watch::Sender<u32>,
-    /// How many changes of the contents are on their way.
+    /// The number of writes in progress.
     changing: watch::Sender<u32>,
 }
 
 #[derive(Default)]
 struct State {
-    /// The session that has them.
+    /// The session that holds the locks.
     session: SessionId,
-    /// The contents when it was last known that it has them.
+    /// The data version at the last time the locks were known to be held.
     version: Version,
     owners: BTreeMap<(LockKind, LockOwner), Ranges>,
-    /// Attempts under way, and how often their owner has closed the file meanwhile.
+    /// Lock attempts in progress, and how often their owner has closed the file since.
     attempts: BTreeMap<(LockKind, LockOwner), Attempts>,
-    /// They were lost: nothing is written to the file until those who have it open know.
+    /// Why the locks were lost. Writes are rejected until the open file has been failed.
     lost: Option<Error>,
 }
 
@@ -67,26 +67,26 @@ impl State {
     }
 }
 
-/// The locks in a file while somebody looks at them; forgotten with the last one if there are none.
+/// A reference to a file's lock state. The state is removed with the last reference if it holds no locks.
 pub(crate) struct InUse {
     files: Arc<Mutex<Files>>,
     inode: InodeId,
     locked: Arc<Locked>,
-    /// The attempt that this is part of, and how often its owner had closed the file before.
+    /// The attempt that this reference belongs to, and its owner's close count when it began.
     attempt: Option<((LockKind, LockOwner), u32)>,
 }
 
-/// A close is on its way until this is dropped.
+/// Marks a close as in progress until it is dropped.
 pub(crate) struct Closing(InUse);
 
 impl Closing {
-    /// Whether the owner has no locks any more.
+    /// Returns whether the owner holds no more locks.
     pub fn is_done(&self, kind: LockKind, owner: LockOwner) -> bool {
         !self.0.has(kind, owner)
     }
 }
 
-/// A change of the contents is on its way until this is dropped.
+/// Marks a write as in progress until it is dropped.
 pub(crate) struct Changing<'a>(&'a watch::Sender<u32>);
 
 impl Drop for Changing<'_> {
@@ -113,7 +113,7 @@ impl Drop for InUse {
                 state.attempts.remove(&of);
             }
         }
-        // The map's and ours: no others come while the map is locked.
+        // Only the map and this reference remain, and none can be added while the map is locked.
         if !state.is_of_use() && Arc::strong_count(&self.locked) == 2 {
             files.remove(&self.inode);
         }
@@ -121,16 +121,16 @@ impl Drop for InUse {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("nobody panics with this lock")
+    mutex.lock().expect("no holder of this lock panics")
 }
 
-/// The file whose contents an operation changes.
+/// Returns the file whose contents an operation changes.
 pub(crate) fn written_by(op: &Op) -> Option<InodeId> {
     match op {
         Op::CommitExtents { inode, .. } | Op::Append { inode, .. } => Some(*inode),
         Op::SetAttr { inode, set } => set.size.map(|_| *inode),
         Op::Clone(range) => Some(range.to),
-        // Nobody changes two files at once.
+        // No batch changes the contents of two files.
         Op::List { ops, .. } => ops.iter().find_map(written_by),
         _ => None,
     }
@@ -160,7 +160,7 @@ impl Locks {
             .collect()
     }
 
-    /// Somebody is about to lock something.
+    /// Registers a lock attempt.
     pub fn begin(&self, inode: InodeId, wanted: &Lock) -> InUse {
         let mut files = lock(&self.files);
         let locked = files.entry(inode).or_insert_with(|| {
@@ -186,9 +186,12 @@ impl Locks {
         }
     }
 
-    /// Room for a request that waits.
+    /// Waits for a slot for one lock wait request.
     pub async fn place(&self) -> SemaphorePermit<'_> {
-        self.waits.acquire().await.expect("it is never closed")
+        self.waits
+            .acquire()
+            .await
+            .expect("the semaphore is never closed")
     }
 }
 
@@ -207,19 +210,19 @@ impl InUse {
         self.inode
     }
 
-    /// Waits until nobody else changes the locks in this file.
+    /// Waits for exclusive access to change this file's locks.
     pub async fn turn(&self) -> tokio::sync::MutexGuard<'_, ()> {
         self.locked.turn.lock().await
     }
 
-    /// Waits until what was closed before has given back its locks.
+    /// Waits until earlier closes have released their locks.
     pub async fn none_closes(&self) {
         let mut closing = self.locked.closing.subscribe();
-        // The sender is here.
+        // This cannot fail, because `self` holds the sender.
         closing.wait_for(|count| *count == 0).await.ok();
     }
 
-    /// An owner has closed the file; `None` if it has no locks in it and wants none.
+    /// Records that an owner closed the file. Returns `None` if it holds no locks and has no attempt in progress.
     pub fn close(self, kind: LockKind, owner: LockOwner) -> Option<Closing> {
         let of = (kind, owner);
         {
@@ -249,7 +252,7 @@ impl InUse {
         self.state().owners.contains_key(&(kind, owner))
     }
 
-    /// The session that has the locks of an owner.
+    /// Returns the session that holds an owner's locks.
     pub fn holds(&self, kind: LockKind, owner: LockOwner) -> Option<SessionId> {
         let state = self.state();
         state
@@ -258,10 +261,10 @@ impl InUse {
             .then_some(state.session)
     }
 
-    /// The session that has the locks; `None` if there are none.
+    /// Returns the session that holds the locks, or `None` if there are none.
     ///
     /// # Errors
-    /// Why they were lost.
+    /// The reason that the locks were lost.
     pub fn session(&self) -> Result<Option<SessionId>, Error> {
         let state = self.state();
         match &state.lost {
@@ -270,7 +273,7 @@ impl InUse {
         }
     }
 
-    /// All locks, and the contents when they were last known to be held.
+    /// Returns the data version at the last time the locks were known to be held, and the locks.
     pub fn all(&self) -> (Version, Vec<Lock>) {
         let state = self.state();
         let all = state.owners.iter().flat_map(|((kind, owner), ranges)| {
@@ -286,28 +289,28 @@ impl InUse {
         (state.version, all.collect())
     }
 
-    /// A session has given a lock.
+    /// Records that a lock was granted.
     pub fn handle_locked(&self, session: SessionId, lock: Lock, version: Version) {
         self.handle_doubted(session, lock);
         let mut state = self.state();
-        // A commit may be under way: its answer can come before this one, or never.
+        // A commit may be in flight, and its reply may arrive before this one or never.
         state.version = state.version.max(version);
     }
 
-    /// The contents are about to be changed in the session that has the locks.
+    /// Registers a write in the session that holds the locks.
     pub fn begin_change(&self) -> Changing<'_> {
         self.locked.changing.send_modify(|count| *count += 1);
         Changing(&self.locked.changing)
     }
 
-    /// Waits until it is known what became of all changes of the contents that are on their way.
+    /// Waits until all writes in progress have ended.
     pub async fn none_changes(&self) {
         let mut changing = self.locked.changing.subscribe();
-        // The sender is here.
+        // This cannot fail, because `self` holds the sender.
         changing.wait_for(|count| *count == 0).await.ok();
     }
 
-    /// A session may have given a lock.
+    /// Records that a lock may have been granted.
     pub fn handle_doubted(&self, session: SessionId, lock: Lock) {
         let mut state = self.state();
         state.session = session;
@@ -315,7 +318,7 @@ impl InUse {
         ranges.lock(lock.held());
     }
 
-    /// An owner has given back a range.
+    /// Records that an owner released a range.
     pub fn handle_unlocked(&self, kind: LockKind, owner: LockOwner, range: &Range<u64>) {
         let mut state = self.state();
         if let Some(ranges) = state.owners.get_mut(&(kind, owner)) {
@@ -326,12 +329,12 @@ impl InUse {
         }
     }
 
-    /// The session that has the locks has changed the contents.
+    /// Records a write by the session that holds the locks.
     pub fn handle_written(&self, reply: &OpReply) {
         match reply {
             OpReply::Attr(attr) | OpReply::Appended { attr, .. } if attr.inode == self.inode => {
                 let mut state = self.state();
-                // Answers come in any order.
+                // Replies can arrive in any order.
                 state.version = state.version.max(attr.data_version);
             }
             OpReply::List(replies) => replies.iter().for_each(|reply| self.handle_written(reply)),
@@ -339,19 +342,19 @@ impl InUse {
         }
     }
 
-    /// All locks were taken again in another session.
+    /// Records that all locks were reacquired in a new session.
     pub fn handle_moved(&self, session: SessionId) {
         self.state().session = session;
     }
 
-    /// The locks are lost. Nothing is written to the file until [`InUse::forget`].
+    /// Records that the locks were lost. Writes are rejected until [`InUse::forget`].
     pub fn handle_lost(&self, why: Error) {
         let mut state = self.state();
         state.owners.clear();
         state.lost = Some(why);
     }
 
-    /// All who had the file open know that the locks were lost.
+    /// Clears the loss, once the open file has been failed.
     pub fn forget(&self) {
         self.state().lost = None;
     }

@@ -1,4 +1,4 @@
-//! The client's copy of the cluster map.
+//! The client's cached copy of the cluster map.
 
 use crate::meta::MetaLink;
 use quarry_common::error::{Error, Result};
@@ -12,7 +12,7 @@ use tokio::sync::Semaphore;
 /// The newest map that this client has.
 pub struct MapCache {
     current: RwLock<Arc<ClusterMap>>,
-    /// One fetch at a time; who waited finds the map that the other one fetched.
+    /// Allows one fetch at a time. Waiters reuse its result.
     fetching: Semaphore,
 }
 
@@ -26,18 +26,18 @@ impl Default for MapCache {
 }
 
 impl MapCache {
-    /// The map.
+    /// Returns the cached map.
     pub fn get(&self) -> Arc<ClusterMap> {
         self.current
             .read()
-            .expect("nobody panics with this lock")
+            .expect("no holder of this lock panics")
             .clone()
     }
 
-    /// Fetches what changed, unless another task has just brought `wanted` or something newer.
+    /// Fetches the changes to the map, unless another task has just fetched epoch `wanted` or a newer one.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as any metadata request.
     pub async fn fetch(
         &self,
         meta: &MetaLink,
@@ -45,7 +45,11 @@ impl MapCache {
         deadline: Instant,
     ) -> Result<Arc<ClusterMap>> {
         let asked_at = self.get().epoch;
-        let _one = self.fetching.acquire().await.expect("it is never closed");
+        let _one = self
+            .fetching
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         let have = self.get();
         let brought = match wanted {
             Some(wanted) => have.epoch >= wanted,
@@ -60,14 +64,16 @@ impl MapCache {
         loop {
             let body = MetaBody::Map { since, from };
             let MetaReply::Map(update) = meta.call(None, body, deadline).await? else {
-                return Err(crate::meta::unexpected("the map"));
+                return Err(crate::meta::unexpected("the cluster map"));
             };
             if update.next.is_some() && update.next <= from {
-                return Err(Error::malformed("pages of the map go backwards"));
+                return Err(Error::malformed(
+                    "the pages of the cluster map arrived out of order",
+                ));
             }
             from = update.next;
-            // A later page may be of a newer map than the first: what changed in between in earlier rows is asked
-            // for the next time.
+            // A later page may come from a newer map than the first. Keeping the first epoch makes the next fetch pick
+            // up changes to earlier rows.
             epoch = epoch.or(Some(update.epoch));
             map.apply(update)?;
             if from.is_none() {
@@ -76,7 +82,7 @@ impl MapCache {
         }
         map.epoch = epoch.unwrap_or(since);
         let map = Arc::new(map);
-        *self.current.write().expect("nobody panics with this lock") = map.clone();
+        *self.current.write().expect("no holder of this lock panics") = map.clone();
         Ok(map)
     }
 }

@@ -1,4 +1,4 @@
-//! Asks each metaserver by itself: what can be known of a cluster that nobody leads.
+//! Queries each metaserver individually, to diagnose a cluster that has no leader.
 
 use crate::config::client_file::ClientFile;
 use crate::transport::{Peer, Transport, quic::Quic};
@@ -10,38 +10,38 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// Who is well answers within milliseconds.
+/// A healthy metaserver replies within milliseconds.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What each metaserver says when it is asked by itself, by number.
+/// The results of querying every metaserver individually, sorted by server ID. This works without a leader.
 #[derive(Debug)]
 pub struct QuorumProbe(pub Vec<ProbeResult>);
 
-/// A metaserver that was asked.
+/// The result of probing one metaserver.
 #[derive(Debug)]
 pub struct ProbeResult {
-    /// Its number.
+    /// The metaserver's ID.
     pub server: ServerId,
-    /// Where it was asked.
+    /// The address that was probed.
     pub address: String,
-    /// What it says.
+    /// The role that the metaserver reported.
     pub says: Role,
-    /// It votes no more: so says who knows of the newest change of the metaservers, of those that answer.
+    /// Whether the metaserver is no longer a voter, according to the newest membership that any metaserver reported.
     pub is_removed: bool,
 }
 
-/// What a metaserver says of itself.
+/// The role that a metaserver reported to a probe.
 #[derive(Debug)]
 pub enum Role {
-    /// It leads.
+    /// It is the leader.
     Leads,
-    /// It does not; whom it takes for the leader.
+    /// It is not the leader. The value is the leader that it knows of, if any.
     Follows(Option<ServerId>),
-    /// Nothing, and why.
+    /// It did not reply, for this reason.
     Nothing(Error),
 }
 
-/// What one says of itself and of others.
+/// A probe result, and the other metaservers that the reply named.
 struct ProbeReply {
     result: ProbeResult,
     leader: Option<Peer>,
@@ -49,17 +49,17 @@ struct ProbeReply {
 }
 
 impl ProbeResult {
-    /// Whether it answered at all.
+    /// Returns whether the metaserver replied.
     pub fn answers(&self) -> bool {
         !matches!(self.says, Role::Nothing(_))
     }
 }
 
 impl QuorumProbe {
-    /// Of those that a client file names, and of those whom they name.
+    /// Probes the metaservers in a client file, and any others that they name.
     ///
     /// # Errors
-    /// `Configuration` for an identity that can not be used.
+    /// `Configuration` if the identity in the client file is unusable.
     pub async fn of(file: &ClientFile) -> Result<QuorumProbe> {
         let servers = file.metaservers.iter().map(|server| Peer {
             server: server.id,
@@ -68,7 +68,7 @@ impl QuorumProbe {
         Ok(QuorumProbe::over(Arc::new(Quic::new(file)?), servers.collect()).await)
     }
 
-    /// The same over any transport.
+    /// Like [`QuorumProbe::of`], over a custom transport and starting from `servers`.
     pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> QuorumProbe {
         let mut probes = JoinSet::new();
         let mut known: Vec<ServerId> = Vec::new();
@@ -93,7 +93,7 @@ impl QuorumProbe {
             });
             let named = members.chain(answer.leader);
             named.for_each(|peer| ask(&mut probes, peer));
-            // Who was not told yet that it is in a group knows of nobody.
+            // A metaserver that has not joined the group yet reports no members.
             if !answer.members.voters.is_empty() && answer.members.at >= newest.at {
                 newest = answer.members;
             }
@@ -110,7 +110,7 @@ impl QuorumProbe {
         self.0.iter().filter(|result| !result.is_removed)
     }
 
-    /// Whether one leads, or as many answer as a leader needs.
+    /// Returns whether there is a leader, or enough voters replied to elect one.
     pub fn has_majority(&self) -> bool {
         if self
             .0
@@ -123,7 +123,7 @@ impl QuorumProbe {
         answering.count() >= majority(self.voters().count())
     }
 
-    /// How many answer, how many a leader needs, and what to do.
+    /// Describes how many voters replied, how many an election needs, and what to do.
     pub fn verdict(&self) -> String {
         verdict(
             self.voters()
@@ -133,7 +133,7 @@ impl QuorumProbe {
 }
 
 async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
-    // What only a leader answers, and shortly.
+    // Only the leader answers this request, and its reply is short.
     let leads = MetaBody::Map {
         since: Epoch(u64::MAX),
         from: None,
@@ -173,7 +173,7 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
     }
 }
 
-/// The answer of one metaserver, or why there is none.
+/// Sends one request. The outer error means that there was no reply.
 async fn call(transport: &dyn Transport, peer: &Peer, body: MetaBody) -> Result<Result<MetaReply>> {
     let request = MetaRequest {
         shard: ShardId::FIRST,
@@ -184,7 +184,7 @@ async fn call(transport: &dyn Transport, peer: &Peer, body: MetaBody) -> Result<
     };
     let answer = transport.meta(peer, &request, PROBE_TIMEOUT);
     let answer = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
-    let late = || Error::new(Code::Disconnected, "it does not answer");
+    let late = || Error::new(Code::Disconnected, "no response");
     Ok(answer.unwrap_or_else(|_| Err(late()))?.result)
 }
 
@@ -192,29 +192,31 @@ fn majority(servers: usize) -> usize {
     servers / 2 + 1
 }
 
-/// How many of these metaservers answer, how many a leader needs, and what to do.
+/// Formats the verdict from pairs of a voter and whether it replied.
 fn verdict(servers: impl IntoIterator<Item = (ServerId, bool)>) -> String {
     let (answering, silent): (Vec<_>, Vec<_>) =
         servers.into_iter().partition(|(_, answers)| *answers);
     let all = answering.len() + silent.len();
     let needed = majority(all);
     let counted = match (answering.len(), all) {
-        (0, 1) => "the only metaserver does not answer".to_owned(),
-        (1, 1) => "the only metaserver answers".to_owned(),
-        (1, all) => format!("1 of {all} metaservers answers"),
-        (some, all) => format!("{some} of {all} metaservers answer"),
+        (0, 1) => "the only metaserver is not responding".to_owned(),
+        (1, 1) => "the only metaserver is responding".to_owned(),
+        (1, all) => format!("1 of {all} metaservers is responding"),
+        (some, all) => format!("{some} of {all} metaservers are responding"),
     };
     let Some(missing) = needed.checked_sub(answering.len()).filter(|more| *more > 0) else {
-        return format!("{counted}, and none leads yet: if that stays so, look into their logs");
+        return format!(
+            "{counted}, but there is no leader yet: if this persists, check the metaserver logs"
+        );
     };
     let names: Vec<String> = silent.iter().map(|(id, _)| id.to_string()).collect();
     let start = match missing {
         1 => format!("start metaserver {}", names.join(" or ")),
-        more => format!("start {more} of the metaservers {}", names.join(", ")),
+        more => format!("start {more} of metaservers {}", names.join(", ")),
     };
     match all {
         1 => format!("{counted}: {start}"),
-        _ => format!("{counted}, and a leader needs {needed}: {start}"),
+        _ => format!("{counted}, but a quorum needs {needed}: {start}"),
     }
 }
 
@@ -230,18 +232,18 @@ mod tests {
         };
         assert_eq!(
             of(&[false, false, true]),
-            "1 of 3 metaservers answers, and a leader needs 2: start metaserver 1 or 2"
+            "1 of 3 metaservers is responding, but a quorum needs 2: start metaserver 1 or 2"
         );
         assert_eq!(
             of(&[false; 3]),
-            "0 of 3 metaservers answer, and a leader needs 2: start 2 of the metaservers 1, 2, 3"
+            "0 of 3 metaservers are responding, but a quorum needs 2: start 2 of metaservers 1, 2, 3"
         );
         assert_eq!(
             of(&[false]),
-            "the only metaserver does not answer: start metaserver 1"
+            "the only metaserver is not responding: start metaserver 1"
         );
         let elects = of(&[false, true, true]);
-        assert!(elects.contains("2 of 3") && elects.contains("none leads yet"));
-        assert!(of(&[true]).contains("none leads yet"));
+        assert!(elects.contains("2 of 3") && elects.contains("no leader yet"));
+        assert!(of(&[true]).contains("no leader yet"));
     }
 }

@@ -1,55 +1,56 @@
-//! What an open file may be read and written with, whatever becomes of its mode: openings, as the metaserver gave them.
+//! Open-file tokens, issued by the metaserver. They let an open file be read and written even if its mode changes
+//! later.
 
 use quarry_common::limits::OPENING_LIFE;
 use quarry_common::token::Opening;
 use quarry_common::wire::meta::Caller;
 use std::sync::{Arc, Mutex, MutexGuard};
 
-/// The openings of one file, shared by all who have it open here.
+/// The tokens of one open file, shared by all of its handles.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenFileTokens(Arc<Mutex<Vec<Opening>>>);
 
 impl OpenFileTokens {
     fn lock(&self) -> MutexGuard<'_, Vec<Opening>> {
-        self.0.lock().expect("nobody panics with this lock")
+        self.0.lock().expect("no holder of this lock panics")
     }
 
-    /// Those that there are.
+    /// Returns all tokens.
     pub fn all(&self) -> Vec<Opening> {
         self.lock().clone()
     }
 
-    /// Adds one, in the place of those that allow no more.
+    /// Adds a token, replacing tokens for the same inode that grant no additional access.
     pub fn add(&self, new: Opening) {
         let mut all = self.lock();
         all.retain(|old| old.inode != new.inode || old.may | new.may != new.may);
         all.push(new);
     }
 
-    /// Adds one if there is any.
+    /// Adds a token if there is one.
     pub fn add_all(&self, new: Option<Opening>) {
         new.into_iter().for_each(|new| self.add(new));
     }
 
-    /// These and others: for what reads one file and writes another.
+    /// Returns a copy of both sets, for requests that read one file and write another.
     pub fn with(&self, others: &OpenFileTokens) -> OpenFileTokens {
         let both = [self.all(), others.all()].concat();
         OpenFileTokens(Arc::new(Mutex::new(both)))
     }
 
-    /// Those that are to be renewed at that time, in seconds since 1970.
+    /// Returns the tokens that are due for renewal at `now`, in seconds since the Unix epoch.
     pub fn due(&self, now: u64) -> Vec<Opening> {
         let due = |opening: &&Opening| opening.expires_at < now + OPENING_LIFE.as_secs() / 2;
         self.lock().iter().filter(due).cloned().collect()
     }
 }
 
-/// On whose behalf something is asked: of an admin's requests, whom it acts for; and what that one has open.
+/// The credentials that a request carries in addition to the connection's certificate.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Credentials<'a> {
-    /// Whom an admin acts for.
+    /// The user that an administrator acts as.
     pub act_as: Option<&'a Caller>,
-    /// Files that the request is about.
+    /// Tokens for the open files that the request concerns.
     pub opened: &'a [Opening],
 }
 

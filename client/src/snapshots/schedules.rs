@@ -1,4 +1,4 @@
-//! Schedules of snapshots.
+//! Snapshot schedules.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -8,10 +8,10 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Op, OpReply, Plan, Read, ReadReply, Schedule, ScheduleChange};
 
 impl Client {
-    /// Lets the cluster take snapshots of the directory at a path by itself.
+    /// Adds a schedule on which the cluster takes snapshots of the directory at `path`.
     ///
     /// # Errors
-    /// `Invalid` for a plan that means nothing; `NotPermitted` for who does not own the directory.
+    /// `Invalid` if the plan is invalid; `NotPermitted` unless the caller owns the directory.
     pub async fn add_schedule(&self, path: &[u8], plan: Plan) -> Result<Schedule> {
         let dir = self.stat(path).await?.inode;
         match self.mutate(Op::AddSchedule { dir, plan }).await {
@@ -21,7 +21,8 @@ impl Client {
         }
     }
 
-    /// The schedules of the directory at a path, or for an admin all there are with the paths of their directories.
+    /// Returns the schedules of the directory at `path`, each with its directory's path. With `None`, returns all
+    /// schedules in the cluster, which requires an administrator.
     ///
     /// # Errors
     /// `NotFound`, `AccessDenied`, `NotPermitted`.
@@ -44,7 +45,7 @@ impl Client {
         Ok(found)
     }
 
-    /// Of a directory that was removed its number.
+    /// Returns the path of a directory, or a placeholder with its inode number if it was removed.
     async fn path(&self, dir: InodeId) -> Result<Vec<u8>> {
         let found = self.paths(InodeId::ROOT, &[dir]).await?.pop();
         Ok(match found {
@@ -53,10 +54,10 @@ impl Client {
         })
     }
 
-    /// Changes a schedule, or removes it.
+    /// Changes or removes a schedule.
     ///
     /// # Errors
-    /// `NotFound`; `NotPermitted` for who does not own the directory.
+    /// `NotFound`; `NotPermitted` unless the caller owns the directory.
     pub async fn change_schedule(&self, schedule: &Schedule, change: ScheduleChange) -> Result<()> {
         let op = Op::ChangeSchedule {
             dir: schedule.dir,

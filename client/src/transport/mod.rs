@@ -1,5 +1,5 @@
-//! What the library needs of the network, as a small trait: QUIC in programs ([`quic`]), an
-//! in-memory cluster with faults in tests.
+//! The network interface of the library. Programs use the QUIC implementation in [`quic`]; tests implement
+//! [`Transport`] with an in-memory cluster that injects faults.
 
 pub mod quic;
 pub mod stall_timeout;
@@ -19,121 +19,124 @@ use std::future::Future;
 use std::pin::Pin;
 use std::time::Duration;
 
-/// What a call of the transport returns.
+/// The boxed future that transport methods return.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// A server and where it is.
+/// The ID and address of a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its number within its role.
+    /// The server's ID, unique among the servers of its role.
     pub server: ServerId,
-    /// `host:port`.
+    /// The address, as `host:port`.
     pub address: String,
 }
 
-/// The network. An error of the outer `Result` means that there is no answer: the request may
-/// have been carried out (`Disconnected`) or not (`Unreachable`).
+/// Carries requests and streams to metaservers and dataservers.
+///
+/// A transport error means that no reply arrived. After `Disconnected` the server may have executed the request; after
+/// `Unreachable` it has not.
 pub trait Transport: Send + Sync + 'static {
-    /// Asks a metaserver.
+    /// Sends a request to a metaserver. The metaserver's own errors are returned inside the reply.
     fn meta(&self, to: &Peer, request: &MetaRequest, timeout: Duration) -> Pending<'_, MetaAnswer>;
 
-    /// Opens a watch at a metaserver, on the connection of the requests to it.
+    /// Opens an invalidation stream to a metaserver, on the connection that carries the requests to it.
     fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream>;
 
-    /// Asks a dataserver; its own refusals come as errors too.
+    /// Sends a request to a dataserver. The dataserver's own errors are returned as errors too.
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply>;
 
     /// Opens a stream that writes a chunk.
     fn write(&self, to: &Peer, header: WriteChunk) -> Pending<'_, WriteStream>;
 
-    /// Opens a stream that reads a chunk and waits for the reply before the frames.
+    /// Opens a stream that reads a chunk, and waits for the reply that precedes the frames.
     fn read(&self, to: &Peer, header: ReadChunk) -> Pending<'_, ReadStream>;
 
-    /// Fetches the file of a chunk from a dataserver on this host.
+    /// Exchanges a ticket for the open file of a chunk on a dataserver on this host.
     fn redeem<'a>(&'a self, ticket: &'a FileTicket) -> Pending<'a, File>;
 
-    /// Whether a dataserver can be asked without a handshake.
+    /// Returns whether a connection to a dataserver is established, so that a request needs no handshake.
     fn connected(&self, to: &Peer) -> bool;
 
-    /// How many bytes came and went over the link to a dataserver, also those that were sent again.
+    /// Returns the number of bytes sent to and received from a dataserver, including retransmissions.
     fn moved(&self, to: &Peer) -> u64;
 }
 
-/// Both directions of a watch.
+/// Both halves of an invalidation stream.
 pub struct InvalidationStream {
-    /// Towards the metaserver.
+    /// Sends pings and acknowledgements to the metaserver.
     pub sink: Box<dyn InvalidationSink>,
-    /// From it.
+    /// Receives invalidations and lease renewals from the metaserver.
     pub source: Box<dyn PushSource>,
 }
 
-/// The sending half of a watch. Dropping it ends the watch.
+/// The sending half of an invalidation stream. Dropping it ends the stream.
 pub trait InvalidationSink: Send {
-    /// Says something. Not cancel-safe.
+    /// Sends a ping or an acknowledgement. Not cancel-safe.
     fn send(&mut self, reply: PushReply) -> Pending<'_, ()>;
 }
 
-/// The receiving half of a watch.
+/// The receiving half of an invalidation stream.
 pub trait PushSource: Send {
-    /// The next that the metaserver tells; fails soon when its machine says that it has gone. Not cancel-safe.
+    /// Receives the next message. Fails promptly if the metaserver's host reports that the process is gone. Not
+    /// cancel-safe.
     fn next(&mut self) -> Pending<'_, Push>;
 }
 
-/// Both directions of a stream that writes a chunk.
+/// Both halves of a stream that writes a chunk.
 pub struct WriteStream {
-    /// Towards the head of the pipeline.
+    /// Sends frames to the head of the write pipeline.
     pub sink: Box<dyn FrameSink>,
-    /// From it.
+    /// Receives acknowledgements and errors from the head of the write pipeline.
     pub replies: Box<dyn ReplySource>,
 }
 
 /// A stream that reads a chunk.
 pub struct ReadStream {
-    /// What came before the frames.
+    /// The reply that precedes the frames.
     pub reply: ReadReply,
-    /// The frames, if the reply announces some.
+    /// The data frames, if the reply announces any.
     pub frames: Box<dyn FrameSource>,
 }
 
-/// One frame towards the head.
+/// A frame sent to the head of a write pipeline.
 #[derive(Clone, Debug, PartialEq)]
 pub enum WriteFrame {
-    /// Bytes of the chunk.
+    /// Chunk data.
     Data(DataFrame),
-    /// Make everything so far durable.
+    /// Asks the pipeline to make all data so far durable.
     Flush {
         /// The length of the chunk so far.
         len: u32,
-        /// The CRC of all of it.
+        /// The CRC of the chunk so far.
         crc: Crc,
     },
-    /// The same, and the chunk is complete.
+    /// Asks the pipeline to make all data durable and complete the chunk.
     Seal {
-        /// The length of the chunk.
+        /// The final length of the chunk.
         len: u32,
-        /// The CRC of all of it.
+        /// The CRC of the whole chunk.
         crc: Crc,
     },
 }
 
-/// Bytes of a chunk.
+/// A contiguous piece of chunk data with its checksums.
 #[derive(Clone, Debug, PartialEq)]
 pub struct DataFrame {
-    /// Of the first byte in the chunk.
+    /// Offset of the data in the chunk.
     pub offset: u32,
-    /// The bytes.
+    /// The data, as consecutive buffers.
     pub pieces: Vec<Bytes>,
-    /// One a block touched.
+    /// One CRC for each block that the data touches.
     pub crcs: Vec<Crc>,
 }
 
 impl DataFrame {
-    /// Bytes in it.
+    /// Returns the length of the data in bytes.
     pub fn len(&self) -> u32 {
         self.pieces.iter().map(Bytes::len).sum::<usize>() as u32
     }
 
-    /// Whether there are none.
+    /// Returns whether the frame has no data.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -141,19 +144,19 @@ impl DataFrame {
 
 /// The sending half of a stream that writes a chunk. Dropping it resets the stream.
 pub trait FrameSink: Send {
-    /// Sends a frame. Not cancel-safe: a stream whose `send` was dropped is of no more use.
+    /// Sends a frame. Not cancel-safe: if the future is dropped, the stream is unusable.
     fn send(&mut self, frame: WriteFrame) -> Pending<'_, ()>;
 }
 
 /// The receiving half of a stream that writes a chunk.
 pub trait ReplySource: Send {
-    /// The next reply.
+    /// Receives the next reply.
     fn next(&mut self) -> Pending<'_, WriteReply>;
 }
 
 /// The frames of a stream that reads a chunk.
 pub trait FrameSource: Send {
-    /// The next frame, not yet checked; `None` after the last.
+    /// Receives the next frame, or `None` after the last. The caller verifies the checksums.
     fn next(&mut self) -> Pending<'_, Option<DataFrame>>;
 }
 

@@ -1,4 +1,4 @@
-//! The transport over QUIC, and over the Unix sockets of dataservers on this host.
+//! The QUIC transport. It also reaches dataservers on this host over their Unix sockets.
 
 use super::{
     DataFrame, FrameSink, FrameSource, InvalidationSink, InvalidationStream, Peer, Pending,
@@ -24,24 +24,24 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// Connections to the servers of one cluster, made when first needed.
+/// A [`Transport`] over QUIC. It connects to each server of the cluster on first use.
 pub struct Quic {
     cluster: ClusterId,
     peers: Peers,
-    /// What is connected, so that a request needs no wait for the cache of peers.
+    /// Established connections, so that a request need not wait for the peer cache.
     connected: Mutex<HashMap<(Role, ServerId), (String, net::Peer)>>,
 }
 
 impl Quic {
-    /// A socket of its own and the identity of a client file. Needs a tokio runtime.
+    /// Creates a transport with its own UDP socket and the identity from a client file. Requires a Tokio runtime.
     ///
     /// # Errors
-    /// `Configuration` for an identity that can not be used or is another cluster's.
+    /// `Configuration` if the identity is unusable or belongs to another cluster.
     pub fn new(file: &ClientFile) -> Result<Quic> {
         let identity = Identity::from_pem(&file.identity)?;
         if identity.name().cluster != file.cluster {
             let text = format!(
-                "the client file is for cluster {}, its identity is of cluster {}",
+                "the client file is for cluster {}, but its identity belongs to cluster {}",
                 file.cluster,
                 identity.name().cluster
             );
@@ -56,7 +56,9 @@ impl Quic {
     }
 
     fn connected_peers(&self) -> MutexGuard<'_, HashMap<(Role, ServerId), (String, net::Peer)>> {
-        self.connected.lock().expect("nobody panics with this lock")
+        self.connected
+            .lock()
+            .expect("no holder of this lock panics")
     }
 
     fn cached(&self, role: Role, to: &Peer) -> Option<net::Peer> {
@@ -92,12 +94,12 @@ impl Quic {
             let asked = peer.requests.call(Bytes::from(request), timeout);
             let answer = match role {
                 Role::Dataserver => peer.while_alive(DataRequest::ping(), asked).await?,
-                // A metaserver that is silent is doubted in its own way.
+                // The metaserver link detects an unresponsive leader itself.
                 _ => asked.await?,
             };
-            codec::decode("an answer", &answer)
+            codec::decode("a reply", &answer)
         };
-        // The handshake counts as well.
+        // The timeout includes the handshake.
         let answer = tokio::time::timeout(timeout, asked).await;
         answer.unwrap_or_else(|_| {
             let text = format!(
@@ -112,8 +114,8 @@ impl Quic {
     }
 }
 
-/// What the first of several addresses gives at which there is anything: a name may have addresses of both families, and
-/// a server listens at one of them.
+/// Tries each address in turn, and returns the result from the first that is reachable. A name may resolve to both IPv4
+/// and IPv6 while the server listens on only one.
 async fn first_of<T, F: Future<Output = Result<T>>>(
     addresses: &[SocketAddr],
     get: impl Fn(SocketAddr) -> F,
@@ -122,29 +124,29 @@ async fn first_of<T, F: Future<Output = Result<T>>>(
     for address in addresses {
         match get(*address).await {
             Ok(got) => return Ok(got),
-            // The first reason is that of the address that is preferred.
+            // Keep the first error, which is that of the preferred address.
             Err(error) => {
                 failed.get_or_insert(error);
             }
         }
     }
-    Err(failed.unwrap_or_else(|| Error::bug("a name has no address")))
+    Err(failed.unwrap_or_else(|| Error::bug("a host name resolved to no address")))
 }
 
-/// The addresses of `host:port`, at least one, the preferred one first.
+/// Resolves `host:port` to at least one address, the preferred one first.
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
     let unknown = |why: String| {
-        let text = format!("{address} is no address that is known here: {why}");
+        let text = format!("cannot resolve {address}: {why}");
         Error::new(Code::Unreachable, text)
     };
     let found = tokio::net::lookup_host(address).await;
     let found = found.map_err(|error| unknown(error.to_string()))?;
     let found: Vec<SocketAddr> = found.collect();
     match found.is_empty() {
-        true => Err(unknown("it has none".into())),
+        true => Err(unknown("no addresses found".into())),
         false => Ok(found),
     }
 }
@@ -210,7 +212,8 @@ impl Transport for Quic {
             let mut reader = BulkReader::new(recv);
             let reading = reader.read_message("a reply to a read");
             let reply: Option<ReadReply> = peer.while_alive(DataRequest::ping(), reading).await?;
-            let reply = reply.ok_or_else(|| Error::malformed("a read ended without a reply"))?;
+            let reply =
+                reply.ok_or_else(|| Error::malformed("the read stream ended without a reply"))?;
             Ok(ReadStream {
                 reply,
                 frames: Box::new(Frames { reader, peer }),
@@ -248,14 +251,14 @@ struct Pushes {
     peer: net::Peer,
 }
 
-/// An answer to each ping is on its way: who says nothing for longer may have ended.
+/// Every ping is answered, so a metaserver that is silent for longer than this may have stopped.
 const SILENT_AFTER: Duration = Duration::from_millis(WATCH_PING_EVERY.as_millis() as u64 + 100);
 
 impl PushSource for Pushes {
     fn next(&mut self) -> Pending<'_, Push> {
         Box::pin(async {
             let address = self.peer.connection.remote_address();
-            let reading = self.reader.read_message("what changed");
+            let reading = self.reader.read_message("an invalidation");
             tokio::pin!(reading);
             let read = tokio::select! {
                 biased;
@@ -266,7 +269,12 @@ impl PushSource for Pushes {
                     error = net::nobody_there(address) => Err(error),
                 },
             };
-            read?.ok_or_else(|| Error::new(Code::Disconnected, "the metaserver ended the watch"))
+            read?.ok_or_else(|| {
+                Error::new(
+                    Code::Disconnected,
+                    "the metaserver closed the invalidation stream",
+                )
+            })
         })
     }
 }
@@ -277,7 +285,7 @@ struct Sink {
 }
 
 impl Drop for Sink {
-    /// A chunk that was not sealed is given up; a plain end would look like a writer that is done.
+    /// Resets the stream of an unsealed chunk. A normal close would look like a completed write.
     fn drop(&mut self) {
         if !self.sealed {
             self.writer.reset(false);
@@ -320,7 +328,7 @@ impl ReplySource for Replies {
             let reading = self.reader.read_message("a reply to a write");
             let reply = self.peer.while_alive(DataRequest::ping(), reading).await?;
             reply.ok_or_else(|| {
-                let text = "the head of the pipeline ended the stream without a word";
+                let text = "the head of the write pipeline closed the stream without a reply";
                 Error::new(Code::Disconnected, text)
             })
         })
@@ -347,9 +355,9 @@ async fn read_frame(reader: &mut BulkReader) -> Result<Option<DataFrame>> {
     };
     let head: &[u8; HEAD_LEN] = head[..]
         .try_into()
-        .map_err(|_| Error::malformed("a frame's head of another length"))?;
+        .map_err(|_| Error::malformed("a frame header has the wrong length"))?;
     let Head::Data { offset, len } = Head::decode(head)? else {
-        return Err(Error::malformed("a frame that is not of data"));
+        return Err(Error::malformed("expected a data frame"));
     };
     let crcs = reader.read_small(4 * crcs_of(offset, len)).await?;
     let pieces = reader.read_exact_pieces(len as usize).await?;

@@ -1,25 +1,27 @@
-//! How long something may take on a link: less if nothing moves there, or much else does, than while the link is slow.
+//! A stall timeout that is extended while the link is slow but making progress. It is not extended if the link is idle,
+//! or if much other traffic has passed.
 //!
-//! Whoever is dead is noticed otherwise (`while_alive`). What is waited out here is a stream that stands still though its
-//! server answers: a disk that hangs, a pipeline that is stuck. Over 10 Mbit/s with 32 files at a time a healthy stream
-//! waits 27 s for its turn to move a frame of 1 MiB, and giving it up would send the frame again.
+//! Dead servers are detected separately (`while_alive`). This timeout catches a stream that is stuck although its
+//! server responds, as with a hung disk or pipeline. At 10 Mbit/s with 32 concurrent files, a healthy stream waits 27 s
+//! to move one 1 MiB frame, and abandoning it would only resend the frame.
 
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-/// So long is waited at most, however slow the link is.
+/// The longest wait, however slow the link is.
 const SLOW_MAX: Duration = Duration::from_secs(60);
 
-/// Bytes that may be before what is awaited: the frames of so many streams. When more have gone by, it had its turn.
+/// How much traffic of other streams may precede the awaited data. Beyond that, the stream counts as stalled.
 const AHEAD_LEN_MAX: u64 = 32 << 20;
 
-/// A link that moved less since the last look does not move: acknowledgements, signs of life, what is sent again.
+/// A link that moved fewer bytes since the last check is idle: that much can be acknowledgements, keep-alives and
+/// retransmissions.
 const MOVED_LEN_MIN: u64 = 64 << 10;
 
-/// What is awaited, if it comes within `stall_timeout`, or later over a link that is slow but moves. `moved` counts the bytes
-/// that went over the link.
+/// Waits for `awaited` for `stall_timeout`, and longer while the link is slow but making progress. `moved` returns the
+/// link's byte count.
 ///
-/// What is awaited is dropped when it is too late.
+/// Returns `None` and drops `awaited` if the wait times out.
 pub async fn with_stall_timeout<T>(
     stall_timeout: Duration,
     moved: impl Fn() -> u64,

@@ -1,4 +1,4 @@
-//! Files of dataservers on this host, over their Unix sockets.
+//! Obtains chunk files from dataservers on this host, over their Unix sockets.
 
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::REDEEM_WAIT;
@@ -10,10 +10,10 @@ use std::mem::MaybeUninit;
 use tokio::io::{AsyncWriteExt, Interest};
 use tokio::net::UnixStream;
 
-/// Redeems a ticket.
+/// Exchanges a ticket for a file descriptor.
 ///
 /// # Errors
-/// `Unreachable`: the dataserver is in another network namespace, gone, or takes no more callers.
+/// `Unreachable` if the dataserver is in another network namespace, has stopped, or accepts no more connections.
 pub async fn redeem(ticket: &FileTicket) -> Result<File> {
     let redeemed = async {
         let mut stream = UnixStream::connect(socket_name(&ticket.socket)).await?;
@@ -24,18 +24,18 @@ pub async fn redeem(ticket: &FileTicket) -> Result<File> {
     let late = |_| Err(io::ErrorKind::TimedOut.into());
     let received = tokio::time::timeout(REDEEM_WAIT, redeemed).await;
     let refuse = |why: String| {
-        let text = format!("the dataserver's Unix socket gave no file: {why}");
+        let text = format!("cannot obtain the chunk file over the dataserver's Unix socket: {why}");
         Error::new(Code::Unreachable, text)
     };
     match received.unwrap_or_else(late) {
         Ok((proof, Some(file))) if proof == Some(ticket.proof) => Ok(file),
-        Ok((Some(_), _)) => Err(refuse("another program is there".into())),
-        Ok((None, _)) => Err(refuse("it did not take the ticket".into())),
+        Ok((Some(_), _)) => Err(refuse("another program is listening on it".into())),
+        Ok((None, _)) => Err(refuse("the ticket was rejected".into())),
         Err(error) => Err(refuse(error.to_string())),
     }
 }
 
-/// The proof, if it came whole, and the descriptor.
+/// Receives the dataserver's proof of identity, if it arrived completely, and the file descriptor.
 fn receive(stream: &UnixStream) -> io::Result<(Option<Secret>, Option<File>)> {
     let mut proof = Secret::default();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -43,7 +43,7 @@ fn receive(stream: &UnixStream) -> io::Result<(Option<Secret>, Option<File>)> {
     let mut pieces = [IoSliceMut::new(&mut proof)];
     let flags = RecvFlags::CMSG_CLOEXEC;
     let received = rustix::net::recvmsg(stream, &mut pieces, &mut control, flags)?;
-    // Descriptors are closed here but for one; more than there is space for were never made.
+    // All descriptors but one are closed here. The kernel discards those that do not fit the buffer.
     let descriptor = control.drain().find_map(|message| match message {
         RecvAncillaryMessage::ScmRights(mut descriptors) => descriptors.next(),
         _ => None,

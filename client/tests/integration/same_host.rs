@@ -1,4 +1,4 @@
-//! What the library promises of reads past the network, on a cluster in memory with faults.
+//! Short-circuit reads from dataservers on the same host, tested against an in-memory cluster with fault injection.
 
 use crate::fake::Fake;
 use quarry_client::{Client, Options, PublishOptions};

@@ -1,4 +1,4 @@
-//! What the library does when a dataserver falls silent, over QUIC.
+//! The QUIC transport's handling of a dataserver that stops responding.
 
 use bytes::Bytes;
 use quarry_client::ClientFile;

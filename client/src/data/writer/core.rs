@@ -1,12 +1,12 @@
-//! The bookkeeping of writing one range of a file, at most 64 MiB, into chunks (DESIGN §4.2).
-//! Pure: takes bytes and replies, says what to send.
+//! The state machine that writes one range of a file, at most 64 MiB, into chunks. It performs no IO: it takes data and
+//! acknowledgements, and returns the frames to send.
 //!
-//! Normally a range becomes one chunk. When a hop fails, the chunk is given up at its last
-//! acknowledged length, which becomes a part of the range; the bytes after it are still held and
-//! go into a new chunk. Three points of the range, in this order, always:
-//! `acknowledged <= sent <= received`. Bytes are held until they are acknowledged, so
-//! flushes are asked for often enough to bound them, and sooner after a chunk of which nothing got through: where chunk
-//! after chunk is lost the bytes go in small steps.
+//! Normally a range becomes one chunk. When a pipeline member fails, the chunk is abandoned at its last acknowledged
+//! length and becomes one part of the range; the remaining data goes into a new chunk. The invariant is `acknowledged
+//! <= sent <= received`.
+//!
+//! Data is held until it is acknowledged, so flushes are frequent enough to bound it. After a chunk that made no
+//! progress the first flush comes sooner, so that data advances in small steps when one chunk after another fails.
 
 use crate::transport::{DataFrame, WriteFrame};
 use bytes::Bytes;
@@ -19,16 +19,16 @@ use quarry_common::token::MemberMac;
 use quarry_common::wire::data::frame::compute_crcs;
 use std::collections::VecDeque;
 
-/// A flush is asked for after so many bytes, so that no more than about twice as many are held.
+/// Bytes between flushes. At most about twice as many are held.
 pub const FLUSH_EVERY: u32 = 16 << 20;
 
-/// The caller waits while so many bytes are not acknowledged.
+/// The caller waits while this many bytes are unacknowledged.
 pub const HELD_MAX: u64 = 2 * FLUSH_EVERY as u64;
 
-/// The first flush of a chunk comes after no less than this.
+/// Minimum number of bytes before the first flush of a chunk.
 const FLUSH_FIRST_MIN: u32 = 2 * BLOCK_LEN as u32;
 
-/// Each step is twice as long as the one before.
+/// Maximum number of flushes per chunk. Each interval is twice the previous one, up to [`FLUSH_EVERY`].
 const STEPS_MAX: u32 = (FLUSH_EVERY / FLUSH_FIRST_MIN).ilog2() + CHUNK_LEN_MAX / FLUSH_EVERY;
 
 const _: () = assert!(STEPS_MAX <= FLUSHES_MAX);
@@ -65,27 +65,27 @@ struct Attempt {
     /// Where the chunk starts in the range.
     start: u64,
     sent: u32,
-    /// The CRC of what was sent.
+    /// The CRC of the data sent so far.
     crc: Crc,
-    /// The piece of `held` that goes next, and the bytes of it that were sent.
+    /// The index in `held` of the next piece to send, and how much of it was sent.
     cursor: (usize, usize),
     flushed: u32,
     /// Bytes between the last flush and the next.
     step: u32,
-    /// Lengths and CRCs whose acknowledgement is awaited.
+    /// The lengths and CRCs that await acknowledgement.
     awaited: VecDeque<(u32, Crc)>,
     acknowledged: Option<Durable>,
     sealing: bool,
 }
 
-/// What every member confirmed of a chunk.
+/// The prefix of a chunk that all members have acknowledged.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Durable {
     /// Bytes from the start of the chunk.
     pub len: u32,
     /// Their CRC.
     pub crc: Crc,
-    /// The members' words.
+    /// The members' MACs, which form the receipt.
     pub macs: Vec<MemberMac>,
 }
 
@@ -94,18 +94,18 @@ pub struct Durable {
 pub struct Part {
     /// Where it starts in the range.
     pub offset: u64,
-    /// What is durable.
+    /// The acknowledged prefix of the chunk.
     pub durable: Durable,
 }
 
-/// What to do when no chunk is being written.
+/// The next step while no chunk is being written.
 #[derive(Debug, PartialEq)]
 pub enum Plan {
-    /// Nothing: more bytes have to come, or the end.
+    /// Wait for more data or the end of the range.
     Wait,
     /// Write these last bytes in one message.
     Small(Bytes),
-    /// Open a stream for a chunk of at most so many bytes.
+    /// Open a stream for a new chunk.
     Stream {
         /// An upper bound of the chunk's length.
         capacity: u32,
@@ -125,7 +125,7 @@ impl Core {
         self.acknowledged
     }
 
-    /// Takes bytes over.
+    /// Appends data to the range.
     pub fn handle_bytes(&mut self, bytes: Bytes) {
         if !bytes.is_empty() {
             self.received += bytes.len() as u64;
@@ -133,12 +133,12 @@ impl Core {
         }
     }
 
-    /// No more bytes come.
+    /// Marks the end of the range.
     pub fn handle_end(&mut self) {
         self.ended = true;
     }
 
-    /// What to do now. To be asked while no chunk is being written.
+    /// Returns the next step. Call this only while no chunk is being written.
     pub fn plan(&self) -> Plan {
         let left = self.held_len();
         match (self.ended, left) {
@@ -154,7 +154,7 @@ impl Core {
         }
     }
 
-    /// All bytes held, as one.
+    /// Returns all held data as one buffer.
     fn rest(&self) -> Bytes {
         if let [one] = self.held.as_slices().0
             && self.held.len() == 1
@@ -230,12 +230,12 @@ impl Core {
         Some(WriteFrame::Data(frame))
     }
 
-    /// An acknowledgement. Returns the part that is complete if it answers the seal.
+    /// Handles an acknowledgement. If it acknowledges the seal, returns the completed part.
     ///
     /// # Errors
-    /// `Malformed` for an acknowledgement of something that was not asked for.
+    /// `Malformed` if the acknowledgement was not requested.
     pub fn handle_ack(&mut self, durable: Durable, sealed: bool) -> Result<Option<Part>> {
-        let unasked = || Error::malformed("an acknowledgement of what was not sent");
+        let unasked = || Error::malformed("received an acknowledgement for data that was not sent");
         let attempt = self.attempt.as_mut().ok_or_else(unasked)?;
         let awaited = attempt.awaited.pop_front();
         let last = attempt.awaited.is_empty() && attempt.sealing;
@@ -256,8 +256,8 @@ impl Core {
         }))
     }
 
-    /// The chunk goes no further, because its pipeline broke or fell silent (`broke`) or for another reason. Returns what
-    /// of it was acknowledged, if anything was.
+    /// Abandons the current chunk, and returns its acknowledged prefix, if any. `broke` means that the pipeline failed
+    /// or stalled.
     pub fn give_up(&mut self, broke: bool) -> Option<Part> {
         let attempt = self.attempt.take()?;
         if broke && attempt.acknowledged.is_none() && attempt.sent > 0 {
@@ -277,8 +277,8 @@ impl Core {
             .is_some_and(|attempt| !attempt.awaited.is_empty())
     }
 
-    /// How many bytes were sent, if a chunk is open of which nothing is asked now: all full frames were sent, all
-    /// flushes answered, and more bytes are to come.
+    /// Returns the number of bytes sent if the open chunk is idle: all full frames are sent, all flushes are
+    /// acknowledged, and more data is expected.
     pub fn idle_after(&self) -> Option<u64> {
         let attempt = self.attempt.as_ref()?;
         let sent = attempt.start + u64::from(attempt.sent);
@@ -287,7 +287,7 @@ impl Core {
         idle.then_some(sent)
     }
 
-    /// Drops `len` bytes from the front of what is held.
+    /// Drops `len` bytes from the front of the held data.
     fn forget(&mut self, len: u64) {
         self.acknowledged += len;
         let mut left = len as usize;
@@ -304,7 +304,7 @@ impl Core {
             left -= front.len();
             self.held.pop_front();
             if let Some(attempt) = &mut self.attempt {
-                // The cursor is not before what was sent, and only that can be acknowledged.
+                // Only sent data can be acknowledged, so the cursor is past this piece.
                 attempt.cursor.0 -= 1;
             }
         }

@@ -1,8 +1,8 @@
-//! Writing one range of a file to the dataservers: the shell around [`core`].
+//! Writes one range of a file to the dataservers. This is the IO shell around [`core`].
 //!
-//! A range has a task of its own, so that the next range's stream is opened while the last one's
-//! seal is not acknowledged yet. Failures are ridden out here: a member that fails, an old map, a
-//! full disk each lead to a new chunk on other members.
+//! Each range has its own task, so the next range's stream opens while the previous seal awaits its acknowledgement.
+//! Failures are retried here: after a failed member, an outdated map or a full disk, the write continues in a new chunk
+//! on other disks.
 
 pub mod core;
 
@@ -25,45 +25,45 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-/// A stream that neither takes nor acknowledges anything for so long is given up, over a slow link later ([`with_stall_timeout`]).
-/// Longer than a dataserver needs for a flush of everything in flight on a slow disk.
-const STALL: Duration = Duration::from_secs(10);
+/// Stall timeout of a stream that neither accepts nor acknowledges data; longer on slow links (see
+/// [`with_stall_timeout`]). It exceeds the time a dataserver needs to flush everything in flight to a slow disk.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is looked whether there is something to acknowledge by now.
-const IDLE_LOOK: Duration = Duration::from_secs(1);
+/// How often an idle stream checks whether an acknowledgement has become due.
+const IDLE_POLL: Duration = Duration::from_secs(1);
 
-/// One small write may take so long.
+/// Timeout of one small write.
 const SMALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A server that refuses a chunk says why and stops reading; the reason may be lost on the way and sent
-/// again while the news that it stopped is here. It ends both directions, so nobody waits in vain.
+/// How long to wait for the reason after a server stops reading. The reason may need a retransmission and arrive after
+/// the stop. The server closes both directions, so this rarely runs out.
 const REFUSAL_WAIT: Duration = Duration::from_secs(3);
 
-/// Nonsense from servers is not waited out: so many in a row fail the transfer.
-const NONSENSE_MAX: u32 = 8;
+/// Protocol errors are not transient: this many in a row fail the transfer.
+const PROTOCOL_ERRORS_MAX: u32 = 8;
 
-/// When so many chunks in a row met a full disk, the cluster is called full.
+/// The cluster counts as full after this many consecutive chunks hit a full disk.
 const FULL_MAX: u32 = 24;
 
-/// A piece of a range in a chunk, with the proof that it is durable.
+/// A part of a range stored in one chunk, with the receipt that proves it durable.
 #[derive(Debug)]
 pub struct WrittenPart {
     /// Where it starts in the range.
     pub offset: u64,
-    /// What the members confirmed.
+    /// The members' acknowledgement.
     pub receipt: Receipt,
     /// The chunk, which stays open with the metaserver until this is dropped.
     chunk: OpenChunk,
 }
 
 impl WrittenPart {
-    /// Whether the session of its chunk was lost: then it can not be committed any more.
+    /// Returns whether the chunk's session was lost, so that it cannot be committed.
     pub fn is_lost(&self) -> bool {
         self.chunk.is_lost()
     }
 }
 
-/// One range of a file on its way. Dropping it stops the transfer.
+/// A range of a file that is being written. Dropping it cancels the transfer.
 pub struct RangeWriter {
     shared: Arc<Shared>,
     task: JoinHandle<Result<Vec<WrittenPart>>>,
@@ -71,15 +71,15 @@ pub struct RangeWriter {
 
 struct Shared {
     core: Mutex<Core>,
-    /// Bytes came, or the end.
+    /// Notified when data arrives or the range ends.
     fed: Notify,
-    /// Bytes were acknowledged.
-    room: Notify,
+    /// Notified when data is acknowledged.
+    has_space: Notify,
 }
 
 impl Shared {
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("nobody panics with this lock")
+        self.core.lock().expect("no holder of this lock panics")
     }
 }
 
@@ -95,7 +95,7 @@ impl RangeWriter {
         let shared = Arc::new(Shared {
             core: Mutex::default(),
             fed: Notify::new(),
-            room: Notify::new(),
+            has_space: Notify::new(),
         });
         let runner = Runner {
             link,
@@ -108,13 +108,13 @@ impl RangeWriter {
         }
     }
 
-    /// Takes bytes over, when there is room for them. Cancel-safe: the bytes are taken or not.
-    /// A range that has failed takes nothing; [`RangeWriter::finish`] tells why.
+    /// Appends data once there is buffer space. Cancel-safe: the data is taken completely or not at all. A failed range
+    /// takes nothing, and [`RangeWriter::finish`] returns the cause.
     pub async fn push(&self, bytes: &Bytes) {
         loop {
-            let room = self.shared.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
+            let has_space = self.shared.has_space.notified();
+            tokio::pin!(has_space);
+            has_space.as_mut().enable();
             if self.task.is_finished() {
                 return;
             }
@@ -127,26 +127,26 @@ impl RangeWriter {
                     return;
                 }
             }
-            // The task's end is not announced; it is looked at now and then.
-            let _elapsed = tokio::time::timeout(Duration::from_millis(100), room).await;
+            // The task does not signal its end, so poll for it.
+            let _elapsed = tokio::time::timeout(Duration::from_millis(100), has_space).await;
         }
     }
 
-    /// No more bytes come; what is there is sealed in the background.
+    /// Ends the range, and seals it in the background.
     pub fn end(&self) {
         self.shared.core().handle_end();
         self.shared.fed.notify_one();
     }
 
-    /// Waits until everything is durable.
+    /// Waits until the whole range is durable.
     ///
     /// # Errors
-    /// Why it can not be made so.
+    /// The failure that ended the retries.
     pub async fn finish(mut self) -> Result<Vec<WrittenPart>> {
         self.end();
         match (&mut self.task).await {
             Ok(done) => done,
-            Err(error) => Err(Error::bug("a writer's task failed").with_source(error)),
+            Err(error) => Err(Error::bug("a chunk writer task failed").with_source(error)),
         }
     }
 }
@@ -157,39 +157,39 @@ struct Runner {
     parts: Vec<WrittenPart>,
 }
 
-/// Why a chunk goes no further, and which disk is to blame, if one is.
+/// Why a chunk was abandoned, and which disk caused it, if known.
 struct Failure {
     disk: Option<DiskId>,
-    /// Who said so, if it was another member: it may be the one that is cut off.
-    teller: Option<DiskId>,
+    /// The member that reported the failure. It may itself be the one that is disconnected.
+    reporter: Option<DiskId>,
     error: Error,
-    /// For how long the pipeline had done all that was asked of it, and waited for more: it worked until then.
+    /// How long the pipeline had been idle and healthy before the failure.
     idle: Duration,
 }
 
 impl Failure {
-    /// A disk did not do what it was asked for.
+    /// Creates a failure attributed to `disk`.
     fn of(disk: Option<DiskId>, error: Error) -> Failure {
         Failure {
             disk,
-            teller: None,
+            reporter: None,
             error,
             idle: Duration::ZERO,
         }
     }
 
-    /// The same in a pipeline of these members: each is told of by the one before it.
+    /// Identifies the reporter: in a pipeline, each member's failure is reported by its predecessor.
     fn among(mut self, members: &[DiskId]) -> Failure {
         let at = members.iter().position(|member| Some(*member) == self.disk);
         let before = at.and_then(|at| at.checked_sub(1));
-        self.teller = before.and_then(|at| members.get(at).copied());
+        self.reporter = before.and_then(|at| members.get(at).copied());
         self
     }
 
-    /// Whether a member gave the stream up because we sent nothing for so long.
+    /// Returns whether a member closed the stream because this client was idle for too long.
     fn is_our_silence(&self) -> bool {
         let told = self.disk.is_some() && self.error.code == Code::Disconnected;
-        told && self.idle >= STREAM_SILENCE_MAX - 2 * STALL
+        told && self.idle >= STREAM_SILENCE_MAX - 2 * STALL_TIMEOUT
     }
 }
 
@@ -201,28 +201,28 @@ impl From<Error> for Failure {
 
 impl Runner {
     async fn run(mut self) -> Result<Vec<WrittenPart>> {
-        let mut trouble = RetryPolicy::new(self.link.clone());
+        let mut retry = RetryPolicy::new(self.link.clone());
         loop {
             let plan = self.shared.core().plan();
             let before = self.shared.core().acknowledged();
             let done = match plan {
                 Plan::Done => return Ok(self.parts),
                 Plan::Wait => {
-                    // Bytes that came since the plan was made have left their permit here.
+                    // Data that arrived after the plan was made has already stored a permit.
                     self.shared.fed.notified().await;
                     continue;
                 }
-                Plan::Small(bytes) => self.small(bytes, trouble.deadline()).await,
-                Plan::Stream { capacity } => self.stream(capacity, trouble.deadline()).await,
+                Plan::Small(bytes) => self.small(bytes, retry.deadline()).await,
+                Plan::Stream { capacity } => self.stream(capacity, retry.deadline()).await,
             };
             let worked = done.as_ref().is_err_and(|failure| !failure.idle.is_zero());
             if worked || self.shared.core().acknowledged() > before {
-                trouble = RetryPolicy::new(self.link.clone());
+                retry = RetryPolicy::new(self.link.clone());
             }
             if let Err(failure) = done {
-                trouble.handle(failure).await?;
+                retry.handle(failure).await?;
             }
-            self.shared.room.notify_one();
+            self.shared.has_space.notify_one();
         }
     }
 
@@ -246,10 +246,10 @@ impl Runner {
                 self.keep(part, target);
                 Ok(())
             }
-            Ok(_) => Err(Error::malformed("a dataserver answered something else").into()),
+            Ok(_) => Err(Error::malformed("unexpected reply from a dataserver").into()),
             Err(error) => {
                 let named = disk_named(&error.text, &target.members);
-                // Without a name the head is suspected, but not of being full.
+                // If no disk is named, suspect the head, but not of being full.
                 let head = (error.kind() != Kind::NoSpace).then_some(target.disk);
                 Err(Failure::of(named.or(head), error).among(&target.members))
             }
@@ -278,7 +278,7 @@ impl Runner {
             capacity,
         };
         let opening = self.link.transport.write(&target.head, header);
-        let opened = tokio::time::timeout(STALL, opening).await;
+        let opened = tokio::time::timeout(STALL_TIMEOUT, opening).await;
         let stream = opened.unwrap_or_else(|_| Err(stalled("could not be opened")));
         let stream = stream.map_err(|error| Failure::of(Some(target.disk), error))?;
         self.shared.core().handle_opened();
@@ -305,7 +305,7 @@ impl Runner {
         }
     }
 
-    /// Sends frames and takes acknowledgements until the seal's.
+    /// Sends frames and handles acknowledgements until the seal is acknowledged.
     async fn transfer(&self, stream: WriteStream, head: &Peer) -> Result<Part, Failure> {
         let WriteStream {
             mut sink,
@@ -317,21 +317,21 @@ impl Runner {
                 let frame = self.shared.core().next_frame();
                 match frame {
                     Some(frame) => {
-                        let sent = with_stall_timeout(STALL, moved, sink.send(frame)).await;
-                        sent.unwrap_or_else(|| Err(stalled("takes no more data")))?;
+                        let sent = with_stall_timeout(STALL_TIMEOUT, moved, sink.send(frame)).await;
+                        sent.unwrap_or_else(|| Err(stalled("stopped accepting data")))?;
                     }
                     None => self.shared.fed.notified().await,
                 }
             }
         };
         let receiving = async {
-            // How many bytes the pipeline had when it was first seen with nothing to do, and when that was.
+            // When the pipeline was first seen idle, and how many bytes it had received.
             let mut idle: Option<(u64, tokio::time::Instant)> = None;
             let failed = |disk, error, idle: Option<(u64, tokio::time::Instant)>| {
                 let still = idle.filter(|(sent, _)| self.shared.core().idle_after() == Some(*sent));
                 Failure {
                     disk,
-                    teller: None,
+                    reporter: None,
                     error,
                     idle: still.map_or(Duration::ZERO, |(_, since)| since.elapsed()),
                 }
@@ -340,13 +340,13 @@ impl Runner {
                 let awaited = self.shared.core().awaits_reply();
                 let next = replies.next();
                 let reply = match awaited {
-                    true => with_stall_timeout(STALL, moved, next).await,
-                    false => tokio::time::timeout(IDLE_LOOK, next).await.ok(),
+                    true => with_stall_timeout(STALL_TIMEOUT, moved, next).await,
+                    false => tokio::time::timeout(IDLE_POLL, next).await.ok(),
                 };
                 let reply = match reply {
                     Some(Ok(reply)) => reply,
                     Some(Err(error)) => return Err(failed(None, error, idle)),
-                    // Without anything to answer silence is fine: the caller may be slow.
+                    // No reply is due, so silence is fine: the caller may be slow.
                     None if !awaited => {
                         let sent = self.shared.core().idle_after();
                         if idle.map(|(sent, _)| sent) != sent {
@@ -354,7 +354,7 @@ impl Runner {
                         }
                         continue;
                     }
-                    None => return Err(stalled("acknowledges nothing").into()),
+                    None => return Err(stalled("stopped acknowledging data").into()),
                 };
                 match reply {
                     WriteReply::Ack {
@@ -365,7 +365,7 @@ impl Runner {
                     } => {
                         let durable = Durable { len, crc, macs };
                         let part = self.shared.core().handle_ack(durable, sealed)?;
-                        self.shared.room.notify_one();
+                        self.shared.has_space.notify_one();
                         if let Some(part) = part {
                             return Ok(part);
                         }
@@ -382,18 +382,18 @@ impl Runner {
             done = &mut receiving => return done,
             broken = sending => broken,
         };
-        // The refusal is the better reason.
+        // Prefer the server's own error.
         let why = tokio::time::timeout(REFUSAL_WAIT, receiving).await;
         match (why, broken) {
             (Ok(outcome), _) => outcome,
             (Err(_), Err(failure)) => Err(failure),
-            (Err(_), Ok(())) => Err(Error::bug("sending ended by itself").into()),
+            (Err(_), Ok(())) => Err(Error::bug("the sending task ended unexpectedly").into()),
         }
     }
 }
 
-/// The disk that the answer to a small write blames: each member puts its name before what it
-/// heard, so it is the last that is named.
+/// Returns the disk that the error of a small write blames. Each member prefixes its own name to the error it received,
+/// so that is the last disk named.
 fn disk_named(text: &str, members: &[DiskId]) -> Option<DiskId> {
     let named = text.rmatch_indices("disk ").find_map(|(at, word)| {
         let after = &text[at + word.len()..];
@@ -406,19 +406,20 @@ fn disk_named(text: &str, members: &[DiskId]) -> Option<DiskId> {
 
 fn stalled(what: &str) -> Error {
     let text = format!(
-        "the pipeline {what} ({} s without progress)",
-        STALL.as_secs()
+        "the write pipeline {what} ({} s without progress)",
+        STALL_TIMEOUT.as_secs()
     );
     Error::new(Code::Disconnected, text)
 }
 
-/// Decides after each failure whether and when to go on.
+/// Decides after each failure whether and when to retry.
 struct RetryPolicy {
     link: Arc<DataLink>,
-    /// Since when it fails, and until when it is tried; from the first failure of a row on, since a range may take its time.
+    /// The start and deadline of the current run of failures. It starts at the first failure, since a healthy range may
+    /// take any time.
     since_and_deadline: Option<(Instant, Instant)>,
     backoff: Backoff,
-    nonsense: u32,
+    protocol_errors: u32,
     full_count: u32,
     count: u32,
 }
@@ -428,36 +429,36 @@ impl RetryPolicy {
         RetryPolicy {
             since_and_deadline: None,
             backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
-            nonsense: 0,
+            protocol_errors: 0,
             full_count: 0,
             count: 0,
             link,
         }
     }
 
-    /// Until when the next chunk may be waited for.
+    /// Returns the deadline for obtaining the next chunk.
     fn deadline(&self) -> Instant {
         let fresh = || Instant::now() + self.link.deadline;
         self.since_and_deadline
             .map_or_else(fresh, |(_, deadline)| deadline)
     }
 
-    /// Returns when the next chunk may be tried.
+    /// Handles a failure, and returns when the next chunk may be tried.
     async fn handle(&mut self, failure: Failure) -> Result<()> {
         let Failure {
             disk,
-            teller,
+            reporter,
             error,
             ..
         } = failure;
         self.count += 1;
-        tracing::debug!(?disk, %error, code = ?error.code, "a chunk was given up");
+        tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
         let now = Instant::now();
         let (since, deadline) = *self
             .since_and_deadline
             .get_or_insert((now, now + self.link.deadline));
         self.link.stall_warning.warn(since, deadline, || {
-            format!("the dataservers do not take the bytes yet ({error})")
+            format!("cannot write to the dataservers yet ({error})")
         });
         match error.kind() {
             Kind::NoSpace => {
@@ -469,8 +470,8 @@ impl RetryPolicy {
                 let full = map.rows.keys().all(|pool| self.link.all_full(*pool));
                 if full || self.full_count >= FULL_MAX {
                     let text = format!(
-                        "every placement group that was tried has a full disk ({}): add disks, or remove \
-                         files that no snapshot shows, whose room is free within about {} minutes ({error})",
+                        "every placement group that was tried has a full disk ({}): add disks, or remove files \
+                         that are not in any snapshot; their space is freed within about {} minutes ({error})",
                         self.link.full_disks(),
                         FREED_AFTER.as_secs() / 60
                     );
@@ -479,37 +480,37 @@ impl RetryPolicy {
             }
             Kind::Fenced if error.code == Code::ChunkUsed => {}
             Kind::Fenced if error.code == Code::BadCapability => {
-                // Keys have rotated, or the session is another one: these ids are of no use.
+                // The keys were rotated or the session changed, so the remaining IDs are useless.
                 let map = self.link.map.get();
                 let pools = map.topology.pools.keys();
                 pools.for_each(|pool| self.link.sessions.discard_ranges(*pool));
-                self.nonsense += 1;
+                self.protocol_errors += 1;
             }
-            // A server whose certificate is refused is out of order; others may be in order.
+            // A rejected certificate affects one server. Others may work.
             Kind::Posix(_) if error.code == Code::Configuration && disk.is_some() => {
                 disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                self.nonsense += 1;
+                self.protocol_errors += 1;
             }
             Kind::Malformed | Kind::Bug => {
                 disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                self.nonsense += 1;
+                self.protocol_errors += 1;
             }
             Kind::Posix(_) => return Err(error),
             Kind::Retry | Kind::Refresh | Kind::Fenced | Kind::Corrupt | Kind::Unavailable => {
                 if error.code != Code::OldMap {
                     disk.inspect(|disk| self.link.handle_failure(*disk, IoKind::Write, &error));
-                    teller.inspect(|disk| {
+                    reporter.inspect(|disk| {
                         self.link.health.handle_failure(*disk, IoKind::Write, now);
                     });
                 }
                 self.link.refresh().await;
             }
         }
-        if self.nonsense > NONSENSE_MAX || Instant::now() >= deadline {
-            let text = format!("{} attempts, the last: {error}", self.count);
+        if self.protocol_errors > PROTOCOL_ERRORS_MAX || Instant::now() >= deadline {
+            let text = format!("failed after {} attempts; last error: {error}", self.count);
             return Err(Error::new(error.code, text));
         }
-        // The first new chunk is tried at once: usually one member has failed.
+        // Retry the first failure without delay: usually a single member has failed.
         if self.count > 1 {
             self.backoff.wait(deadline).await;
         }
@@ -518,7 +519,7 @@ impl RetryPolicy {
 }
 
 const _: () = assert!(HELD_MAX > FRAME_LEN_MAX as u64);
-const _: () = assert!(STREAM_SILENCE_MAX.as_secs() > 4 * STALL.as_secs());
+const _: () = assert!(STREAM_SILENCE_MAX.as_secs() > 4 * STALL_TIMEOUT.as_secs());
 
 #[cfg(test)]
 mod tests {
@@ -529,7 +530,7 @@ mod tests {
         let members = [DiskId(5), DiskId(7), DiskId(9)];
         let told = |disk| {
             let error = Error::new(Code::Disconnected, "gone");
-            Failure::of(disk, error).among(&members).teller
+            Failure::of(disk, error).among(&members).reporter
         };
         assert_eq!(told(Some(DiskId(9))), Some(DiskId(7)));
         assert_eq!(told(Some(DiskId(7))), Some(DiskId(5)));

@@ -1,5 +1,5 @@
-//! Records that go to the end of the file, wherever that is when they are committed. They are committed at once while whoever
-//! appends goes on, those that come meanwhile together: who writes a log waits for none of its lines.
+//! Buffered appends. Records are committed in the background at the current end of the file, and those that arrive
+//! during a commit are batched into the next, so a log writer does not wait for each line.
 
 use super::SharedFile;
 use bytes::{Bytes, BytesMut};
@@ -7,25 +7,25 @@ use quarry_common::error::{Error, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// So many bytes at most wait while others are committed.
+/// Maximum number of appended bytes that are buffered.
 const WAITING_MAX: u64 = 4 << 20;
 
-/// What was appended and is not committed.
+/// Appended data that is not committed yet.
 #[derive(Default)]
 pub(super) struct Appended {
     waiting: BytesMut,
     /// Bytes that are being committed.
-    write_back: u64,
-    /// How often some were lost, and why the last were: each who writes is told. All others are there, and the file is as good as
-    /// before.
+    committing: u64,
+    /// How often appended data was lost, and the most recent cause. Each writer is notified once. The file itself stays
+    /// usable.
     losses: u64,
     lost: Option<Error>,
 }
 
 impl Appended {
-    /// Bytes that are held.
+    /// Returns the number of uncommitted bytes.
     pub(super) fn len(&self) -> u64 {
-        self.waiting.len() as u64 + self.write_back
+        self.waiting.len() as u64 + self.committing
     }
 
     /// Whether everything is committed.
@@ -35,11 +35,12 @@ impl Appended {
 }
 
 impl SharedFile {
-    /// Adds bytes at the end of the file, wherever that is by then, whole: they are taken, and committed soon. Durable and seen by
-    /// others after [`SharedFile::sync`].
+    /// Appends `bytes` atomically at the end of the file, without waiting for the commit if the data can be buffered.
+    /// It is durable and visible to other clients after [`SharedFile::sync`]; [`SharedFile::check_appended`] reports
+    /// losses.
     ///
     /// # Errors
-    /// Why earlier bytes were lost.
+    /// The failure of an earlier write.
     pub async fn append_deferred(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
         let has_space = self.budget.has_space();
         let is_taken = self.change(|state| {
@@ -61,42 +62,45 @@ impl SharedFile {
         Ok(())
     }
 
-    /// How often bytes were lost that [`SharedFile::append_deferred`] took: what [`SharedFile::check_appended`] has told to who begins now.
+    /// Returns how often data accepted by [`SharedFile::append_deferred`] was lost. A new writer uses this as its
+    /// initial counter for [`SharedFile::check_appended`].
     pub fn appended_losses(&self) -> u64 {
         self.state().appended.losses
     }
 
-    /// Whether all is there that was appended, as far as is known; to be asked after a sync. `told` is the count of losses that the
-    /// one who asks was told of.
+    /// Checks whether deferred appends were lost. Call this after a sync. `reported` is the caller's own count of the
+    /// losses that it has seen, which this call updates.
     ///
     /// # Errors
-    /// Why some is lost, once to each.
-    pub fn check_appended(&self, told: &AtomicU64) -> Result<()> {
+    /// The cause of the most recent loss, once per counter.
+    pub fn check_appended(&self, reported: &AtomicU64) -> Result<()> {
         let (losses, why) = {
             let appended = &self.state().appended;
             (appended.losses, appended.lost.clone())
         };
         match why {
-            Some(error) if told.swap(losses, Ordering::Relaxed) != losses => Err(self.named(error)),
+            Some(error) if reported.swap(losses, Ordering::Relaxed) != losses => {
+                Err(self.named(error))
+            }
             _ => Ok(()),
         }
     }
 
-    /// Gives what was appended its place, before somebody looks at the file.
+    /// Commits buffered appends, so that they have offsets before the file is read or its size reported.
     pub(super) async fn place_appended(self: &Arc<Self>) {
         if !self.state().appended.is_empty()
             && let Err(error) = self.exclusively(async |_| Ok(())).await
         {
-            // Whoever writes is told.
+            // The writer will receive the error.
             tracing::debug!("{error}");
         }
     }
 
-    /// Commits what was appended, while nothing else leaves.
+    /// Commits buffered appends. The caller holds the write-back lock.
     pub(super) async fn commit_appended(&self) {
         let bytes = self.change(|state| {
             let bytes = std::mem::take(&mut state.appended.waiting).freeze();
-            state.appended.write_back = bytes.len() as u64;
+            state.appended.committing = bytes.len() as u64;
             bytes
         });
         if bytes.is_empty() {
@@ -104,10 +108,10 @@ impl SharedFile {
         }
         let lost = self.append_now(bytes).await.err();
         if let Some(error) = &lost {
-            tracing::warn!("{}: what was appended is lost: {error}", self.name);
+            tracing::warn!("{}: appended data was lost: {error}", self.name);
         }
         self.change(|state| {
-            state.appended.write_back = 0;
+            state.appended.committing = 0;
             if lost.is_some() {
                 state.appended.losses += 1;
                 state.appended.lost = lost;

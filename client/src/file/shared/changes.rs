@@ -1,4 +1,5 @@
-//! What is done to an open file as a whole, after everything that was written before.
+//! Operations on an open file that are ordered after all earlier writes: append, truncate, hole punching, cloning and
+//! seeking for holes.
 
 use super::SharedFile;
 use super::write_back::is_outdated;
@@ -16,28 +17,28 @@ use std::ops::Range;
 use std::sync::Arc;
 
 impl SharedFile {
-    /// Adds bytes, at most 64 MiB, at the end of the file, wherever that is by then, whole and exactly once; returns where
-    /// they went. Durable and visible when this returns.
+    /// Appends up to 64 MiB at the current end of the file, atomically and exactly once, and returns the offset of the
+    /// data. The data is durable and visible to other clients when this returns.
     ///
     /// # Errors
-    /// `TooBig`; `UnknownOutcome` if the session was lost before the answer.
+    /// `TooBig`; `UnknownOutcome` if the session was lost before the reply arrived.
     pub async fn append(self: &Arc<Self>, bytes: Bytes) -> Result<u64> {
         if bytes.len() > CHUNK_LEN_MAX as usize {
             let most = CHUNK_LEN_MAX >> 20;
-            let text = format!("{}: one append is at most {most} MiB", self.name);
+            let text = format!("{}: a single append is limited to {most} MiB", self.name);
             return Err(Error::new(Code::TooBig, text));
         }
         self.exclusively(async move |file| file.append_now(bytes).await)
             .await
     }
 
-    /// The same while nothing else leaves.
+    /// Appends while the caller holds the write-back lock.
     pub(super) async fn append_now(&self, bytes: Bytes) -> Result<u64> {
         for _ in 0..RETRIES_MAX {
             match self.append_once(bytes.clone()).await {
-                // Refused, so nothing was appended: the bytes go into new chunks.
+                // The commit was rejected, so nothing was appended. Write the data to new chunks.
                 Err(error) if is_outdated(&error) => {
-                    tracing::info!(name = self.name, %error, "an append is begun again");
+                    tracing::info!(name = self.name, %error, "retrying an append");
                 }
                 other => return other,
             }
@@ -58,17 +59,17 @@ impl SharedFile {
             len,
         };
         let OpReply::Appended { offset, attr } = self.context.commit(op).await? else {
-            return Err(unexpected("where an append went"));
+            return Err(unexpected("the offset of an append"));
         };
         self.handle_changed_here(&attr);
         self.reader.forget();
         Ok(offset.0)
     }
 
-    /// Sets attributes, after everything that was written before; `size` cuts the file, or extends it with zeros.
+    /// Commits earlier writes, and then sets attributes. Setting `size` truncates the file or extends it with zeros.
     ///
     /// # Errors
-    /// `FileTooBig`, `NotPermitted`; why bytes were lost.
+    /// `FileTooBig`, `NotPermitted`, or the failure of an earlier write.
     pub async fn set_attr(self: &Arc<Self>, set: SetAttr) -> Result<Attr> {
         self.exclusively(async move |file| {
             let done = file.context.set_attr_inode(file.inode, set).await;
@@ -90,7 +91,7 @@ impl SharedFile {
         let (with, wanted) = (context.clone(), set.clone());
         let task = tokio::spawn(async move {
             let mut write_back = file.write_back.lock().await;
-            // What was set before is done first.
+            // Apply earlier deferred attributes first.
             let done = match file.commit_deferred(&mut write_back).await {
                 Ok(()) => file.commit_with(&mut write_back, &with, &[wanted]).await,
                 Err(error) => Err(error),
@@ -101,8 +102,7 @@ impl SharedFile {
             })
         });
         let ended = task.await;
-        let done =
-            ended.map_err(|error| Error::bug("the task of an open file failed").with_source(error));
+        let done = ended.map_err(|error| Error::bug("a write-back task failed").with_source(error));
         if let Some(attr) = done? {
             return Ok(attr);
         }
@@ -110,10 +110,10 @@ impl SharedFile {
             .await
     }
 
-    /// Cuts the file, or extends it with zeros.
+    /// Truncates the file, or extends it with zeros.
     ///
     /// # Errors
-    /// As [`SharedFile::set_attr`].
+    /// Same as [`SharedFile::set_attr`].
     pub async fn set_len(self: &Arc<Self>, len: u64) -> Result<Attr> {
         let set = SetAttr {
             size: Some(len),
@@ -122,21 +122,21 @@ impl SharedFile {
         self.set_attr(set).await
     }
 
-    /// Makes the file at least so long, with zeros that take no room.
+    /// Extends the file with a hole to at least `len` bytes.
     ///
     /// # Errors
-    /// `FileTooBig`; why bytes were lost.
+    /// `FileTooBig`, or the failure of an earlier write.
     pub async fn extend(self: &Arc<Self>, len: u64) -> Result<Attr> {
         self.check_len(len, 0)?;
         self.exclusively(async move |file| file.commit_holes(Vec::new(), Some(len)).await)
             .await
     }
 
-    /// Makes a hole, in which zeros are read and which takes no room; one beyond the end makes the file longer unless
-    /// `keep_size`.
+    /// Punches a hole, which reads as zeros and takes no space. A hole past the end extends the file unless `keep_size`
+    /// is set.
     ///
     /// # Errors
-    /// As [`SharedFile::extend`].
+    /// Same as [`SharedFile::extend`].
     pub async fn punch(self: &Arc<Self>, range: Range<u64>, keep_size: bool) -> Result<()> {
         self.check_len(range.end, 0)?;
         self.exclusively(async move |file| {
@@ -149,7 +149,7 @@ impl SharedFile {
         .await
     }
 
-    /// Makes a range a hole, in several commands if it has more extents than one may remove.
+    /// Turns a range into a hole, in several mutations if it has more extents than one may remove.
     async fn clear(&self, range: Range<u64>, source: Source) -> Result<()> {
         let Range { mut start, end } = range;
         let mut step = end.saturating_sub(start);
@@ -188,11 +188,11 @@ impl SharedFile {
         }
     }
 
-    /// Makes a range of this file share the chunks of a range of another, or of another part of itself; returns how many
-    /// bytes that were, which may be fewer than asked for, and are none at the end of the file read.
+    /// Makes the range at `offset` share the chunks of a range of `from`, which may be this file. Returns the number of
+    /// bytes cloned, which may be less than `len` and is 0 at the end of the source.
     ///
     /// # Errors
-    /// `Invalid` for ranges of one file that overlap; why bytes of either were lost.
+    /// `Invalid` if the ranges overlap within one file, or the failure of an earlier write to either file.
     pub async fn clone_range_from(
         self: &Arc<Self>,
         offset: u64,
@@ -201,7 +201,7 @@ impl SharedFile {
         len: u64,
     ) -> Result<u64> {
         from.sync().await?;
-        // It may see a snapshot.
+        // Use the source's context, since it may read a snapshot.
         let context = from.context.with_tokens_of(&self.context);
         let from = (from.inode, from_offset);
         self.exclusively(async move |file| {
@@ -214,19 +214,20 @@ impl SharedFile {
         .await
     }
 
-    /// Where the next byte that is no hole is, from an offset on; `None` if there is none.
+    /// Returns the offset of the first data at or after `offset`, like `SEEK_DATA`, or `None` if there is none.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as [`Client::read`](crate::Client::read).
     pub async fn next_data(self: &Arc<Self>, offset: u64) -> Result<Option<u64>> {
         self.find(offset, |segment| !matches!(segment, Segment::Hole(_)))
             .await
     }
 
-    /// Where the next hole is, from an offset on: there is one at the end of each file. `None` from there on.
+    /// Returns the offset of the first hole at or after `offset`, like `SEEK_HOLE`. The end of the file counts as a
+    /// hole. Returns `None` if `offset` is at or past the end.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as [`Client::read`](crate::Client::read).
     pub async fn next_hole(self: &Arc<Self>, offset: u64) -> Result<Option<u64>> {
         let found = self.find(offset, |segment| matches!(segment, Segment::Hole(_)));
         if let Some(hole) = found.await? {
@@ -236,7 +237,7 @@ impl SharedFile {
         Ok((offset < size).then_some(size))
     }
 
-    /// Where the first segment begins, from an offset on, that is one of these.
+    /// Returns the offset of the first segment at or after `offset` that satisfies `is_one`.
     async fn find(
         self: &Arc<Self>,
         mut offset: u64,
@@ -244,7 +245,7 @@ impl SharedFile {
     ) -> Result<Option<u64>> {
         self.exclusively(async move |file| {
             loop {
-                // To the end: there may be very long holes.
+                // Fetch up to the end of the file, since holes can be very long.
                 let window = Window::fetch_to(&file.context, file.inode, offset, u64::MAX).await?;
                 while let Some(segment) = window.at(offset, u64::MAX) {
                     if is_one(&segment) {

@@ -1,5 +1,5 @@
-//! Attributes that are set while bytes are under way, and go with them in one command: who unpacks an archive sets three for each
-//! file, and would wait for each.
+//! Deferred attribute changes, which are committed in one mutation with the buffered writes. Unpacking an archive sets
+//! attributes three times per file, and would otherwise wait for each change.
 
 use super::write_back::WriteBack;
 use super::{SharedFile, State};
@@ -8,20 +8,20 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime};
 use std::sync::Arc;
 
-/// So many wait at most.
+/// Maximum number of deferred changes.
 const DEFERRED_MAX: usize = 8;
 
-/// Bits that others take away by writing, and that go when a file gets another owner.
+/// The setuid and setgid bits, which a write or a change of owner can clear.
 const SET_ID: u16 = 0o6000;
 
-/// What others may do.
+/// The permission bits of group and others.
 const OF_OTHERS: u16 = 0o077;
 
-/// Attributes that are not set yet, in their order.
+/// Attribute changes that are not committed yet, in order.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeferredAttrs {
     sets: Vec<SetAttr>,
-    /// When the last was asked for.
+    /// The time of the last change.
     at: Nanos,
 }
 
@@ -30,7 +30,7 @@ impl DeferredAttrs {
         self.sets.is_empty()
     }
 
-    /// What a look at the file shows.
+    /// Applies the deferred changes to `attr`.
     pub(super) fn apply_to(&self, attr: &mut Attr) {
         for set in &self.sets {
             attr.mode = set.mode.unwrap_or(attr.mode);
@@ -47,12 +47,13 @@ impl DeferredAttrs {
     }
 }
 
-/// Whether nobody but a superuser may do anything with a file: then nobody loses a right if another owner or mode comes later.
+/// Returns whether only the superuser can access a file. Then delaying a change of owner or mode cannot leave another
+/// user with access.
 fn is_superuser_only(attr: &Attr) -> bool {
     attr.kind == FileKind::File && attr.uid.0 == 0 && attr.mode & OF_OTHERS == 0 && !attr.has_acl
 }
 
-/// Whether it makes no difference when it is done, as far as this client can tell. The time of now is the metaserver's.
+/// Returns whether a change has the same effect if it is applied later. The current time must come from the metaserver.
 fn can_wait(set: &SetAttr, shown: &Attr) -> bool {
     let is_now = |time| time == Some(SetTime::Now);
     let mode = shown.mode | set.mode.unwrap_or_default();
@@ -60,18 +61,21 @@ fn can_wait(set: &SetAttr, shown: &Attr) -> bool {
 }
 
 impl State {
-    /// Whether all that was done to the file is committed.
+    /// Returns whether all changes to the file are committed.
     pub(super) fn is_settled(&self) -> bool {
         self.dirty.is_empty() && self.appended.is_empty() && self.deferred.is_empty()
     }
 }
 
 impl SharedFile {
-    /// Sets attributes for a superuser together with the bytes that are under way, with which others see them. They count here at
-    /// once. `None` if they are to be set by themselves: nothing is under way, or others may use the file already.
+    /// Defers an attribute change by the superuser, so that it is committed together with the buffered writes. This
+    /// client sees the change at once; other clients see it with the data.
+    ///
+    /// Returns the new attributes, or `None` if the caller must set them with [`SharedFile::set_attr`], for example
+    /// because no writes are buffered or other users can already access the file.
     ///
     /// # Errors
-    /// As [`SharedFile::attr`].
+    /// Same as [`SharedFile::attr`].
     pub async fn set_attr_deferred(self: &Arc<Self>, set: &SetAttr) -> Result<Option<Attr>> {
         let known = self.context.shared.meta.cache.attr(self.inode);
         let Some(mut shown) = known.filter(is_superuser_only) else {
@@ -97,10 +101,11 @@ impl SharedFile {
         self.attr().await.map(Some)
     }
 
-    /// Does what waits, before something that depends on it.
+    /// Syncs the file if it has deferred attribute changes or appends. Call this before an operation that depends on
+    /// them.
     ///
     /// # Errors
-    /// As [`SharedFile::sync`].
+    /// Same as [`SharedFile::sync`].
     pub async fn flush_deferred(self: &Arc<Self>) -> Result<()> {
         let waits = {
             let state = self.state();
@@ -112,7 +117,8 @@ impl SharedFile {
         }
     }
 
-    /// Sets what waits, with what was written before if that is possible. After an error as [`SharedFile::send`].
+    /// Commits the deferred changes, together with earlier writes if possible. Handle errors as for
+    /// [`SharedFile::send`].
     pub(super) async fn commit_deferred(&self, write_back: &mut WriteBack) -> Result<()> {
         let sets = self.state().deferred.sets.clone();
         if sets.is_empty() {

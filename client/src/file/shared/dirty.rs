@@ -1,20 +1,20 @@
-//! What was written to an open file and is not committed yet: pure.
+//! The uncommitted writes of an open file. This module performs no IO.
 //!
-//! Bytes are *fresh* until they are handed on to the dataservers, *leaving* until they are committed, and then gone from
-//! here. A place may be fresh and leaving: the fresh bytes count, and are handed on only after the others are committed,
-//! since extents of one commit do not overlap.
+//! Data is *fresh* until it is sent to the dataservers, then *in flight* until it is committed, and then dropped. A
+//! range can have both kinds. The fresh data wins, and is sent only after the data in flight is committed, because the
+//! extents of one commit must not overlap.
 
 use super::overlay::Overlay;
 use bytes::{Bytes, BytesMut};
 use std::ops::Range;
 
-/// Small writes that follow each other are gathered up to this length.
+/// Consecutive small writes are coalesced up to this length.
 pub const GATHER_LEN: usize = 1 << 20;
 
-/// What is not committed of one file.
+/// The uncommitted data of one file.
 #[derive(Debug, Default)]
 pub struct Dirty {
-    /// Small writes that follow each other: the newest of all.
+    /// Coalesced consecutive small writes. This is the newest data.
     gathered: BytesMut,
     gathered_at: u64,
     fresh: Overlay,
@@ -22,7 +22,7 @@ pub struct Dirty {
 }
 
 impl Dirty {
-    /// Bytes that are held.
+    /// Returns the number of buffered bytes.
     pub fn len(&self) -> u64 {
         self.fresh_len() + self.in_flight.len()
     }
@@ -32,17 +32,17 @@ impl Dirty {
         self.len() == 0
     }
 
-    /// Bytes that are not handed on.
+    /// Returns the number of fresh bytes.
     pub fn fresh_len(&self) -> u64 {
         self.fresh.len() + self.gathered.len() as u64
     }
 
-    /// Bytes that are handed on.
+    /// Returns the number of bytes in flight.
     pub fn in_flight_len(&self) -> u64 {
         self.in_flight.len()
     }
 
-    /// Where the last of the bytes ends.
+    /// Returns the end offset of the buffered data.
     pub fn end(&self) -> u64 {
         let gathered = match self.gathered.len() as u64 {
             0 => 0,
@@ -51,17 +51,17 @@ impl Dirty {
         gathered.max(self.fresh.end()).max(self.in_flight.end())
     }
 
-    /// Takes bytes over.
+    /// Buffers a write.
     pub fn write(&mut self, offset: u64, bytes: Bytes) {
         if bytes.is_empty() {
             return;
         }
         let follows = self.gathered_at + self.gathered.len() as u64 == offset;
         if !follows || self.gathered.len() + bytes.len() > GATHER_LEN {
-            self.flush_deferred();
+            self.flush_gathered();
         }
         if bytes.len() >= GATHER_LEN / 2 {
-            self.flush_deferred();
+            self.flush_gathered();
             self.fresh.put(offset, bytes);
             return;
         }
@@ -71,18 +71,18 @@ impl Dirty {
         self.gathered.extend_from_slice(&bytes);
     }
 
-    /// What is gathered becomes a piece as any other.
-    fn flush_deferred(&mut self) {
+    /// Turns the coalesced writes into an ordinary fresh piece.
+    fn flush_gathered(&mut self) {
         if !self.gathered.is_empty() {
-            // Not `split`: an open file would hold on to all the room that was ever taken for it.
+            // Avoid `split`, which would keep the buffer's full capacity for as long as the file is open.
             let bytes = std::mem::take(&mut self.gathered).freeze();
             self.fresh.put(self.gathered_at, bytes);
         }
     }
 
-    /// The newest bytes of a range, as far as there are some, in order.
+    /// Returns the newest buffered data within a range, in order.
     pub fn read(&mut self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
-        self.flush_deferred();
+        self.flush_gathered();
         if !self.in_flight.overlaps(range) {
             return self.fresh.range(range);
         }
@@ -94,20 +94,20 @@ impl Dirty {
         newest.range(range)
     }
 
-    /// Where there are fresh bytes, of at least `least` without a gap.
+    /// Returns the contiguous runs of fresh data that are at least `least` bytes long.
     pub fn runs(&mut self, least: u64) -> Vec<Range<u64>> {
-        self.flush_deferred();
+        self.flush_gathered();
         let mut runs = self.fresh.runs();
         runs.retain(|run| run.end - run.start >= least);
         runs
     }
 
-    /// Whether bytes of a range are leaving: then fresh ones there have to wait.
+    /// Returns whether any data in a range is in flight, so that fresh data there must wait.
     pub fn is_in_flight(&self, range: &Range<u64>) -> bool {
         self.in_flight.overlaps(range)
     }
 
-    /// Takes fresh bytes that are handed on now; none there is leaving.
+    /// Marks the fresh data of a range as in flight and returns it. No data in the range may be in flight already.
     pub fn send(&mut self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         let pieces = self.fresh.range(range);
         self.fresh.remove(range);
@@ -117,26 +117,26 @@ impl Dirty {
         pieces
     }
 
-    /// What is leaving of a range, in order: to be written again if its session was lost.
+    /// Returns the data in flight within a range, in order, so that it can be rewritten after a lost session.
     pub fn in_flight(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         self.in_flight.range(range)
     }
 
-    /// Where there are bytes: those that are leaving, and the others.
+    /// Returns the ranges that are in flight, and the other buffered ranges.
     pub fn places(&mut self) -> (Vec<Range<u64>>, Vec<Range<u64>>) {
-        self.flush_deferred();
+        self.flush_gathered();
         let in_flight = self.in_flight.runs();
         let mut others = self.fresh.clone();
         in_flight.iter().for_each(|run| others.remove(run));
         (in_flight, others.runs())
     }
 
-    /// What was leaving there is committed.
+    /// Drops the data in flight within a committed range.
     pub fn handle_committed(&mut self, range: &Range<u64>) {
         self.in_flight.remove(range);
     }
 
-    /// Nothing of it can be committed.
+    /// Drops all buffered data.
     pub fn discard(&mut self) {
         *self = Dirty::default();
     }

@@ -1,8 +1,8 @@
-//! Advisory locks on files, between all clients.
+//! Cluster-wide advisory file locks.
 //!
-//! Locks are the session's, and what is written under them is committed by the session that has them, or by nobody: whoever was
-//! cut off until others have the lock changes nothing any more. `context::locks` takes them again in another session where nothing has
-//! happened meanwhile.
+//! Locks belong to a session, and data written under them is committed only in that session. A client that was
+//! disconnected until another client took the lock therefore cannot change the file. `context::locks` reacquires locks
+//! in a new session if there was no conflict in the meantime.
 
 use super::SharedFile;
 use crate::context::locks::PAUSE;
@@ -17,24 +17,29 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Whoever does not wait any more tells the leader, which finds out by itself after some seconds.
+/// Timeout for telling the leader that a lock wait was cancelled. The leader also notices by itself after a few
+/// seconds.
 const LEAVE_WITHIN: Duration = Duration::from_secs(5);
 
 impl SharedFile {
-    /// Locks a range, or the file, without waiting; what the owner has locked there takes the new mode. Returns the file as it is
-    /// with the lock; `None`: somebody else excludes it. Whoever has a lock sees the newest contents, and what was written
-    /// before is committed.
+    /// Locks a range or the whole file without waiting. Locks that the owner already holds there change to the new
+    /// mode.
+    ///
+    /// Returns the file's attributes at the time of locking, or `None` if another owner holds a conflicting lock.
+    /// Earlier writes are committed first, and later reads see the latest contents.
     ///
     /// # Errors
-    /// `TooManyLocks`, `Invalid`; why bytes were lost.
+    /// `TooManyLocks`, `Invalid`, or the failure of an earlier write.
     pub async fn try_lock(self: &Arc<Self>, lock: Lock) -> Result<Option<Attr>> {
         self.attempt(lock, false).await
     }
 
-    /// Locks a range, or the file, and waits for it until `given_up` ends: `None` if that came first. To be run to its end.
+    /// Like [`SharedFile::try_lock`], but waits for the lock. Returns `None` if `given_up` completes first.
+    ///
+    /// Run this future to completion, and use `given_up` to cancel the wait.
     ///
     /// # Errors
-    /// `Deadlock`, of ranges alone; and those of [`SharedFile::try_lock`].
+    /// `Deadlock`, for range locks only; otherwise the same as [`SharedFile::try_lock`].
     pub async fn lock(
         self: &Arc<Self>,
         lock: Lock,
@@ -56,22 +61,23 @@ impl SharedFile {
         }
     }
 
-    /// One attempt, in a task of its own: who drops this future does not break it off.
+    /// Makes one attempt in its own task, so that dropping the future does not interrupt it.
     async fn attempt(self: &Arc<Self>, lock: Lock, waits: bool) -> Result<Option<Attr>> {
         self.check()?;
         let file = Arc::clone(self);
-        // Before anything else: whoever closes the file meanwhile shall not keep a lock.
+        // Register the attempt first, so that a concurrent close does not leave the lock held.
         let locked = file.context().shared.locks.begin(file.inode(), &lock);
         let task = tokio::spawn(async move {
             locked.none_closes().await;
-            // As it is before the lock, so is it for those who had it before.
+            // Commit earlier writes first, so that they are ordered before the lock.
             file.sync().await?;
             let got = file.context().acquire_lock(&locked, lock, waits).await;
             let attr = match got {
                 Ok(attr) => attr,
                 Err(error) if error.code == Code::Locked => {
-                    tracing::debug!(%error, "a lock is refused");
-                    // As flock(2) does it, of two who share a lock and both want it alone one gets it.
+                    tracing::debug!(%error, "lock denied");
+                    // As in flock(2), a failed upgrade drops the shared lock, so that one of two upgrading owners
+                    // succeeds.
                     if lock.kind == LockKind::Whole {
                         file.context()
                             .release_lock(&locked, lock.kind, lock.owner, 0..END)
@@ -91,10 +97,10 @@ impl SharedFile {
             Ok(Some(attr))
         });
         let ended = task.await;
-        ended.map_err(|error| Error::bug("the task of a lock failed").with_source(error))?
+        ended.map_err(|error| Error::bug("a lock task failed").with_source(error))?
     }
 
-    /// Returns when it is worth trying again.
+    /// Waits until another attempt may succeed.
     async fn wait_for_turn(&self, lock: Lock) -> Result<()> {
         let shared = &self.context().shared;
         loop {
@@ -114,7 +120,7 @@ impl SharedFile {
             {
                 Ok(MetaReply::LockTurn(true)) => return Ok(()),
                 Ok(MetaReply::LockTurn(false)) => {}
-                Ok(_) => return Err(unexpected("whose turn it is")),
+                Ok(_) => return Err(unexpected("the result of a lock wait")),
                 Err(error) if error.code == Code::SessionLost => {
                     shared.sessions.handle_lost(session);
                     return Ok(());
@@ -142,15 +148,16 @@ impl SharedFile {
                 .meta
                 .call(None, MetaBody::WaitForLock(wait), deadline);
             if let Err(error) = left.await {
-                tracing::debug!(%error, "the leader finds out that nobody waits for a lock any more");
+                tracing::debug!(%error, "cannot cancel a lock wait; the leader will time it out");
             }
         });
     }
 
-    /// Gives back what an owner has locked in a range, after what was written was committed. Nobody is asked if that is nothing.
+    /// Commits earlier writes, and then releases an owner's locks in a range. Sends no request if the owner holds no
+    /// locks.
     ///
     /// # Errors
-    /// Why bytes were lost; the lock is given back all the same.
+    /// The failure of an earlier write. The locks are released even then.
     pub async fn unlock(
         self: &Arc<Self>,
         kind: LockKind,
@@ -166,20 +173,18 @@ impl SharedFile {
                         async move { context.release_lock(&locked, kind, owner, range).await },
                     );
                 let ended = task.await;
-                ended.map_err(|error| {
-                    Error::bug("the task of a lock failed").with_source(error)
-                })??;
+                ended.map_err(|error| Error::bug("a lock task failed").with_source(error))??;
                 synced
             }
             _ => Ok(()),
         }
     }
 
-    /// Gives back all that an owner has locked, which has closed the file: also what it is about to get. Whoever wants a lock of
-    /// this client from now on waits for that.
+    /// Releases all locks of an owner that has closed the file, including locks that it is still acquiring. From this
+    /// call on, lock requests of this client for the file wait for the release.
     ///
     /// # Errors
-    /// As [`SharedFile::unlock`].
+    /// Same as [`SharedFile::unlock`].
     pub fn close_locks(
         self: &Arc<Self>,
         kind: LockKind,
@@ -196,7 +201,7 @@ impl SharedFile {
             if closing.is_done(kind, owner) {
                 return unlocked;
             }
-            // Nobody else would give it back.
+            // The owner is gone, so keep retrying in the background.
             drop(closing);
             let again = file.clone();
             tokio::spawn(async move {
@@ -207,7 +212,7 @@ impl SharedFile {
                         return;
                     }
                     if let Err(error) = again.unlock(kind, owner, 0..END).await {
-                        tracing::debug!(%error, "a lock can not be given back yet");
+                        tracing::debug!(%error, "cannot release a lock yet");
                     }
                 }
             });
@@ -215,10 +220,10 @@ impl SharedFile {
         }
     }
 
-    /// The first lock that excludes another one, and whether it is this client's.
+    /// Returns the first lock that conflicts with `lock`, and whether this client holds it.
     ///
     /// # Errors
-    /// As any read.
+    /// Same as [`Client::read`](crate::Client::read).
     pub async fn conflicting_lock(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
         let own = self.context().shared.sessions.current().unwrap_or_default();
         let read = Read::Blocker {

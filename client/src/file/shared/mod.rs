@@ -1,8 +1,8 @@
-//! A file that is open: one for all handles that share it, so that each sees what any of them wrote.
+//! [`SharedFile`], an open file with a write-back buffer that all of its handles share.
 //!
-//! What is written is taken into memory ([`Dirty`]), leaves for the dataservers when there is much of it, and is committed,
-//! which makes it durable and seen by others, by [`SharedFile::sync`] or soon after the last write. Whatever takes long runs
-//! in a task of its own: who drops the future of a call breaks nothing off.
+//! Writes are buffered in [`Dirty`], and sent to the dataservers once enough has accumulated. [`SharedFile::sync`] or a
+//! short idle period commits them, which makes them durable and visible to other clients. Long operations run in their
+//! own tasks, so dropping a future does not interrupt them.
 
 mod appended;
 mod changes;
@@ -37,37 +37,41 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// With so many fresh bytes some are to leave, and with as many as that a writer waits until they do.
+/// Write-back starts at `FRESH_DUE` fresh bytes, and writers wait at `FRESH_MAX`.
 const FRESH_DUE: u64 = 4 << 20;
 const FRESH_MAX: u64 = 16 << 20;
 
-/// What nobody syncs is committed when nothing was written for so long, and at the latest after as long as that: sync(2) and
-/// a program that just ends its writes tell us nothing.
+/// Unsynced data is committed after `QUIET` without writes, and after `DIRTY_FOR` at the latest. Neither sync(2) nor
+/// the end of a program's writes is reported to the client.
 const QUIET: Duration = Duration::from_secs(1);
 const DIRTY_FOR: Duration = Duration::from_secs(5);
 
-/// Who looks at a file waits so long for what is appended to get its place.
+/// How long `attr` waits for buffered appends to be committed.
 const PLACED_WITHIN: Duration = Duration::from_secs(1);
 
-/// How often it is looked whether that is so.
+/// How often the write-back task checks whether a commit is due.
 const POLL_EVERY: Duration = Duration::from_millis(250);
 
-/// An open file.
+/// An open file with a write-back buffer, shared by any number of handles. Each handle sees the writes of all others.
+///
+/// Writes become durable and visible to other clients on [`SharedFile::sync`], or within a few seconds without it. If
+/// write-back fails, the uncommitted data is lost, and every later write and sync returns that failure. Open one with
+/// [`Client::open_shared`](crate::Client::open_shared).
 pub struct SharedFile {
     context: RequestContext,
     /// The open files of the same connection.
     table: Arc<SharedFiles>,
     inode: InodeId,
-    /// Its name in errors.
+    /// The file's name in errors.
     name: String,
     reader: Arc<Reader>,
     state: Mutex<State>,
-    /// Who hands on and commits, one at a time.
+    /// Serializes sending and committing.
     write_back: tokio::sync::Mutex<WriteBack>,
     budget: Arc<MemoryBudget>,
-    /// Some bytes are to leave now.
+    /// Wakes the write-back task.
     due: Notify,
-    /// There are fewer fresh bytes than before.
+    /// Notified when the amount of fresh data shrinks.
     fewer: Notify,
     cached: tokio::sync::Mutex<Version>,
 }
@@ -76,27 +80,26 @@ pub struct SharedFile {
 struct State {
     dirty: Dirty,
     appended: Appended,
-    /// The bytes of both that are counted in the budget.
+    /// The dirty and appended bytes that are charged to the memory budget.
     counted: u64,
-    /// When the first and the last of it was written, and what the clock on the wall said at the last.
+    /// When the first and last uncommitted write happened, and the wall-clock time of the last.
     written: Option<(Instant, Instant, Nanos)>,
-    /// The session in which it was written.
+    /// The session in which the uncommitted data was written.
     origin: Option<Origin>,
-    /// Attributes that are set with the bytes.
+    /// Attribute changes to commit with the data.
     deferred: DeferredAttrs,
-    /// The latest time of the last change that the metaserver has shown.
+    /// The modification time that the metaserver last reported.
     mtime_seen: Nanos,
-    /// Whether a task sees to it that it is committed.
+    /// Whether the write-back task is running.
     has_write_back_task: bool,
-    /// Why bytes were lost that were taken: all who have the file open are told, whenever they ask. Who opens it from then on
-    /// gets another one.
+    /// Why accepted writes were lost. All handles keep receiving this error, and a later open gets a new `SharedFile`.
     failed: Option<Error>,
-    /// Why it can not be read either.
+    /// Why the file cannot be read either.
     over: Option<Error>,
 }
 
 impl State {
-    /// Whether it is time to commit what nobody syncs.
+    /// Returns whether unsynced data is due to be committed.
     fn is_due(&self, now: Instant) -> bool {
         self.written.is_none_or(|(first, last, _)| {
             now.saturating_duration_since(last) >= QUIET
@@ -126,16 +129,16 @@ impl SharedFile {
         })
     }
 
-    /// The inode.
+    /// Returns the file's inode.
     pub fn inode(&self) -> InodeId {
         self.inode
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().expect("nobody panics with this lock")
+        self.state.lock().expect("no holder of this lock panics")
     }
 
-    /// Does something to the state, and counts what it holds then.
+    /// Modifies the state, and updates the memory budget accordingly.
     fn change<T>(&self, change: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.state();
         let done = change(&mut state);
@@ -153,19 +156,20 @@ impl SharedFile {
         error.context(&self.name)
     }
 
-    /// Whether the file can be used through this handle.
+    /// Checks that this open file is still usable.
     ///
     /// # Errors
-    /// `Io`: it is gone, or its locks are, with a session that was lost. Whoever opens it anew may go on.
+    /// `Io` if the file was purged or its locks were lost when a session expired. If the file still exists, opening it
+    /// again works.
     pub fn check(&self) -> Result<()> {
         let over = self.state().over.clone();
         over.map_or(Ok(()), |error| Err(self.named(error)))
     }
 
-    /// Nobody who has it open can use it any more, and what was not committed is lost.
+    /// Makes the file unusable for all handles, and discards its uncommitted data.
     pub(crate) async fn give_up(&self, why: Error) {
         tracing::error!(
-            "{}: whoever has it open can not use it any more: {why}",
+            "{}: all open handles of this file are now invalid: {why}",
             self.name
         );
         self.state().over.get_or_insert_with(|| why.clone());
@@ -173,28 +177,29 @@ impl SharedFile {
         self.lose(&mut write_back, why);
     }
 
-    /// The metaserver has shown the file as it is now.
+    /// Records the file's current attributes as reported by the metaserver.
     pub(crate) fn handle_seen(&self, attr: &Attr) {
-        // Whoever sees that others have changed the file reads what they wrote.
+        // A caller that sees another client's change must also read that client's data.
         self.reader.forget_others(attr.data_version);
         self.state().mtime_seen = attr.mtime;
     }
 
-    /// For who keeps a cache of the contents above this one, as a kernel does: it has nothing that is older than this version. To
-    /// be held while that changes.
+    /// Returns a data version for use by a page cache above this file, such as the kernel's: that cache holds no data
+    /// older than this version. Hold the lock while invalidating the cache.
     pub fn cached(&self) -> &tokio::sync::Mutex<Version> {
         &self.cached
     }
 
-    /// The client that has it open.
+    /// Returns the context with which the file was opened.
     pub(crate) fn context(&self) -> &RequestContext {
         &self.context
     }
 
-    /// Reads at most `len` bytes at an offset, fewer only at the end of the file: with everything that was written here.
+    /// Reads up to `len` bytes at `offset`, including uncommitted writes. The result is shorter only at the end of the
+    /// file.
     ///
     /// # Errors
-    /// `Io` when no replica can be read, naming the file; never wrong bytes.
+    /// `Io`, naming the file, if no replica is readable. Corrupt data is never returned.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Vec<Bytes>> {
         self.check()?;
         let is_appended = !self.state().appended.is_empty();
@@ -203,14 +208,14 @@ impl SharedFile {
         if found_len == len || !is_appended {
             return Ok(found);
         }
-        // It reaches beyond what has its place.
+        // The read may extend into buffered appends.
         self.place_appended().await;
         self.read_placed(offset, len).await
     }
 
     async fn read_placed(&self, offset: u64, len: usize) -> Result<Vec<Bytes>> {
         let range = offset..offset.saturating_add(len as u64);
-        // First: what is committed meanwhile is among the extents then.
+        // Read the buffer first: data that is committed in the meantime is then found in the extents.
         let (pieces, end) = {
             let dirty = &mut self.state().dirty;
             (dirty.read(&range), dirty.end())
@@ -232,28 +237,29 @@ impl SharedFile {
         Ok(vec![bytes.freeze()])
     }
 
-    /// Whether so many bytes may be taken at all.
+    /// Checks that `len` bytes at `offset` fit within the maximum file size.
     ///
     /// # Errors
     /// `FileTooBig`.
     pub fn check_len(&self, offset: u64, len: usize) -> Result<()> {
         if offset.saturating_add(len as u64) > FILE_LEN_MAX {
-            let text = format!("{}: the file would be too long", self.name);
+            let text = format!("{}: the file would exceed the maximum file size", self.name);
             return Err(Error::new(Code::FileTooBig, text));
         }
         Ok(())
     }
 
-    /// Writes at an offset: the bytes are taken. Durable and seen by others after [`SharedFile::sync`].
+    /// Buffers a write at `offset`, waiting if the buffer is full. The data is durable and visible to other clients
+    /// after [`SharedFile::sync`].
     ///
     /// # Errors
-    /// `FileTooBig`; why earlier bytes were lost.
+    /// `FileTooBig`, or the failure of an earlier write.
     pub async fn write_at(self: &Arc<Self>, offset: u64, bytes: Bytes) -> Result<()> {
         self.check_len(offset, bytes.len())?;
         if bytes.is_empty() {
             return Ok(());
         }
-        // Else these bytes would be older than a time that was set before them, or than what is appended.
+        // Otherwise this write would be ordered before earlier timestamp changes and appends.
         self.flush_deferred().await?;
         let shared = &self.context.shared;
         loop {
@@ -263,7 +269,7 @@ impl SharedFile {
                 .await?;
             let origin = self.state().origin;
             if origin.is_some_and(|origin| origin.session != session) {
-                // Else these bytes would count as no younger than what was written before its session was lost.
+                // Otherwise this write would be checked for conflicts as if it belonged to the lost session.
                 self.sync().await?;
             }
             let fewer = self.fewer.notified();
@@ -294,7 +300,7 @@ impl SharedFile {
                 }
                 None => {
                     self.due.notify_one();
-                    // Whatever has used the budget up is committed now, of whichever file it is.
+                    // Every file commits its buffered data while the budget is exhausted.
                     tokio::select! {
                         () = fewer => {}
                         () = self.budget.wait() => {}
@@ -305,7 +311,7 @@ impl SharedFile {
         }
     }
 
-    /// A task sees to it that what is written leaves and is committed, as long as there is some.
+    /// Starts the write-back task, which runs until everything is committed.
     fn start_write_back(self: &Arc<Self>) {
         {
             let mut state = self.state();
@@ -336,14 +342,14 @@ impl SharedFile {
                     false => file.send_bulk(&mut write_back).await,
                 };
                 if let Err(error) = done {
-                    tracing::warn!("{}: what was written is lost: {error}", file.name);
+                    tracing::warn!("{}: written data was lost: {error}", file.name);
                     file.lose(&mut write_back, error);
                 }
             }
         });
     }
 
-    /// Does something in a task of its own, with everything committed that was written before, while nothing else leaves.
+    /// Commits earlier writes and then runs `work`, in its own task and while holding the write-back lock.
     async fn exclusively<T, F>(
         self: &Arc<Self>,
         work: impl FnOnce(Arc<SharedFile>) -> F + Send + 'static,
@@ -365,14 +371,14 @@ impl SharedFile {
             done.map_err(|error| file.named(error))
         });
         let ended = task.await;
-        ended.map_err(|error| Error::bug("the task of an open file failed").with_source(error))?
+        ended.map_err(|error| Error::bug("a write-back task failed").with_source(error))?
     }
 
-    /// Makes everything written so far durable and visible to all. Whether all is there that [`SharedFile::append_deferred`] took
-    /// [`SharedFile::check_appended`] tells.
+    /// Makes all earlier writes durable and visible to other clients. Losses of data from
+    /// [`SharedFile::append_deferred`] are reported by [`SharedFile::check_appended`] instead.
     ///
     /// # Errors
-    /// Why bytes were lost.
+    /// The failure that lost written data.
     pub async fn sync(self: &Arc<Self>) -> Result<()> {
         {
             let state = self.state();
@@ -383,17 +389,17 @@ impl SharedFile {
         self.exclusively(async |_| Ok(())).await
     }
 
-    /// When it was changed last, as far as it is known here.
+    /// Returns the latest modification time known to this client, including uncommitted writes.
     pub fn changed_at(&self) -> Nanos {
         let state = self.state();
         let written = state.written.map(|(.., at)| at);
         written.map_or(state.mtime_seen, |at| at.max(state.mtime_seen))
     }
 
-    /// The attributes as the metaserver has them, with what was written here and is not committed laid over.
+    /// Returns the file's attributes, including the effect of uncommitted writes and deferred changes.
     ///
     /// # Errors
-    /// `Stale`: it is no more.
+    /// `Stale` if the file no longer exists.
     pub async fn attr(self: &Arc<Self>) -> Result<Attr> {
         if tokio::time::timeout(PLACED_WITHIN, self.place_appended())
             .await
@@ -401,24 +407,24 @@ impl SharedFile {
         {
             return self.attr_placed().await;
         }
-        // It is not known when they can be committed.
+        // The appends may not be committed for a long time, so estimate the size.
         let more = self.state().appended.len();
         let mut attr = self.attr_placed().await?;
         if self.state().appended.len() < more {
-            // They have got their places meanwhile.
+            // The appends were committed in the meantime.
             return self.attr_placed().await;
         }
         attr.size += more;
         Ok(attr)
     }
 
-    /// The same without what is appended and has no place yet. Waits for nothing that others may wait with.
+    /// Like [`SharedFile::attr`], but ignores buffered appends, and so never waits for write-back.
     ///
     /// # Errors
-    /// As [`SharedFile::attr`].
+    /// Same as [`SharedFile::attr`].
     pub async fn attr_placed(&self) -> Result<Attr> {
         self.check()?;
-        // First: what is committed meanwhile the metaserver has.
+        // Read the buffer first: the metaserver then reports whatever is committed in the meantime.
         let (end, written, deferred) = {
             let state = self.state();
             (state.dirty.end(), state.written, state.deferred.clone())
@@ -428,7 +434,7 @@ impl SharedFile {
         self.handle_seen(&attr);
         attr.size = attr.size.max(end);
         if let Some((.., at)) = written {
-            // With that time it is committed.
+            // The data will be committed with this time.
             attr.mtime = attr.mtime.max(at);
             attr.ctime = attr.ctime.max(at);
         }

@@ -1,7 +1,8 @@
-//! Where what was written and is not committed comes from: the session in which it was written.
+//! Conflict detection for uncommitted data whose session was lost.
 //!
-//! A machine that is cut off for longer than a lease loses its session, and others go on. When it is back, what it had written is
-//! committed where nobody has written since, and lost where somebody has: theirs was durable, and ours never was.
+//! A client that is disconnected for longer than its lease loses its session, and other clients continue. When it
+//! reconnects, its buffered data is committed if no other client has written the same ranges since. Otherwise it is
+//! discarded, because the other client's data was durable and this client's never was.
 
 use super::SharedFile;
 use crate::data::assembler::{Batch, Written};
@@ -13,23 +14,24 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, Expectation, Op, OpReply};
 use std::ops::Range;
 
-/// Where bytes come from.
+/// The session and state in which uncommitted data was written.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
-    /// The session in which they were written.
+    /// The session in which the data was written.
     pub session: SessionId,
-    /// What was known of the metaservers' state then.
+    /// The newest metadata version that the client had seen at that time.
     pub seen: Version,
 }
 
 impl SharedFile {
-    /// This client has changed the file, or locked it: what others did before counts as done before, unless it was cut off in between.
+    /// Records that this client changed or locked the file. Earlier changes by other clients then cannot conflict,
+    /// unless the session was lost in between.
     pub(crate) fn handle_changed_here(&self, attr: &Attr) {
         let session = self.context.shared.sessions.current();
         self.handle_changed_in(session, attr);
     }
 
-    /// The same, if it is known in which session that was: it may be lost by now.
+    /// Like `handle_changed_here`, for a change in a known session, which may have been lost since.
     pub(super) fn handle_changed_in(&self, session: Option<SessionId>, attr: &Attr) {
         let mut state = self.state();
         state.mtime_seen = attr.mtime;
@@ -40,18 +42,18 @@ impl SharedFile {
         }
     }
 
-    /// It is not known whether a commit was done, nor what others have done since.
+    /// Records that a commit has an unknown outcome, so that the next one checks for conflicts.
     pub(super) fn handle_unknown_outcome(&self) {
         if let Some(origin) = &mut self.state().origin {
             origin.session = SessionId::default();
         }
     }
 
-    /// The session in which what was written can be committed. If the one in which it was written was lost, it is another one, and
-    /// a version: it can be committed where nobody else has written since.
+    /// Returns the session in which to commit. If the data was written in a lost session, also returns a version: the
+    /// data may be committed only where no other client has written since then.
     ///
     /// # Errors
-    /// `Io`: somebody has. As any call to the metaservers.
+    /// `Io` if there is a conflict; otherwise as for any metadata request.
     pub(super) async fn commit_session(&self) -> Result<(SessionId, Option<Version>)> {
         let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
         let session = shared.sessions.session(deadline).await?;
@@ -60,7 +62,7 @@ impl SharedFile {
             return Ok((session, None));
         };
         if let Some(locked) = shared.locks.find(self.inode) {
-            // Whoever had locks is told that they are lost.
+            // Fail here if the file's locks were lost.
             self.context.lock_session(&locked, deadline).await?;
         }
         let now = self.context.stat_inode(self.inode).await?.data_version;
@@ -70,11 +72,11 @@ impl SharedFile {
         Ok((session, Some(now.max(origin.seen))))
     }
 
-    /// Commits ranges as they [stand](SharedFile::commit_session).
+    /// Commits ranges under the conditions from [`SharedFile::commit_session`].
     ///
     /// # Errors
-    /// `Changed`: others have written there just now. `SessionLost`: the session was lost just now. In both cases it was not done. As any
-    /// commit.
+    /// `Changed` if another client has just written there, and `SessionLost` if the session has just ended; in both
+    /// cases nothing was committed. Otherwise as for any commit.
     pub(super) async fn commit_checked(
         &self,
         some: &[Written],
@@ -89,7 +91,7 @@ impl SharedFile {
             size: None,
             mtime,
         };
-        // What is not committed with these comes later, and is as old.
+        // Check all buffered ranges: those that are committed later are just as old.
         let mut places: Vec<Range<u64>> = Vec::new();
         if let Some(since) = since {
             let (in_flight, others) = self.state().dirty.places();
@@ -128,7 +130,7 @@ impl SharedFile {
         Ok(())
     }
 
-    /// That nobody has written in a place since a version.
+    /// Builds the expectation that a range has not been written since a version.
     fn untouched(&self, place: &Range<u64>, since: Version) -> Expectation {
         Expectation::Range {
             inode: self.inode,
@@ -138,13 +140,13 @@ impl SharedFile {
         }
     }
 
-    /// Refuses with `Io` if others have written since a version where there are bytes that are not committed.
+    /// Fails with `Io` if another client has written to a buffered range since a version.
     async fn check_untouched(&self, since: Version) -> Result<()> {
         let (in_flight, others) = self.state().dirty.places();
         let mut touched = self.touched(&others, since).await?;
         if touched.is_empty() {
             for place in self.touched(&in_flight, since).await? {
-                // It may be our own commit, whose answer was lost with the session.
+                // The write may be this client's own commit, whose reply was lost with the session.
                 let differing = self.differing(place).await?;
                 touched.extend(self.touched(&differing, since).await?);
             }
@@ -157,14 +159,15 @@ impl SharedFile {
 
     fn conflict(&self, Range { start, end }: &Range<u64>) -> Error {
         let text = format!(
-            "this machine was cut off for so long that its session was lost, and others have written meanwhile where it had written \
-             and not synced (bytes {start} to {end}): theirs stays"
+            "unsynced writes were discarded: this client's session expired while it was disconnected, and \
+             another client has since written to the same range (bytes {start} to {end}); the other client's data \
+             was kept"
         );
         tracing::error!("{}: {text}", self.name);
         Error::new(Code::Io, text)
     }
 
-    /// Those of these places in which something was written since a version.
+    /// Returns those of `places` that were written since a version.
     async fn touched(&self, places: &[Range<u64>], since: Version) -> Result<Vec<Range<u64>>> {
         let mut touched = Vec::new();
         let mut rest: Vec<&[Range<u64>]> = places.chunks(LIST_OPS_MAX).collect();
@@ -191,7 +194,7 @@ impl SharedFile {
         Ok(touched)
     }
 
-    /// Where in a place the cluster has other bytes than those that are leaving.
+    /// Returns the parts of a range where the stored data differs from the data in flight.
     async fn differing(&self, place: Range<u64>) -> Result<Vec<Range<u64>>> {
         self.reader.forget();
         let mut differing = Vec::new();

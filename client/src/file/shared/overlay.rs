@@ -1,10 +1,10 @@
-//! Bytes of a file by where they are: what was written last is what counts.
+//! A sparse buffer of file data indexed by offset, in which later writes replace earlier ones.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-/// Pieces by their offset; none overlaps another.
+/// Non-overlapping pieces, keyed by offset.
 #[derive(Clone, Debug, Default)]
 pub struct Overlay {
     pieces: BTreeMap<u64, Bytes>,
@@ -23,7 +23,7 @@ impl Overlay {
         last.map_or(0, |(offset, bytes)| offset + bytes.len() as u64)
     }
 
-    /// Puts a piece over what there is.
+    /// Inserts a piece, replacing any data that it overlaps.
     pub fn put(&mut self, offset: u64, bytes: Bytes) {
         let range = offset..offset + bytes.len() as u64;
         if self.overlaps(&range) {
@@ -39,13 +39,13 @@ impl Overlay {
         }
     }
 
-    /// Whether there is a byte of a range.
+    /// Returns whether any data lies within a range.
     pub fn overlaps(&self, range: &Range<u64>) -> bool {
         let before = self.pieces.range(..range.end).next_back();
         before.is_some_and(|(offset, bytes)| offset + bytes.len() as u64 > range.start)
     }
 
-    /// Where there are bytes without a gap, in order.
+    /// Returns the contiguous ranges of data, in order.
     pub fn runs(&self) -> Vec<Range<u64>> {
         let mut runs: Vec<Range<u64>> = Vec::new();
         for (offset, bytes) in &self.pieces {
@@ -58,7 +58,7 @@ impl Overlay {
         runs
     }
 
-    /// What there is of a range, in order.
+    /// Returns the data within a range, in order.
     pub fn range(&self, range: &Range<u64>) -> Vec<(u64, Bytes)> {
         let cut = |(offset, bytes): (&u64, &Bytes)| {
             let end = offset + bytes.len() as u64;
@@ -94,7 +94,7 @@ impl Overlay {
     }
 }
 
-/// A rest of a piece, which does not hold on to all of it if it is the smaller part.
+/// Copies the remainder of a piece if it is the smaller part, so that it does not pin the whole allocation.
 fn own(rest: Bytes, whole: usize) -> Bytes {
     match rest.len() < whole / 2 {
         true => Bytes::copy_from_slice(&rest),

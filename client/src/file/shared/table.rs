@@ -1,4 +1,4 @@
-//! The open files of a client: one for each inode.
+//! The table of a connection's shared open files, one per inode.
 
 use super::SharedFile;
 use crate::context::locks::LockLossHandler;
@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The shared files of a client that somebody holds, and how often bytes of some were lost.
+/// The shared files that are open, and a count of write-back losses.
 #[derive(Default)]
 pub(crate) struct SharedFiles {
     files: Mutex<HashMap<InodeId, Weak<SharedFile>>>,
@@ -22,10 +22,10 @@ pub(crate) struct SharedFiles {
 
 impl SharedFiles {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Weak<SharedFile>>> {
-        self.files.lock().expect("nobody panics with this lock")
+        self.files.lock().expect("no holder of this lock panics")
     }
 
-    /// Those that somebody holds.
+    /// Returns all open files.
     pub(crate) fn all(&self) -> Vec<Arc<SharedFile>> {
         self.lock().values().filter_map(Weak::upgrade).collect()
     }
@@ -58,7 +58,8 @@ impl SharedFiles {
             syncing.spawn(async move {
                 let synced = tokio::time::timeout(timeout, file.sync()).await;
                 let late = || {
-                    let text = format!("the cluster did not answer within {} s", timeout.as_secs());
+                    let text =
+                        format!("the cluster did not respond within {} s", timeout.as_secs());
                     Err(Error::new(Code::Unreachable, text))
                 };
                 (file.inode, synced.unwrap_or_else(|_| late()))
@@ -75,16 +76,16 @@ impl SharedFiles {
         self.losses.load(Ordering::Relaxed)
     }
 
-    /// Bytes of a file are lost: whoever opens the inode gets another one from now on.
+    /// Counts a loss of written data, and removes the file so that the next open creates a new one.
     pub(super) fn handle_loss(&self, of: &SharedFile) {
         self.losses.fetch_add(1, Ordering::Relaxed);
         self.remove(of);
     }
 
-    /// Whoever opens the inode gets another one from now on.
+    /// Removes a file from the table.
     pub(super) fn remove(&self, gone: &SharedFile) {
         let mut files = self.lock();
-        // Another one may have taken its place.
+        // A newer file may have replaced it.
         let is_it = |file: &Weak<SharedFile>| std::ptr::eq(file.as_ptr(), gone);
         if files.get(&gone.inode).is_some_and(is_it) {
             files.remove(&gone.inode);

@@ -41,10 +41,10 @@ async fn recover(context: &RequestContext, table: &SharedFiles) {
     if files.is_empty() && locked.is_empty() {
         return;
     }
-    // First: what has no name any more is purged soon unless somebody says that it is open.
+    // Do this first: a deleted file is purged soon unless a session reports it as open.
     let sessions = &context.shared.sessions;
     while let Err(error) = sessions.announce(Instant::now() + SESSION_TIMEOUT).await {
-        tracing::warn!(%error, "no new session yet");
+        tracing::warn!(%error, "cannot open a new session yet");
         tokio::time::sleep(PAUSE).await;
     }
     for some in files.chunks(STAT_BATCH) {
@@ -52,22 +52,21 @@ async fn recover(context: &RequestContext, table: &SharedFiles) {
         let attrs = match context.stat_inodes(&inodes).await {
             Ok(attrs) => attrs,
             Err(error) => {
-                // Whoever uses them finds out.
-                tracing::warn!(%error, "it is not known which open files are still there");
+                // Later operations on these files will report any problem.
+                tracing::warn!(%error, "cannot check which open files still exist");
                 break;
             }
         };
         for (file, attr) in some.iter().zip(attrs) {
             if attr.is_err_and(|error| error.code == Code::Stale) {
-                let text =
-                    "it was removed, and is gone since the session was lost that had it open";
+                let text = "the file was deleted, and was purged after the session that held it open expired";
                 file.give_up(Error::new(Code::Io, text)).await;
             }
         }
     }
     for locked in locked {
         if let Err(error) = context.lock_session(&locked, context.meta_deadline()).await {
-            tracing::debug!(inode = %locked.inode(), %error, "its locks are not there");
+            tracing::debug!(inode = %locked.inode(), %error, "cannot reacquire the file's locks");
         }
     }
 }

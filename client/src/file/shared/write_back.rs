@@ -1,4 +1,4 @@
-//! How what was written leaves: it is handed on to the dataservers, is durable there, and is committed.
+//! Write-back: sends buffered writes to the dataservers, waits until they are durable, and commits them.
 
 use super::appended::Appended;
 use super::deferred_attrs::DeferredAttrs;
@@ -15,23 +15,23 @@ use std::iter;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Fresh bytes without a gap leave once there are so many of them.
+/// A contiguous run of fresh data is sent once it reaches this length.
 const RUN_LEN: u64 = 1 << 20;
 
-/// Bytes that have left are held until they are committed, since those of a session that is lost are written again. With
-/// more, the oldest are committed first.
+/// Sent data is kept until it is committed, because it must be rewritten if the session is lost. Above this limit, the
+/// oldest data is committed.
 const IN_FLIGHT_MAX: u64 = 2 * CHUNK_LEN_MAX as u64;
 
-/// Ranges that are durable and not committed: more are committed at once.
+/// Durable ranges are committed at once when this many have accumulated.
 const UNCOMMITTED_MAX: usize = 128;
 
-/// Between attempts of a commit that was not done.
+/// Delay before retrying a commit that was not applied.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// What has left and is not committed.
+/// Data that was sent and is not committed yet.
 pub(super) struct WriteBack {
     assembler: Assembler,
-    /// Durable, in the order of the writes, none overlapping another.
+    /// Durable, non-overlapping ranges, in the order of the writes.
     uncommitted: Vec<Written>,
 }
 
@@ -45,7 +45,7 @@ impl WriteBack {
 }
 
 impl SharedFile {
-    /// What is not committed is lost.
+    /// Discards all uncommitted data, and records the cause.
     pub(super) fn lose(&self, write_back: &mut WriteBack, why: Error) {
         *write_back = WriteBack::new(Assembler::new(self.context.shared.data.clone()));
         self.change(|state| {
@@ -58,7 +58,7 @@ impl SharedFile {
         self.fewer.notify_waiters();
     }
 
-    /// Hands on much of what is fresh: long runs, and if there are few of them all. After an error as [`SharedFile::send`].
+    /// Sends the long runs of fresh data, and the rest too if much remains. Handle errors as for [`SharedFile::send`].
     pub(super) async fn send_bulk(&self, write_back: &mut WriteBack) -> Result<()> {
         self.send(write_back, RUN_LEN).await?;
         let are_few = self.state().dirty.fresh_len() < FRESH_DUE;
@@ -68,12 +68,13 @@ impl SharedFile {
         }
     }
 
-    /// Hands on what is fresh now, of runs of at least `least`. After an error all is to be given up: [`SharedFile::lose`].
+    /// Sends the runs of fresh data that are at least `least` bytes long. After an error, the caller must call
+    /// [`SharedFile::lose`].
     pub(super) async fn send(&self, write_back: &mut WriteBack, least: u64) -> Result<()> {
         let runs = self.state().dirty.runs(least);
         for run in runs {
             if self.state().dirty.is_in_flight(&run) {
-                // Older bytes of the same place first.
+                // Commit older data in the same range first.
                 self.commit_in_flight(write_back).await?;
             }
             let pieces = self.change(|state| state.dirty.send(&run));
@@ -86,7 +87,7 @@ impl SharedFile {
         Ok(())
     }
 
-    /// Commits what is durable while there is much of it.
+    /// Commits durable ranges while there are too many or they hold too much memory.
     async fn limit_uncommitted(&self, write_back: &mut WriteBack) -> Result<()> {
         write_back
             .uncommitted
@@ -107,22 +108,23 @@ impl SharedFile {
         Ok(())
     }
 
-    /// Commits what has left.
+    /// Commits all data in flight.
     pub(super) async fn commit_in_flight(&self, write_back: &mut WriteBack) -> Result<()> {
         let rest = write_back.assembler.take().await?;
         write_back.uncommitted.extend(rest);
         self.commit_durable(write_back).await
     }
 
-    /// The time of the last write, as a look at the file showed it before. Whose clock is late gets the metaserver's time.
+    /// Returns the time of the last write, as `attr` has already reported it. If the local clock is behind, returns
+    /// `None`, and the metaserver's time applies.
     fn written_at(&self) -> Option<Nanos> {
         let state = self.state();
         let at = state.written.map(|(.., at)| at);
         at.filter(|at| *at >= state.mtime_seen)
     }
 
-    /// The time with which some is committed: what others see before all is there has another one, or who compares times would
-    /// never see the rest.
+    /// Returns the modification time for a commit. A partial commit gets an earlier time than the final one, or
+    /// programs that compare times would miss the rest of the data.
     fn time_of(&self, some: &[Written], written_at: Option<Nanos>) -> Option<Nanos> {
         let is_all = self.state().dirty.len() <= len_of(some);
         written_at.map(|at| if is_all { at } else { Nanos(at.0 - 1) })
@@ -139,25 +141,26 @@ impl SharedFile {
             loop {
                 let mtime = self.time_of(&some, written_at);
                 match self.commit_checked(&some, mtime).await {
-                    // Not done, and perhaps done the next time.
+                    // The commit was not applied, and a retry may succeed.
                     Err(error) if is_transient(&error) && begun.elapsed() < timeout => {
                         tokio::time::sleep(PAUSE).await;
                     }
-                    // Refused: the session that wrote them was lost, or the members of their groups have changed.
+                    // The commit was rejected: the session was lost, or the members of a placement group changed.
                     Err(error) if is_outdated(&error) && repeats < RETRIES_MAX => {
-                        tracing::info!(name = self.name, %error, "what was not committed is written again");
+                        tracing::info!(name = self.name, %error, "rewriting uncommitted data");
                         repeats += 1;
                         some = self.write_again(&ranges(&some)).await?;
                     }
-                    // The session ended before the answer came. The same bytes at the same place once more do no harm.
+                    // The session ended before the reply arrived. Writing the same data again is idempotent.
                     Err(error)
                         if error.code == Code::UnknownOutcome && begun.elapsed() < timeout =>
                     {
-                        tracing::info!(name = self.name, %error, "what may be committed is written again");
+                        tracing::info!(name = self.name, %error, "rewriting data whose commit has an unknown outcome");
                         self.handle_unknown_outcome();
                         some = self.write_again(&ranges(&some)).await?;
                     }
-                    // It replaces more extents than one command may: fewer at a time, and if it is one, its halves.
+                    // The commit replaces more extents than one mutation may. Halve the batch, or the range if there is
+                    // only one.
                     Err(error) if error.code == Code::TooBig && some.len() > 1 => {
                         rest.splice(0..0, some.split_off(some.len() / 2));
                     }
@@ -177,7 +180,7 @@ impl SharedFile {
     }
 
     fn handle_committed(&self, some: &[Written]) {
-        // Before they are gone from here: who reads sees them in one place at least.
+        // Invalidate the extents before dropping the buffer, so that readers find the data in at least one of them.
         self.reader.forget();
         self.change(|state| {
             let ranges = some.iter().map(Written::range);
@@ -185,9 +188,8 @@ impl SharedFile {
         });
     }
 
-    /// Commits everything that was written before and sets attributes, in one command: half the work of whoever unpacks small
-    /// files with their times. `None` if that is not possible, or was refused: then nothing was done, or what was done does no
-    /// harm when it is done again.
+    /// Commits all earlier writes and sets attributes in one mutation, which halves the work of unpacking small files
+    /// with their times. Returns `None` if that is not possible or was rejected; it is then safe to do both separately.
     pub(super) async fn commit_with(
         &self,
         write_back: &mut WriteBack,
@@ -223,9 +225,9 @@ impl SharedFile {
         };
         let replies = match context.mutate_in(Some(session), all).await {
             Ok(OpReply::List(replies)) => replies,
-            Ok(_) => return Err(unexpected("what a list did")),
+            Ok(_) => return Err(unexpected("the results of a batch")),
             Err(error) => {
-                tracing::debug!(name = self.name, %error, "bytes and attributes go one after the other");
+                tracing::debug!(name = self.name, %error, "committing data and attributes separately");
                 if error.code == Code::UnknownOutcome {
                     self.handle_unknown_outcome();
                 }
@@ -244,7 +246,7 @@ impl SharedFile {
         }
     }
 
-    /// The same bytes in new chunks, of each range in chunks of its own.
+    /// Rewrites the data of each range to new chunks of its own.
     async fn write_again(&self, ranges: &[Range<u64>]) -> Result<Vec<Written>> {
         let mut assembler = Assembler::new(self.context.shared.data.clone());
         for range in ranges {
@@ -252,7 +254,10 @@ impl SharedFile {
             let pieces = self.state().dirty.in_flight(range);
             let len: usize = pieces.iter().map(|(_, bytes)| bytes.len()).sum();
             if len as u64 != range.end - range.start {
-                let text = format!("{}: bytes that are not committed were not kept", self.name);
+                let text = format!(
+                    "{}: uncommitted data is missing from the write buffer",
+                    self.name
+                );
                 return Err(Error::bug(text));
             }
             for (offset, bytes) in pieces {
@@ -262,11 +267,11 @@ impl SharedFile {
         assembler.take().await
     }
 
-    /// Commits everything that was written before. After an error as [`SharedFile::send`].
+    /// Commits all earlier writes. Handle errors as for [`SharedFile::send`].
     pub(super) async fn commit_all(&self, write_back: &mut WriteBack) -> Result<()> {
         self.change(|state| {
             if let Some((first, ..)) = &mut state.written {
-                // What comes from now on counts from now on.
+                // Restart the age limit for later writes.
                 *first = Instant::now();
             }
         });
@@ -295,7 +300,7 @@ fn len_of(written: &[Written]) -> u64 {
     ranges.map(|range| range.end - range.start).sum()
 }
 
-/// Whether a commit was not done, since the session has just been lost, others were faster, or nobody leads.
+/// Returns whether a commit was not applied because of a lost session, a concurrent change or a missing leader.
 fn is_transient(error: &Error) -> bool {
     matches!(
         error.code,
@@ -303,7 +308,7 @@ fn is_transient(error: &Error) -> bool {
     )
 }
 
-/// Whether a commit was refused because of receipts that others would not be.
+/// Returns whether a commit was rejected for its receipts, so that rewriting the data can help.
 pub(super) fn is_outdated(error: &Error) -> bool {
     matches!(error.code, Code::OldReceipt | Code::BadReceipt)
 }

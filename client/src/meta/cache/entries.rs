@@ -1,11 +1,13 @@
-//! What is known of the namespace, and would be told by the metaserver if others changed it. Pure: no clock, no network.
+//! The attribute and dentry cache, valid while the lease of the invalidation stream holds. This module performs no IO
+//! and reads no clock.
 //!
-//! What an answer shows is kept if nothing of it changed since it was asked for, as far as a watch has told. Attributes and names
-//! are each in two generations: when the younger one is full, the older one goes.
+//! The contents of a reply are cached unless they were invalidated after the request was sent. Attributes and names are
+//! each kept in two generations; when the young one is full, the old one is evicted.
 //!
-//! A directory is *whole* while as many names in it are known as its attributes say that there are: what is not among them is not
-//! there. Whatever others change in it changes its attributes as well, of which the watch tells, also where a name was never asked
-//! for. What this client has asked to be removed may be gone before it is answered: until then the directory is not whole.
+//! A directory is *complete* while the number of its cached entries equals the entry count in its attributes, so any
+//! other name does not exist. Every change to a directory also invalidates its attributes, even if the affected name
+//! was never looked up. A removal by this client can take effect before its reply arrives, so the directory is not
+//! complete until then.
 
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{Attr, Changes, DirEntry, FileKind, Shown, Watched};
@@ -15,40 +17,41 @@ use std::hash::BuildHasher;
 use std::mem::take;
 use std::time::Instant;
 
-/// Attributes in a generation: 20 MB in all.
+/// Attributes per generation: 20 MB in total.
 const ATTRS_MAX: usize = 1 << 16;
 
-/// Names in a generation: 25 MB in all. The names that a mount lets the kernel believe are all among them, so that it can
-/// take them back.
+/// Names per generation: 25 MB in total. Every dentry that a mount lets the kernel cache is among them, so that the
+/// mount can invalidate it.
 const NAMES_MAX: usize = 1 << 17;
 
-/// Changes that are remembered for answers that are on their way.
+/// Number of recent invalidations remembered for replies that are in flight.
 const RECENT_MAX: usize = 1 << 13;
 
-/// When something was asked for.
+/// A position in the sequence of invalidations. Take one before sending a request, to tell later whether the reply is
+/// still current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CacheGeneration {
     stream: u64,
     changed: u64,
 }
 
-/// Names in a directory.
+/// The cached entries of a directory.
 #[derive(Debug, Default)]
 struct Dir {
-    /// What each leads to.
+    /// The inode of each name, or `None` for a negative entry.
     names: HashMap<Box<[u8]>, Option<InodeId>>,
-    /// How many lead to something.
+    /// The number of positive entries.
     present: u64,
 }
 
 impl Dir {
-    /// Takes one that is not among them.
+    /// Inserts a name that is not cached yet.
     fn insert(&mut self, name: &[u8], leads_to: Option<InodeId>) {
         self.present += u64::from(leads_to.is_some());
         self.names.insert(name.into(), leads_to);
     }
 
-    /// Whether it was there.
+    /// Removes a name, and returns whether it was cached.
     fn remove(&mut self, name: &[u8]) -> bool {
         let removed = self.names.remove(name);
         self.present -= u64::from(matches!(removed, Some(Some(_))));
@@ -56,60 +59,64 @@ impl Dir {
     }
 }
 
-/// Names by their directories.
+/// Entry names, grouped by parent directory.
 pub type Names = Vec<(InodeId, Vec<Box<[u8]>>)>;
 
-/// The contents of an inode as this client alone has changed them: from one version to the next.
+/// A change that this client made to an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct OwnChange {
-    /// The inode.
+    /// The inode that changed.
     pub inode: InodeId,
-    /// The versions before and after, if both are known: nobody else has changed the contents in between.
+    /// The data versions before and after the change, if both are known and no other client changed the contents in
+    /// between.
     pub contents: Option<(Version, Version)>,
 }
 
-/// What is known.
+/// Attribute and dentry cache, valid while the invalidation lease holds.
+///
+/// Obtain it with [`Client::metadata_cache`](crate::Client::metadata_cache). Lookups take the current time, and find
+/// nothing once the lease has expired.
 #[derive(Debug, Default)]
 pub struct MetadataCache {
-    /// Watches so far; the last one lives while `until` is not over.
+    /// The number of streams opened so far. The latest is valid until `until`.
     stream: u64,
     until: Option<Instant>,
-    /// This client has changed something, and nobody has said what of this it was: nothing counts until there is another watch.
+    /// A mutation by this client had unknown effects, so the cache is unusable until a new stream opens.
     is_in_doubt: bool,
-    /// Changes so far, and the number of the last change of each thing that changed lately.
+    /// The number of invalidations so far. `recent` holds the latest one for each recently invalidated key.
     changed: u64,
     recent: HashMap<u64, u64>,
-    /// What was asked for before this one may have changed unnoticed.
+    /// Replies to requests sent before this invalidation may have been invalidated unnoticed.
     forgotten: u64,
     hasher: RandomState,
     attrs: [HashMap<InodeId, Attr>; 2],
     names: [HashMap<InodeId, Dir>; 2],
     young_names: usize,
-    /// Directories from which this client takes names, by requests that are not answered yet.
+    /// The number of unanswered requests that remove entries, by directory.
     removing: HashMap<InodeId, u32>,
 }
 
 impl MetadataCache {
-    /// A watch lives, until then at least.
+    /// Records that a new invalidation stream is open, with a lease until `until`.
     pub fn handle_opened(&mut self, until: Instant) {
         self.stream += 1;
         self.until = Some(until);
         self.is_in_doubt = false;
     }
 
-    /// What this client has changed is not known: nothing else is either, as long as there is no other watch.
+    /// Records that a mutation by this client had unknown effects. This disables the cache until a new stream opens.
     pub fn handle_in_doubt(&mut self) {
         self.is_in_doubt = true;
     }
 
-    /// Names are about to be taken from directories.
+    /// Records that a request is about to remove entries from `dirs`. They are not complete until it ends.
     pub fn begin_removal(&mut self, dirs: &[InodeId]) {
         for dir in dirs {
             *self.removing.entry(*dir).or_default() += 1;
         }
     }
 
-    /// That was answered, or nobody waits for it any more.
+    /// Records that a request from [`MetadataCache::begin_removal`] was answered or abandoned.
     pub fn end_removal(&mut self, dirs: &[InodeId]) {
         for dir in dirs {
             if let Some(requests) = self.removing.get_mut(dir) {
@@ -121,19 +128,19 @@ impl MetadataCache {
         }
     }
 
-    /// The watch lives longer.
+    /// Extends the lease to `until`.
     pub fn handle_alive(&mut self, until: Instant) {
         if self.until.is_some() {
             self.until = self.until.max(Some(until));
         }
     }
 
-    /// Until when what is known counts, if there is a watch.
+    /// Returns when the lease expires, or `None` if there is no invalidation stream.
     pub fn until(&self) -> Option<Instant> {
         self.until
     }
 
-    /// There is no watch any more: nothing is known. Returns the names that were.
+    /// Clears the cache after the invalidation stream ended, and returns the names that were cached.
     pub fn handle_lost(&mut self) -> Names {
         self.until = None;
         self.attrs = Default::default();
@@ -144,7 +151,7 @@ impl MetadataCache {
         listed(young.into_iter().chain(old))
     }
 
-    /// Now, if what is asked for from now on can be kept.
+    /// Returns the current generation, or `None` if replies cannot be cached now.
     pub fn generation(&self, now: Instant) -> Option<CacheGeneration> {
         self.until
             .filter(|until| now < *until && !self.is_in_doubt)?;
@@ -154,12 +161,12 @@ impl MetadataCache {
         })
     }
 
-    /// The number of the watch, if there is one.
+    /// Returns the sequence number of the invalidation stream, or `None` if the cache is not valid.
     pub fn stream_id(&self, now: Instant) -> Option<u64> {
         self.generation(now).map(|generation| generation.stream)
     }
 
-    /// Whether a point is of the watch that there is now.
+    /// Returns whether a generation belongs to the current invalidation stream.
     pub fn is_current_stream(&self, generation: CacheGeneration) -> bool {
         self.until.is_some() && generation.stream == self.stream
     }
@@ -168,7 +175,7 @@ impl MetadataCache {
         self.hasher.hash_one((inode, name))
     }
 
-    /// Whether something has not changed since a point.
+    /// Returns whether a key has not been invalidated since a generation.
     fn is_fresh(&self, since: CacheGeneration, key: u64) -> bool {
         since.stream == self.stream
             && since.changed >= self.forgotten
@@ -178,7 +185,8 @@ impl MetadataCache {
                 .is_none_or(|changed| *changed <= since.changed)
     }
 
-    /// Whether an inode is as it was at a point; `None` if nobody would have told.
+    /// Returns whether an inode is unchanged since a generation, or `None` if the stream did not cover the whole
+    /// interval.
     pub fn is_unchanged(
         &self,
         since: CacheGeneration,
@@ -190,13 +198,13 @@ impl MetadataCache {
             .map(|_| self.is_fresh(since, self.key(inode, None)))
     }
 
-    /// The attributes of an inode.
+    /// Returns the cached attributes of an inode.
     pub fn attr(&self, inode: InodeId, now: Instant) -> Option<&Attr> {
         self.generation(now)?;
         self.attrs.iter().find_map(|attrs| attrs.get(&inode))
     }
 
-    /// What a name leads to: `Some(None)` if it is known that there is nothing.
+    /// Looks up a cached name. `Some(None)` is a negative entry, and `None` is a cache miss.
     pub fn name(&self, parent: InodeId, name: &[u8], now: Instant) -> Option<Option<InodeId>> {
         self.generation(now)?;
         self.names
@@ -204,13 +212,13 @@ impl MetadataCache {
             .find_map(|dirs| dirs.get(&parent)?.names.get(name).copied())
     }
 
-    /// The names in a directory of which anything is known.
+    /// Returns the cached names in a directory, including negative entries.
     pub fn names_in(&self, dir: InodeId) -> impl Iterator<Item = &[u8]> {
         let known = self.names.iter().filter_map(move |dirs| dirs.get(&dir));
         known.flat_map(|dir| dir.names.keys().map(AsRef::as_ref))
     }
 
-    /// Whether all names in a directory are known: one that is not is not there.
+    /// Returns whether all entries of a directory are cached, so that any other name does not exist.
     pub fn is_complete(&self, dir: InodeId, now: Instant) -> bool {
         if self.removing.contains_key(&dir) {
             return false;
@@ -221,7 +229,8 @@ impl MetadataCache {
         attr.is_some_and(|attr| attr.kind == FileKind::Directory && attr.size == present)
     }
 
-    /// What is in a directory, in the order of the names, if all of it is known with its attributes and it is at most so much.
+    /// Returns the entries of a directory sorted by name, if it has at most `at_most` and all are cached with their
+    /// attributes.
     pub fn entries(&self, dir: InodeId, at_most: usize, now: Instant) -> Option<Vec<DirEntry>> {
         let is_short = self.attr(dir, now)?.size <= at_most as u64;
         if !is_short || !self.is_complete(dir, now) {
@@ -247,7 +256,7 @@ impl MetadataCache {
     fn set_attr(&mut self, attr: &Attr) {
         let [young, old] = &mut self.attrs;
         if let Some(known) = old.get_mut(&attr.inode) {
-            // It gets no younger: else who sees more than one generation again and again would always lack some.
+            // Do not promote it. Otherwise a repeated scan of more than one generation would always miss some entries.
             *known = attr.clone();
             return;
         }
@@ -257,13 +266,13 @@ impl MetadataCache {
         young.insert(attr.inode, attr.clone());
     }
 
-    /// Keeps a name; returns the names that go for it.
+    /// Caches a name, and returns the names evicted to make space.
     fn set_name(&mut self, parent: InodeId, name: &[u8], leads_to: Option<InodeId>) -> Names {
         let mut gone = Names::new();
         if let Some(dir) = self.names[1].get_mut(&parent)
             && dir.remove(name)
         {
-            // As with attributes.
+            // Do not promote it, as for attributes.
             dir.insert(name, leads_to);
             return gone;
         }
@@ -292,7 +301,7 @@ impl MetadataCache {
         }
     }
 
-    /// These have changed: nothing of them is known any more, nor will be from answers that are on their way.
+    /// Invalidates `changes`, both in the cache and in replies that are still in flight.
     pub fn handle_changed(&mut self, changes: &Changes) {
         if changes.is_empty() {
             return;
@@ -316,8 +325,8 @@ impl MetadataCache {
         }
     }
 
-    /// An answer shows these things, to a question that was asked at a point, if there was a watch then. Returns what this client itself has changed
-    /// with it, and the names that are not known any more since there are too many.
+    /// Caches the contents of a reply. `sent_at` is the generation at which the request was sent, if the cache was
+    /// valid then. Returns the changes that this client made with the request, and the names that were evicted.
     pub fn handle_reply(
         &mut self,
         sent_at: Option<CacheGeneration>,
@@ -346,7 +355,7 @@ impl MetadataCache {
                 .map(|inode| (*inode, before(*inode))),
         );
         let is_changed_here = |name: (InodeId, &[u8])| names_have(&watched.here, name);
-        // What is kept, by what was known when it was asked for.
+        // Decide what to cache from the state at the time of the request.
         let (mut attrs, mut names) = (Vec::new(), Vec::new());
         let is_as_asked = |parent, name| self.is_fresh(sent_at, self.key(parent, Some(name)));
         for thing in shown {
@@ -358,8 +367,8 @@ impl MetadataCache {
                 }
                 Shown::Name(..) => {}
                 Shown::Moved { from, to } => {
-                    // Else others had changed it before, which is not told yet, or have since, and it was looked up again: something else
-                    // was moved.
+                    // Otherwise another client changed the source name, either earlier with the invalidation still in
+                    // flight, or later with a new lookup since. The cached inode is then not the one that moved.
                     let led = |dirs: &HashMap<InodeId, Dir>| {
                         dirs.get(&from.0)?.names.get(from.1).copied()
                     };
@@ -377,7 +386,7 @@ impl MetadataCache {
             }
         }
         attrs.extend(&watched.after);
-        // What is shown afterwards may have changes of others already, which are told next.
+        // Later attributes in the reply may already include other clients' changes, whose invalidations follow.
         let first = |inode: InodeId| {
             let shown = attrs.iter().filter(|attr| attr.inode == inode);
             shown.map(|attr| attr.data_version).min()
@@ -411,7 +420,7 @@ impl MetadataCache {
     }
 }
 
-/// Whether a name in a directory is among those that changed.
+/// Returns whether `changes` contains a name.
 fn names_have(changes: &Changes, (parent, name): (InodeId, &[u8])) -> bool {
     let mut names = changes.names.iter();
     names.any(|(dir, changed)| (*dir, &changed[..]) == (parent, name))

@@ -1,5 +1,5 @@
-//! Hearing of what others change (DESIGN §5.2): a watch at the metaserver that leads, kept through failovers, and what is known
-//! while there is one.
+//! The metadata cache as shared by a connection: it is filled from replies, and reports invalidations to an
+//! [`InvalidationHandler`]. The `invalidation` module maintains the stream that keeps it valid.
 
 mod entries;
 
@@ -16,47 +16,51 @@ use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// What a [`InvalidationHandler`] does.
+/// The boxed future that [`InvalidationHandler`] methods return.
 pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
 
-/// Who lets others believe what this client was told, as a mount does the kernel, and takes it back.
+/// Receives invalidations on behalf of a cache above the client, such as the kernel's caches under a mount.
+///
+/// Register it with [`Client::subscribe_invalidations`](crate::Client::subscribe_invalidations).
 pub trait InvalidationHandler: Send + Sync + 'static {
-    /// Others have changed this. They are answered when this has ended.
+    /// Called when another client has made `changes`. The invalidation is acknowledged, and the other client's request
+    /// answered, when the future completes.
     fn changed(&self, changes: Changes) -> BoxFuture<'_>;
 
-    /// This client has changed these inodes, by whatever request; to be done before that is answered, and short.
+    /// Called when a request by this client has changed `inodes`, before that request returns. It must not block.
     fn changed_here(&self, inodes: &[OwnChange]);
 
-    /// Nobody will say any more when these names change.
+    /// Called when `names` are evicted from the metadata cache. No further invalidations arrive for them.
     fn forgotten(&self, names: Names);
 
-    /// Anything may have changed: there is no watch any more. These are the names that were known.
+    /// Called when the invalidation stream has ended, so anything may have changed. `names` are the names that were
+    /// cached.
     fn all_changed(&self, names: Names) -> BoxFuture<'_>;
 }
 
-/// The watch of a client.
+/// The metadata cache of a connection, and its handler.
 #[derive(Default)]
 pub struct SharedCache {
     entries: RwLock<MetadataCache>,
     pub(super) handler: OnceLock<Arc<dyn InvalidationHandler>>,
-    /// Whether there is one: most clients have none.
+    /// Whether the client has subscribed to invalidations. Most clients do not.
     pub(super) is_enabled: AtomicBool,
-    /// Wakes the keeper when an answer shows that the leader does not know the watch, or did not come.
+    /// Makes the stream reopen, after a reply was lost or showed that the leader does not know the stream.
     pub(super) unknown: Notify,
 }
 
-/// A change that this client has asked for. What it changed here its answer says alone: if that is not taken up before this is
-/// dropped, nothing that is known counts any more.
+/// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables
+/// the cache until a new stream opens.
 pub(crate) struct PendingRequest<'a> {
     cache: &'a SharedCache,
-    /// It may have been carried out.
+    /// The mutation may have been applied.
     pub is_sent: bool,
-    /// The directories that it takes names from.
+    /// The directories that it removes entries from.
     left: Vec<InodeId>,
 }
 
 impl PendingRequest<'_> {
-    /// It is about to be sent, perhaps again.
+    /// Records that the request is about to be sent or resent.
     pub fn handle_sent(&mut self, body: &MetaBody) {
         let MetaBody::Mutate { op, .. } = body else {
             return;
@@ -83,17 +87,16 @@ impl Drop for PendingRequest<'_> {
 }
 
 impl SharedCache {
-    /// What is known, as long as this is held: what others change meanwhile is taken note of afterwards. Not to be held for
-    /// long, or across an await.
+    /// Locks the cache for reading. The guard delays invalidations, so hold it briefly and never across an `await`.
     pub fn entries(&self) -> RwLockReadGuard<'_, MetadataCache> {
-        self.entries.read().expect("nobody panics with this lock")
+        self.entries.read().expect("no holder of this lock panics")
     }
 
     pub(super) fn entries_mut(&self) -> RwLockWriteGuard<'_, MetadataCache> {
-        self.entries.write().expect("nobody panics with this lock")
+        self.entries.write().expect("no holder of this lock panics")
     }
 
-    /// To be asked before something is asked for: whether the answer can be kept.
+    /// Returns the generation to record before sending a request, or `None` if its reply cannot be cached.
     pub fn generation(&self) -> Option<CacheGeneration> {
         match self.is_enabled.load(Ordering::Relaxed) {
             true => self.entries().generation(Instant::now()),
@@ -101,7 +104,7 @@ impl SharedCache {
         }
     }
 
-    /// Something is about to be asked for, perhaps several times.
+    /// Starts tracking a request across all of its attempts.
     pub(crate) fn begin_request(&self) -> PendingRequest<'_> {
         PendingRequest {
             cache: self,
@@ -110,25 +113,26 @@ impl SharedCache {
         }
     }
 
-    /// It is not known what this client has changed: nothing counts until there is another watch.
+    /// Disables the cache and reopens the stream, because a mutation had unknown effects.
     fn mark_in_doubt(&self) {
         self.entries_mut().handle_in_doubt();
         self.unknown.notify_one();
     }
 
-    /// The attributes of an inode, if they are known.
+    /// Returns the cached attributes of an inode.
     pub fn attr(&self, inode: InodeId) -> Option<Attr> {
         self.generation()?;
         self.entries().attr(inode, Instant::now()).cloned()
     }
 
-    /// Whether an inode is as it was at a point; `None` if nobody would have told.
+    /// Returns whether an inode is unchanged since a generation, or `None` if the stream did not cover the whole
+    /// interval.
     pub fn is_unchanged(&self, since: Option<CacheGeneration>, inode: InodeId) -> Option<bool> {
         self.entries().is_unchanged(since?, inode, Instant::now())
     }
 
-    /// Keeps what an answer shows, if it was asked for while there was a watch; what it changed is to be known in any case: the
-    /// metaserver may have known of the watch before we did.
+    /// Caches a reply if its request was sent while the cache was valid. The reply's own changes are invalidated in any
+    /// case, because the leader may have registered the stream before the client learned of it.
     pub(crate) fn handle_reply(
         &self,
         sent_at: Option<CacheGeneration>,

@@ -1,10 +1,10 @@
-//! The numbers of a session's requests (DESIGN §5.2): each mutation has a number, used once; the
-//! metaserver keeps the answers from `answered_below` on. Pure: no clock, no network.
+//! Request numbering within a session. Each mutation gets a unique number, and the metaserver's reply cache keeps the
+//! replies from `answered_below` on. This module performs no IO and reads no clock.
 
 use quarry_common::ids::{RequestNumber, SessionId};
 use std::collections::BTreeSet;
 
-/// Which requests of which session wait for their answers.
+/// The current session and its unanswered requests.
 #[derive(Debug, Default)]
 pub struct Core {
     session: Option<SessionId>,
@@ -12,7 +12,7 @@ pub struct Core {
     open: BTreeSet<u64>,
 }
 
-/// The number of one request.
+/// Identifies one mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// The session.
@@ -35,7 +35,7 @@ impl Core {
         };
     }
 
-    /// The session has ended. `false` if another one was already open: the news is old.
+    /// Records that a session ended. Returns `false` if it was not the current one.
     pub fn handle_lost(&mut self, session: SessionId) -> bool {
         let current = self.session == Some(session);
         if current {
@@ -44,8 +44,8 @@ impl Core {
         current
     }
 
-    /// A number for a new request; `None` without a session. The caller sees to it that at most
-    /// `OPEN_REQUESTS_MAX` numbers span from the oldest open one to the newest.
+    /// Allocates a request number, or returns `None` without a session. Fails if the numbers from the oldest unanswered
+    /// request to the new one would span more than `span_max`.
     pub fn begin(&mut self, span_max: u64) -> Option<Result<Ticket, Full>> {
         let session = self.session?;
         let oldest = self.open.first().copied().unwrap_or(self.last + 1);
@@ -60,14 +60,14 @@ impl Core {
         }))
     }
 
-    /// All numbers of a request's session below this one have their answers by now.
+    /// Returns the number below which all requests of the ticket's session have been answered.
     pub fn answered_below(&self, ticket: &Ticket) -> RequestNumber {
         let open = (self.session == Some(ticket.session)).then(|| self.open.first());
-        // Nothing is known any more of a session that was lost.
+        // Nothing is known about a lost session.
         RequestNumber(open.flatten().copied().unwrap_or(1))
     }
 
-    /// The answer is there, or nobody will ask for it any more.
+    /// Records that a request was answered or abandoned.
     pub fn handle_answered(&mut self, ticket: &Ticket) {
         if self.session == Some(ticket.session) {
             self.open.remove(&ticket.number.0);
@@ -75,7 +75,7 @@ impl Core {
     }
 }
 
-/// As many requests as may be open are open.
+/// The limit of unanswered requests has been reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Full;
 

@@ -1,5 +1,5 @@
-//! The session: opened at the first mutation or when something is read for long, renewed in the background, closed
-//! at the end.
+//! The client's session. It is opened by the first mutation or by a file that stays open for long, renewed in the
+//! background, and closed with the client.
 
 pub mod core;
 pub mod ranges;
@@ -21,14 +21,14 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Ids in one grant: enough for 256 GiB of large chunks, or some seconds of small files.
+/// Chunk IDs per grant: enough for 256 GiB of large chunks, or a few seconds of small files.
 const GRANT_COUNT: u32 = 4_096;
 
-/// How long the end of a session may take; after it the metaserver ends it by its lease.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+/// Timeout for closing the session. After that, it ends when its lease expires.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Who has an inode open for so long opens a session, which announces it. What is removed meanwhile stays for a lease
-/// in any case, so that short reads need none.
+/// An inode that stays open this long opens a session, which reports it as open. A deleted file survives for one lease
+/// in any case, so short reads need no session.
 const HELD_LONG: Duration = Duration::from_secs(10);
 
 const _: () =
@@ -41,7 +41,7 @@ pub struct Sessions {
     keeper: Mutex<Option<Keeper>>,
 }
 
-/// What the requests and the keeper share.
+/// The state shared by requests and the renewal task.
 struct State {
     meta: Arc<MetaLink>,
     core: Mutex<Core>,
@@ -55,13 +55,13 @@ struct State {
     renew_every: Mutex<Duration>,
 }
 
-/// The task that renews; it closes the session when `stop` is dropped.
+/// The renewal task. It closes the session when `stop` is dropped.
 struct Keeper {
     stop: watch::Sender<()>,
     task: JoinHandle<()>,
 }
 
-/// A number in use; gives it back when the request is over or was dropped.
+/// A request number in use, released when the request ends or is dropped.
 struct Open<'a> {
     state: &'a State,
     ticket: Ticket,
@@ -74,7 +74,7 @@ impl Drop for Open<'_> {
     }
 }
 
-/// An inode that is announced as open until this is dropped.
+/// Reports an inode as open until it is dropped.
 pub struct OpenInode {
     state: Arc<State>,
     inode: InodeId,
@@ -101,22 +101,22 @@ impl State {
     }
 
     fn core(&self) -> MutexGuard<'_, Core> {
-        self.core.lock().expect("nobody panics with this lock")
+        self.core.lock().expect("no holder of this lock panics")
     }
 
     fn ranges(&self) -> MutexGuard<'_, Ranges> {
-        self.ranges.lock().expect("nobody panics with this lock")
+        self.ranges.lock().expect("no holder of this lock panics")
     }
 
     fn open_inodes(&self) -> MutexGuard<'_, BTreeMap<InodeId, u32>> {
         self.open_inodes
             .lock()
-            .expect("nobody panics with this lock")
+            .expect("no holder of this lock panics")
     }
 
     fn handle_lost(&self, session: SessionId) {
         if self.core().handle_lost(session) {
-            tracing::warn!("the session was lost; what it had not committed is written again");
+            tracing::warn!("the session was lost; uncommitted data will be written again");
             self.ranges().handle_lost();
             self.answered.notify_waiters();
             self.lost.send_modify(|lost| *lost += 1);
@@ -137,16 +137,16 @@ impl State {
         match self.meta.call(None, body, deadline).await {
             Ok(_) => self.ranges().handle_reported(&marks),
             Err(error) if is_lost(&error) => self.handle_lost(session),
-            Err(error) => tracing::warn!(%error, "the session could not be renewed"),
+            Err(error) => tracing::warn!(%error, "cannot renew the session"),
         }
     }
 }
 
-/// Counts an inode as open once more, of at most so many.
+/// Increments an inode's open count. Fails if more than `max` inodes would be open.
 fn announce(open: &mut BTreeMap<InodeId, u32>, inode: InodeId, max: usize) -> Result<()> {
     if open.len() >= max && !open.contains_key(&inode) {
         let text = format!(
-            "this client has {} files open, which are the most: close some, or open them with another client",
+            "too many open files: this client has {} files open, which is the limit; close some, or use another client",
             open.len()
         );
         return Err(Error::new(Code::Overloaded, text));
@@ -160,7 +160,7 @@ fn is_lost(error: &Error) -> bool {
 }
 
 impl Sessions {
-    /// No session yet.
+    /// Creates the state, without opening a session.
     pub fn new(meta: Arc<MetaLink>) -> Sessions {
         let state = State {
             meta,
@@ -179,19 +179,19 @@ impl Sessions {
         }
     }
 
-    /// Announces an inode as open with the renewals, of a session that is opened for it if it takes long.
+    /// Reports an inode as open in session renewals, and opens a session if the inode stays open for long.
     ///
     /// # Errors
-    /// `Overloaded`: so many are open that no more can be announced.
+    /// `Overloaded` if too many inodes are open.
     pub fn hold(self: &Arc<Self>, inode: InodeId) -> Result<OpenInode> {
         announce(&mut self.state.open_inodes(), inode, OPEN_INODES_MAX)?;
         let sessions = self.clone();
         let keeping = tokio::spawn(async move {
             loop {
                 tokio::time::sleep(HELD_LONG).await;
-                // One that was lost is followed by another one.
+                // This also replaces a session that was lost.
                 if let Err(error) = sessions.session(Instant::now() + HELD_LONG).await {
-                    tracing::debug!(%error, "what is read can not be announced as open");
+                    tracing::debug!(%error, "cannot open a session for a file that is being read");
                 }
             }
         });
@@ -202,40 +202,44 @@ impl Sessions {
         })
     }
 
-    /// Changes whenever a session was lost.
+    /// Returns a receiver that changes whenever a session is lost.
     pub fn lost(&self) -> watch::Receiver<u64> {
         self.state.lost.subscribe()
     }
 
-    /// The session that is open.
+    /// Returns the current session, if any.
     pub fn current(&self) -> Option<SessionId> {
         self.state.core().session()
     }
 
-    /// A metaserver has said that a session has ended.
+    /// Records that a metaserver reported a session as ended.
     pub fn handle_lost(&self, session: SessionId) {
         self.state.handle_lost(session);
     }
 
-    /// Says now what is open, in a session that is opened if there is none.
+    /// Reports the open inodes now, opening a session if necessary.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as any metadata request.
     pub async fn announce(&self, deadline: Instant) -> Result<()> {
         let session = self.session(deadline).await?;
         self.state.renew(session).await;
         Ok(())
     }
 
-    /// The session that is open, or is opened now.
+    /// Returns the current session, opening one if necessary.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Same as any metadata request.
     pub async fn session(&self, deadline: Instant) -> Result<SessionId> {
         if let Some(session) = self.state.core().session() {
             return Ok(session);
         }
-        let _one = self.opening.acquire().await.expect("it is never closed");
+        let _one = self
+            .opening
+            .acquire()
+            .await
+            .expect("the semaphore is never closed");
         if let Some(session) = self.state.core().session() {
             return Ok(session);
         }
@@ -246,7 +250,7 @@ impl Sessions {
         let lease = Duration::from_millis(lease_ms.into());
         *self.state.renew_every() = (lease / 6).min(SESSION_RENEW_EVERY);
         self.state.core().handle_opened(session);
-        let mut keeper = self.keeper.lock().expect("nobody panics with this lock");
+        let mut keeper = self.keeper.lock().expect("no holder of this lock panics");
         if keeper.is_none() {
             *keeper = Some(spawn_keeper(self.state.clone()));
         }
@@ -258,7 +262,7 @@ impl Sessions {
             self.session(deadline).await?;
             let answered = self.state.answered.notified();
             tokio::pin!(answered);
-            // Registered before the look, so that an answer in between is not missed.
+            // Register before checking, so that a reply in between is not missed.
             answered.as_mut().enable();
             let begun = self.state.core().begin(OPEN_REQUESTS_MAX);
             match begun {
@@ -272,7 +276,7 @@ impl Sessions {
                 Some(Err(Full)) => {
                     let wait = tokio::time::timeout_at(deadline.into(), answered);
                     if wait.await.is_err() {
-                        let text = "too many requests of this client have no answer yet";
+                        let text = "this client has too many requests in flight";
                         return Err(Error::new(Code::Overloaded, text));
                     }
                 }
@@ -280,54 +284,59 @@ impl Sessions {
         }
     }
 
-    /// Changes something exactly once, whatever happens to connections and leaders meanwhile.
+    /// Applies a mutation exactly once, across reconnects and failovers.
     ///
     /// # Errors
-    /// The operation's own; `UnknownOutcome` when the session was lost, or the deadline passed,
-    /// before there was an answer, and it may have been done.
+    /// The error of the operation; `UnknownOutcome` if the session was lost or the deadline passed before a reply
+    /// arrived, and the mutation may have been applied.
     pub async fn mutate<'a>(
         &self,
-        asking: impl Into<Credentials<'a>>,
+        credentials: impl Into<Credentials<'a>>,
         op: Op,
         deadline: Instant,
     ) -> Result<OpReply> {
-        let done = self.mutate_in(None, asking, op, deadline).await;
+        let done = self.mutate_in(None, credentials, op, deadline).await;
         done.map(|(_, reply)| reply)
     }
 
-    /// The same, if one is given in that session alone; returns in which it was.
+    /// Like [`Sessions::mutate`], but only in session `only` if that is given. Also returns the session used.
     ///
     /// # Errors
-    /// As [`Sessions::mutate`]; `SessionLost` if the session that was given has ended: it was not done.
+    /// `SessionLost` if that session has ended, in which case nothing was applied; otherwise as for `mutate`.
     pub async fn mutate_in<'a>(
         &self,
         only: Option<SessionId>,
-        asking: impl Into<Credentials<'a>>,
+        credentials: impl Into<Credentials<'a>>,
         op: Op,
         deadline: Instant,
     ) -> Result<(SessionId, OpReply)> {
-        let asking = asking.into();
+        let credentials = credentials.into();
         loop {
             let open = self.begin(deadline).await?;
             let Ticket { session, number } = open.ticket;
             if only.is_some_and(|only| only != session) {
-                let text = "the session has ended in which this was to be done";
+                let text = "the session for this operation has ended";
                 return Err(Error::new(Code::SessionLost, text));
             }
-            // Said anew each time: answers that the metaserver keeps may be why it refused.
+            // Rebuild the body for each attempt: a full reply cache may be why the metaserver refused it.
             let body = || MetaBody::Mutate {
                 session,
                 number,
                 answered_below: self.state.core().answered_below(&open.ticket),
                 op: op.clone(),
             };
-            match self.state.meta.call_again(asking, body, deadline).await {
+            match self
+                .state
+                .meta
+                .call_again(credentials, body, deadline)
+                .await
+            {
                 Ok(MetaReply::Done(reply)) => return Ok((session, reply)),
-                Ok(_) => return Err(unexpected("the outcome of an operation")),
+                Ok(_) => return Err(unexpected("the result of a mutation")),
                 Err(error) if error.code == Code::SessionLost => {
                     self.state.handle_lost(session);
-                    // No attempt of ours was carried out, nor will one be: the metaserver, whose log has the end of the
-                    // session, answers `UnknownOutcome` for every number that may have been before it.
+                    // No attempt was or will be applied. The metaserver has the end of the session in its log, and
+                    // returns `UnknownOutcome` for any request that may precede it.
                     if only.is_some() || Instant::now() >= deadline {
                         return Err(error);
                     }
@@ -337,10 +346,10 @@ impl Sessions {
         }
     }
 
-    /// Takes a chunk id of a pool for which `score` is least.
+    /// Takes the chunk ID with the lowest `score` from a pool.
     ///
     /// # Errors
-    /// As any mutation, when a new range is needed.
+    /// Same as any mutation, if a new range of IDs is needed.
     pub async fn take_chunk(
         self: &Arc<Self>,
         pool: PoolId,
@@ -361,7 +370,7 @@ impl Sessions {
                     let sessions = self.clone();
                     tokio::spawn(async move {
                         if let Err(error) = sessions.grant(pool, deadline).await {
-                            tracing::warn!(%error, "no new chunk ids");
+                            tracing::warn!(%error, "cannot obtain new chunk IDs");
                         }
                     });
                     return Ok(chunk);
@@ -381,15 +390,15 @@ impl Sessions {
     }
 
     async fn grant(&self, pool: PoolId, deadline: Instant) -> Result<()> {
-        /// However the request ends, the next one who needs ids may ask again.
-        struct Asked<'a>(&'a State, PoolId);
-        impl Drop for Asked<'_> {
+        /// Allows the next refill, however this request ends.
+        struct RefillGuard<'a>(&'a State, PoolId);
+        impl Drop for RefillGuard<'_> {
             fn drop(&mut self) {
                 self.0.ranges().handle_refill_failed(self.1);
                 self.0.granted.notify_waiters();
             }
         }
-        let _asked = Asked(&self.state, pool);
+        let _guard = RefillGuard(&self.state, pool);
         let before = self.session(deadline).await?;
         let op = Op::GrantRange {
             pool,
@@ -403,8 +412,8 @@ impl Sessions {
                 }
                 Ok(())
             }
-            Ok(_) => Err(unexpected("chunk ids")),
-            // Ids of a lost session harm nobody: the caller asks again in a new one.
+            Ok(_) => Err(unexpected("chunk IDs")),
+            // Unused IDs of a lost session are harmless. The caller asks again in a new session.
             Err(error) if error.code == Code::UnknownOutcome && Instant::now() < deadline => {
                 self.state.handle_lost(before);
                 Ok(())
@@ -416,29 +425,29 @@ impl Sessions {
         }
     }
 
-    /// The ids of a pool that are left are not written with any more.
+    /// Discards the remaining chunk IDs of a pool.
     pub fn discard_ranges(&self, pool: PoolId) {
         self.state.ranges().discard(pool);
     }
 
-    /// Ends the session, if there is one; the metaserver then forgets what it held at once.
+    /// Closes the session, if any, so that the metaserver releases its resources at once.
     pub async fn close(&self) {
         let keeper = self
             .keeper
             .lock()
-            .expect("nobody panics with this lock")
+            .expect("no holder of this lock panics")
             .take();
         if let Some(Keeper { stop, task }) = keeper {
             drop(stop);
             if let Err(error) = task.await {
-                tracing::warn!(%error, "the task that renews the session failed");
+                tracing::warn!(%error, "the session renewal task failed");
             }
         }
     }
 }
 
 fn no_ids(pool: PoolId) -> Error {
-    let text = format!("no chunk ids of pool {pool} were granted in time");
+    let text = format!("timed out waiting for chunk IDs in pool {pool}");
     Error::new(Code::Unreachable, text)
 }
 
@@ -455,7 +464,7 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
                 }
             }
         };
-        // A renewal that gets no answer must not hold up the end.
+        // An unanswered renewal must not delay closing.
         tokio::select! {
             _ = stopped.changed() => {}
             () = renewing => {}
@@ -466,10 +475,10 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
         state.core().handle_lost(session);
         state.ranges().handle_lost();
         state.answered.notify_waiters();
-        let deadline = Instant::now() + CLOSE_PATIENCE;
+        let deadline = Instant::now() + CLOSE_TIMEOUT;
         let body = MetaBody::CloseSession(session);
         if let Err(error) = state.meta.call(None, body, deadline).await {
-            tracing::debug!(%error, "the session ends with its lease");
+            tracing::debug!(%error, "cannot close the session; it will end when its lease expires");
         }
     });
     Keeper { stop, task }

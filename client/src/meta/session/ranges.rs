@@ -1,6 +1,6 @@
-//! Chunk ids that the session may write: taken without a round trip, refilled ahead of need.
+//! The chunk IDs that the session may write. They are taken without a round trip, and refilled before they run out.
 //!
-//! Ids that do not suit now (a full or failing member) are kept aside for later, a few of them.
+//! A few IDs whose placement group has a full or failing member are skipped and kept for later.
 
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::limits::OPEN_CHUNKS_MAX;
@@ -9,13 +9,14 @@ use quarry_common::wire::meta::RangeGrant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 
-/// Ids that are looked at to find one that suits.
-const LOOKED_AT_MAX: usize = 32;
+/// Number of IDs examined to find a suitable one.
+const CANDIDATES_MAX: usize = 32;
 
-/// Ids kept aside: each holds back the mark below which chunks that nobody committed can go.
-const ASIDE_MAX: usize = 64;
+/// Maximum number of skipped IDs kept. Each holds back the watermark below which uncommitted chunks are garbage
+/// collected.
+const SKIPPED_MAX: usize = 64;
 
-/// A range is not written with any more this long before its capability expires.
+/// A range is retired this long before its capability expires.
 const EXPIRES_EARLY_SECONDS: u64 = 3_600;
 
 /// All ranges of the session, by pool.
@@ -27,12 +28,12 @@ pub struct Ranges {
 #[derive(Debug, Default)]
 struct PoolRanges {
     live: VecDeque<Live>,
-    aside: VecDeque<(ChunkId, Capability)>,
+    skipped: VecDeque<(ChunkId, Capability)>,
     open: BTreeSet<ChunkId>,
-    /// The ends of ranges that were used up and not yet reported as such.
+    /// The ends of exhausted ranges that have not been reported yet.
     used_up: Vec<ChunkId>,
-    /// The highest mark that was ever reported: what is open below it has to be named each time.
-    told: ChunkId,
+    /// The highest watermark reported so far. Open chunks below it must be listed in every renewal.
+    reported_max: ChunkId,
     refilling: bool,
 }
 
@@ -44,22 +45,22 @@ struct Live {
     capability: Capability,
 }
 
-/// A chunk id that was taken and is not yet committed; dropping it says that it never will be.
+/// A chunk ID that was taken and is not committed yet. Dropping it declares that no further commit will use it.
 #[derive(Debug)]
 pub struct OpenChunk {
     /// The pool.
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
-    /// The right to write it.
+    /// The capability to write the chunk.
     pub capability: Capability,
     ranges: Arc<Mutex<Ranges>>,
 }
 
 impl OpenChunk {
-    /// Whether its session was lost: then it can not be committed any more.
+    /// Returns whether the chunk's session was lost, so that it cannot be committed.
     pub fn is_lost(&self) -> bool {
-        let ranges = self.ranges.lock().expect("nobody panics with this lock");
+        let ranges = self.ranges.lock().expect("no holder of this lock panics");
         let pool = ranges.pools.get(&self.pool);
         !pool.is_some_and(|pool| pool.open.contains(&self.chunk))
     }
@@ -67,17 +68,17 @@ impl OpenChunk {
 
 impl Drop for OpenChunk {
     fn drop(&mut self) {
-        let mut ranges = self.ranges.lock().expect("nobody panics with this lock");
+        let mut ranges = self.ranges.lock().expect("no holder of this lock panics");
         if let Some(pool) = ranges.pools.get_mut(&self.pool) {
             pool.open.remove(&self.chunk);
         }
     }
 }
 
-/// What the next renewal says of the ranges.
+/// The state of the ranges as reported in a session renewal.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Marks {
-    /// Chunks below are committed or never will be, but for the open ones.
+pub struct Watermarks {
+    /// Chunks below these watermarks are committed or never will be, except for those in `open`.
     pub marks: Vec<(PoolId, ChunkId)>,
     /// Taken and not yet committed.
     pub open: Vec<(PoolId, ChunkId)>,
@@ -96,21 +97,21 @@ impl Ranges {
         });
     }
 
-    /// The session has ended: its ids are of no use.
+    /// Discards all IDs after the session ended.
     pub fn handle_lost(&mut self) {
         self.pools.clear();
     }
 
-    /// The ids of a pool can not be written with (a key that is too old): new ones are needed.
+    /// Discards a pool's IDs because their capability is no longer accepted.
     pub fn discard(&mut self, pool: PoolId) {
         if let Some(pool) = self.pools.get_mut(&pool) {
-            pool.aside.clear();
+            pool.skipped.clear();
             let used_up = pool.live.drain(..).map(|live| end(&live));
             pool.used_up.extend(used_up);
         }
     }
 
-    /// Whether a grant should be asked for now; whoever gets `true` asks.
+    /// Returns whether the caller should request a new grant now.
     pub fn begin_refill(&mut self, pool: PoolId) -> bool {
         let pool = self.pools.entry(pool).or_default();
         let left: u64 = pool.live.iter().map(|live| u64::from(live.left)).sum();
@@ -121,36 +122,39 @@ impl Ranges {
         !enough && !std::mem::replace(&mut pool.refilling, true)
     }
 
-    /// A grant did not come.
+    /// Records that a grant request failed.
     pub fn handle_refill_failed(&mut self, pool: PoolId) {
         self.pools.entry(pool).or_default().refilling = false;
     }
 
-    /// What a renewal reports. Ranges that are used up are reported until `handle_reported`.
+    /// Returns the watermarks and open chunks for a renewal. Exhausted ranges are reported until `handle_reported`.
     ///
-    /// A renewal names at most [`OPEN_CHUNKS_MAX`] chunks. Where more are open a mark stays below the first
-    /// that has no place: nothing needs a name above it. Ids of a pool are taken in ascending order, so that
-    /// what is open below an earlier mark comes first and always has its place.
-    pub fn marks(&mut self) -> Marks {
-        let mut report = Marks::default();
+    /// A renewal lists at most [`OPEN_CHUNKS_MAX`] chunks. If more are open, the watermark stays below the first one
+    /// that does not fit, since chunks above it need no listing. IDs are taken in ascending order, so open chunks below
+    /// an earlier watermark come first and always fit.
+    pub fn marks(&mut self) -> Watermarks {
+        let mut report = Watermarks::default();
         let below = self.pools.values().map(|pool| {
             let named = pool.open_ids();
-            named.range(..pool.told).count()
+            named.range(..pool.reported_max).count()
         });
         let mut room = OPEN_CHUNKS_MAX.saturating_sub(below.sum());
         for (id, pool) in &mut self.pools {
             let open = pool.open_ids();
             let named: Vec<ChunkId> = {
-                let new = open.range(pool.told..).take(room);
-                open.range(..pool.told).chain(new).copied().collect()
+                let new = open.range(pool.reported_max..).take(room);
+                open.range(..pool.reported_max)
+                    .chain(new)
+                    .copied()
+                    .collect()
             };
-            room -= open.range(pool.told..).count().min(room);
+            room -= open.range(pool.reported_max..).count().min(room);
             let unnamed = open.iter().nth(named.len()).copied();
             let until = unnamed.unwrap_or(ChunkId(u64::MAX));
             let used_up = pool.used_up.iter().copied();
             let marks = used_up.chain(pool.live.iter().map(|live| live.next));
             for mark in marks.map(|mark| mark.min(until)) {
-                pool.told = pool.told.max(mark);
+                pool.reported_max = pool.reported_max.max(mark);
                 report.marks.push((*id, mark));
             }
             report.open.extend(named.iter().map(|chunk| (*id, *chunk)));
@@ -161,7 +165,7 @@ impl Ranges {
     }
 
     /// A renewal with these marks was answered.
-    pub fn handle_reported(&mut self, marks: &Marks) {
+    pub fn handle_reported(&mut self, marks: &Watermarks) {
         for (id, pool) in &mut self.pools {
             pool.used_up
                 .retain(|end| !marks.marks.contains(&(*id, *end)));
@@ -185,9 +189,12 @@ impl Ranges {
             pool.used_up.push(end(live));
             pool.live.pop_front();
         }
-        pool.aside.retain(|(_, capability)| fresh(capability));
-        let suits = pool.aside.iter().position(|(chunk, _)| score(*chunk) == 0);
-        let taken = suits.and_then(|at| pool.aside.remove(at));
+        pool.skipped.retain(|(_, capability)| fresh(capability));
+        let suits = pool
+            .skipped
+            .iter()
+            .position(|(chunk, _)| score(*chunk) == 0);
+        let taken = suits.and_then(|at| pool.skipped.remove(at));
         let taken = taken.or_else(|| pool.take_best(score))?;
         pool.open.insert(taken.0);
         Some(taken)
@@ -199,17 +206,17 @@ fn end(live: &Live) -> ChunkId {
 }
 
 impl PoolRanges {
-    /// Ids that were taken or passed over and may still be committed.
+    /// Returns the IDs that were taken or skipped and may still be committed.
     fn open_ids(&self) -> BTreeSet<ChunkId> {
-        let aside = self.aside.iter().map(|(chunk, _)| *chunk);
-        self.open.iter().copied().chain(aside).collect()
+        let skipped = self.skipped.iter().map(|(chunk, _)| *chunk);
+        self.open.iter().copied().chain(skipped).collect()
     }
 
-    /// The best of the next ids; those before it are kept aside.
+    /// Takes the best of the next IDs, and keeps the skipped ones for later.
     fn take_best(&mut self, score: impl Fn(ChunkId) -> u32) -> Option<(ChunkId, Capability)> {
         let live = self.live.front_mut()?;
         let mut best: Option<(u32, u64)> = None;
-        for ahead in 0..u64::from(live.left).min(LOOKED_AT_MAX as u64) {
+        for ahead in 0..u64::from(live.left).min(CANDIDATES_MAX as u64) {
             let score = score(ChunkId(live.next.0 + ahead));
             if best.is_none_or(|(least, _)| score < least) {
                 best = Some((score, ahead));
@@ -220,12 +227,12 @@ impl PoolRanges {
         }
         let (_, ahead) = best?;
         for _ in 0..ahead {
-            self.aside.push_back((live.next, live.capability.clone()));
+            self.skipped.push_back((live.next, live.capability.clone()));
             live.next.0 += 1;
             live.left -= 1;
         }
-        while self.aside.len() > ASIDE_MAX {
-            self.aside.pop_front();
+        while self.skipped.len() > SKIPPED_MAX {
+            self.skipped.pop_front();
         }
         let taken = (live.next, live.capability.clone());
         live.next.0 += 1;
@@ -234,8 +241,8 @@ impl PoolRanges {
     }
 }
 
-/// Takes the next id of a pool for which `score` is least (0 is good at once); `None` when the
-/// pool has none left.
+/// Takes the ID with the lowest `score` among the next few of a pool, stopping at a score of 0. Returns `None` if the
+/// pool has no IDs left.
 pub fn take(
     ranges: &Arc<Mutex<Ranges>>,
     pool: PoolId,
@@ -245,7 +252,7 @@ pub fn take(
     let (chunk, capability) =
         ranges
             .lock()
-            .expect("nobody panics with this lock")
+            .expect("no holder of this lock panics")
             .take(pool, now_seconds, score)?;
     Some(OpenChunk {
         pool,
@@ -341,7 +348,7 @@ mod tests {
             range.is_some_and(|(.., mark)| chunk >= *mark || self.open.contains(&chunk))
         }
 
-        fn handle(&mut self, report: &Marks) {
+        fn handle(&mut self, report: &Watermarks) {
             assert!(report.open.len() <= OPEN_CHUNKS_MAX, "it would be refused");
             let named = report.open.iter().map(|(_, chunk)| chunk.0);
             let open = named.filter(|chunk| self.may_commit(*chunk)).collect();
@@ -442,7 +449,7 @@ mod tests {
             })
         }
 
-        fn renew(&mut self, marks: &Marks) {
+        fn renew(&mut self, marks: &Watermarks) {
             let named = marks.open.iter().map(|(_, chunk)| chunk.0);
             let open: BTreeSet<u64> = named.filter(|id| self.may_commit(*id)).collect();
             for (_, mark) in &marks.marks {
@@ -516,7 +523,7 @@ mod tests {
                 .filter(|id| written.contains(id) && metaserver.may_commit(*id))
                 .collect();
             assert_eq!(held, still_open, "hour {hour}");
-            assert!(metaserver.ranges.len() <= 2 + ASIDE_MAX + open.len());
+            assert!(metaserver.ranges.len() <= 2 + SKIPPED_MAX + open.len());
         }
         assert!(
             written.len() > 50_000,

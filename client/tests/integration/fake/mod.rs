@@ -1,6 +1,6 @@
-//! A cluster in memory, as far as the client library needs one, with faults. It keeps the wire's
-//! promises (exactly once, receipts, whole blocks) and nothing else: permissions, quotas and links
-//! are the metaserver's own tests.
+//! An in-memory cluster with fault injection. It implements the protocol guarantees that the client relies on
+//! (exactly-once mutations, receipts, whole blocks) and nothing else; the metaserver's own tests cover permissions,
+//! quotas and links.
 
 mod data;
 mod meta;

@@ -1,4 +1,4 @@
-//! What was written is committed, is written again where it has to be, or fails for good.
+//! Commits: written data is committed, rewritten when necessary, or fails permanently.
 
 use super::*;
 use quarry_client::put_tree;
@@ -33,7 +33,7 @@ async fn a_writer_gives_up_when_no_chunk_ids_can_be_had() {
     let closed = tokio::time::timeout(Duration::from_secs(30), file.close());
     let error = closed.await.expect("it ends").unwrap_err();
     assert_eq!(error.code, Code::Unreachable, "{error}");
-    assert!(error.text.contains("no chunk ids"), "{error}");
+    assert!(error.text.contains("waiting for chunk IDs"), "{error}");
 }
 
 #[tokio::test]

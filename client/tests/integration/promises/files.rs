@@ -1,4 +1,4 @@
-//! Files of all shapes read back as they were written, and a handle says what became of its bytes.
+//! Files of all shapes read back as written, and a handle reports whether its writes were stored.
 
 use super::*;
 use bytes::Bytes;
@@ -201,7 +201,7 @@ async fn a_stream_takes_no_bytes_that_can_not_be_written() {
     let mut file = client.open(b"/file", OpenOptions::reading()).await.unwrap();
     let error = file.write_all(b"lost").await.unwrap_err();
     assert!(
-        error.to_string().contains("not opened for writing"),
+        error.to_string().contains("not open for writing"),
         "{error}"
     );
     file.close().await.unwrap();
@@ -209,7 +209,7 @@ async fn a_stream_takes_no_bytes_that_can_not_be_written() {
     let end = quarry_common::limits::FILE_LEN_MAX;
     file.seek(SeekFrom::Start(end)).await.unwrap();
     let error = file.write_all(b"lost").await.unwrap_err();
-    assert!(error.to_string().contains("too long"), "{error}");
+    assert!(error.to_string().contains("maximum file size"), "{error}");
     file.close().await.unwrap();
     assert_eq!(read(&client, b"/file").await.unwrap(), b"");
 }

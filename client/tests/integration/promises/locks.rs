@@ -1,4 +1,4 @@
-//! Locks, and what becomes of them and of open files when a session is lost.
+//! Locks, and how locks and open files behave when a session is lost.
 
 use super::*;
 use quarry_client::SharedFile;

@@ -1,4 +1,4 @@
-//! Which metaserver is asked, and the map that it gives.
+//! Leader discovery and cluster map updates.
 
 use super::*;
 use quarry_client::transport::Peer;
@@ -70,7 +70,7 @@ async fn metaservers_that_answer_and_do_not_lead_are_told_apart_from_silence() {
     assert_eq!(error.code, Code::Unreachable, "{error}");
     assert!(error.text.contains("no metaserver has led"), "{error}");
     assert!(
-        error.text.contains("the only metaserver answers"),
+        error.text.contains("the only metaserver is responding"),
         "{error}"
     );
     fake.state().faults.followers.clear();
@@ -91,7 +91,11 @@ async fn each_metaserver_is_asked_by_itself() {
     fake.state().faults.meta_refused = [ServerId(1), ServerId(2)].into();
     let called = QuorumProbe::over(Arc::new(fake.clone()), peers.clone()).await;
     assert!(!called.has_majority(), "{called:?}");
-    assert!(called.verdict().contains("1 of 3 metaservers answers"));
+    assert!(
+        called
+            .verdict()
+            .contains("1 of 3 metaservers is responding")
+    );
     assert!(called.verdict().contains("start metaserver 1 or 2"));
     fake.state().faults.meta_refused = [ServerId(1)].into();
     let called = QuorumProbe::over(Arc::new(fake.clone()), peers).await;
@@ -131,7 +135,7 @@ async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
     assert!(!called.has_majority(), "{called:?}");
     assert_eq!(
         called.verdict(),
-        "1 of 3 metaservers answers, and a leader needs 2: start metaserver 6 or 7"
+        "1 of 3 metaservers is responding, and a leader needs 2: start metaserver 6 or 7"
     );
     fake.state().faults.meta_refused = [ServerId(1), ServerId(6)].into();
     fake.state().faults.followers.insert(ServerId(7));

@@ -1,4 +1,4 @@
-//! What the library promises, on a cluster in memory with faults.
+//! The library's guarantees, tested against an in-memory cluster with fault injection.
 
 mod commits;
 mod files;

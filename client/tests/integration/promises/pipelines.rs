@@ -1,4 +1,4 @@
-//! Writes while dataservers are refused, fail, give up or are full.
+//! Writes while dataservers are rejected, fail, abort streams or are full.
 
 use super::*;
 use tokio::io::AsyncWriteExt;

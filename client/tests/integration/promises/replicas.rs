@@ -1,4 +1,4 @@
-//! Reads while replicas are bad, slow or dead.
+//! Reads while replicas are corrupt, slow or down.
 
 use super::*;
 use quarry_common::ids::Epoch;

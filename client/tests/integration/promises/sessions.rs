@@ -1,4 +1,4 @@
-//! Requests whose answers are lost, that are refused or wait, and the sessions that they are of.
+//! Sessions, and requests that are rejected, delayed or lose their replies.
 
 use super::*;
 use bytes::Bytes;
@@ -194,7 +194,10 @@ async fn what_was_written_before_a_session_was_lost_does_not_replace_what_others
         let expected = read(&client, b"/file").await.unwrap();
         let error = file.sync().await.unwrap_err();
         assert_eq!(error.code, Code::Io, "{error}");
-        assert!(error.text.contains("others have written"), "{error}");
+        assert!(
+            error.text.contains("another client has since written"),
+            "{error}"
+        );
         assert!(read(&client, b"/file").await.unwrap() == expected);
         // Whoever opens it anew goes on.
         let again = client.open_shared(theirs.inode()).await.unwrap().0;

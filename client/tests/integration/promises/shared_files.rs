@@ -1,4 +1,4 @@
-//! A file that several handles share: each sees what any of them wrote, and what was written last counts.
+//! Shared files: every handle sees the writes of all others, and the last write wins.
 
 use super::*;
 use quarry_client::SharedFile;

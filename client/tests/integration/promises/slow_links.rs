@@ -1,4 +1,4 @@
-//! Links on which bytes come slowly, and those on which none come any more.
+//! Transfers over slow links and over links that stall.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Directories and trees: made, removed, stored and fetched.
+//! Creating, removing, uploading and downloading directories and trees.
 
 use super::*;
 use quarry_client::{get_tree, put_tree};

@@ -1,4 +1,4 @@
-//! Extended attributes come along, or are named.
+//! Transfers preserve extended attributes, or report those that they cannot preserve.
 
 use super::*;
 use quarry_common::wire::meta::XattrMode;

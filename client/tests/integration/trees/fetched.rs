@@ -1,4 +1,4 @@
-//! Files and trees that are fetched: over what is there, whose, and as they are by then.
+//! Downloads of files and trees: existing targets, ownership, and sources that change.
 
 use super::*;
 use quarry_common::ids::{Gid, Uid};

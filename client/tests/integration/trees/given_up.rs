@@ -1,4 +1,4 @@
-//! When the rest of a tree is given up, and when not.
+//! When a tree transfer aborts early, and when it continues.
 
 use super::*;
 use quarry_client::{Options, TransferEvent};

@@ -1,4 +1,4 @@
-//! Files that somebody writes to while they are fetched, stored or copied.
+//! Files that are modified while they are downloaded, uploaded or copied.
 
 use super::*;
 use quarry_client::transport::{

@@ -1,4 +1,4 @@
-//! What is promised of files and trees that are fetched and stored, on a cluster in memory with faults.
+//! The guarantees of file and tree transfers, tested against an in-memory cluster with fault injection.
 
 mod attributes;
 mod fetched;

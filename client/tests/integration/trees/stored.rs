@@ -1,4 +1,4 @@
-//! Files and trees that are stored, and what is counted as files.
+//! Uploads of files and trees, and how files are counted.
 
 use super::*;
 use std::io::Write;

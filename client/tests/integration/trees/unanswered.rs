@@ -1,4 +1,4 @@
-//! Files that are stored, and whose session is lost meanwhile.
+//! Uploads whose session is lost before they complete.
 
 use super::*;
 use quarry_common::ids::{FileOffset, InodeId, RequestNumber, SessionId, ShardId, Version};
@@ -148,7 +148,7 @@ async fn a_put_that_lost_its_answer_replaces_nothing_that_came_after_it() {
         let error = put.await.unwrap_err();
         assert_eq!(error.code, Code::UnknownOutcome, "{error}");
         assert!(
-            error.text.contains("/file") && error.text.contains("look at it"),
+            error.text.contains("/file") && error.text.contains("check it before"),
             "{error}"
         );
         let client = fake.client().await;
