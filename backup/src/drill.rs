@@ -21,6 +21,9 @@ use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+#[allow(deprecated)]
+pub use crate::deprecated::Drilled;
+
 /// Files that are compared at a time.
 const AT_ONCE: usize = 16;
 
@@ -32,7 +35,7 @@ const PERMISSIONS: u32 = 0o7777;
 
 /// What came of it.
 #[derive(Debug, Default)]
-pub struct Drilled {
+pub struct DrillReport {
     /// Everything but directories that is in the backup.
     pub files: u64,
     /// Whether it was compared with the snapshot that it is of. Without that each byte has the hash that it had.
@@ -75,7 +78,7 @@ pub async fn drill(
     client: Option<&Client>,
     scratch: &Path,
     progress: &Arc<Progress>,
-) -> Result<Drilled> {
+) -> Result<DrillReport> {
     let blobs = Arc::new(Blobs::load(repository).await?);
     let disk = Arc::new(Disk::of_caller());
     let name = format!("quarry-drill-{:08x}", rand::random::<u32>());
@@ -89,28 +92,28 @@ pub async fn drill(
         Some(client) => snapshot_of(client, manifest).await?,
         None => None,
     };
-    let mut drilled = Drilled {
+    let mut report = DrillReport {
         files: manifest.below().files,
         compared: snapshot.is_some(),
         wrong: BTreeMap::new(),
     };
     if let Some(snapshot) = snapshot {
-        let promised = Promised {
+        let preserved = Preserved {
             owners: disk.keeps_owners(),
             xattrs: disk.takes_xattrs(),
         };
-        drilled.wrong = compare(&snapshot, manifest.root.inode, top, promised).await?;
+        report.wrong = compare(&snapshot, manifest.root.inode, top, preserved).await?;
     }
     // Why something is not there says more than that it is not.
     for (path, error) in failures {
-        drilled.wrong.insert(path, error.text);
+        report.wrong.insert(path, error.text);
     }
-    Ok(drilled)
+    Ok(report)
 }
 
 /// What a restore here brings back beside the rest.
 #[derive(Clone, Copy)]
-struct Promised {
+struct Preserved {
     /// Owners and access control lists.
     owners: bool,
     /// Extended attributes.
@@ -167,16 +170,16 @@ async fn compare(
     client: &Client,
     top: InodeId,
     place: PathBuf,
-    promised: Promised,
+    preserved: Preserved,
 ) -> Result<BTreeMap<Vec<u8>, String>> {
     let (mut wrong, mut links) = (BTreeMap::new(), Links::default());
     let pair = Pair {
         attr: client.stat_inode(top).await?,
-        copy: look(&place)?,
+        copy: lstat(&place)?,
         place: place.clone(),
         path: b"/".to_vec(),
     };
-    wrong.extend(compare_pair(client, pair, promised).await?);
+    wrong.extend(compare_pair(client, pair, preserved).await?);
     let mut stack = vec![(top, place, Vec::new())];
     while let Some((inode, folder, path)) = stack.pop() {
         // Its mode was compared with those of its siblings.
@@ -210,7 +213,7 @@ async fn compare(
                 Some(attr) => attr,
                 None => client.stat_inode(entry.inode).await?,
             };
-            let copy = look(&place)?;
+            let copy = lstat(&place)?;
             if attr.kind == FileKind::Directory && copy.is_dir() {
                 stack.push((attr.inode, place.clone(), path.clone()));
             } else if attr.links > 1 || copy.nlink() > 1 {
@@ -237,7 +240,7 @@ async fn compare(
         }
         let compared = each(all, AT_ONCE, |pair| {
             let client = client.clone();
-            async move { compare_pair(&client, pair, promised).await }
+            async move { compare_pair(&client, pair, preserved).await }
         });
         wrong.extend(compared.await?.into_iter().flatten());
     }
@@ -252,7 +255,7 @@ fn inherit_nothing(dir: &Path) -> Result<()> {
     }
 }
 
-fn look(place: &Path) -> Result<Metadata> {
+fn lstat(place: &Path) -> Result<Metadata> {
     let found = place.symlink_metadata();
     found.map_err(|error| failed(place, error))
 }
@@ -270,9 +273,9 @@ fn failed(place: &Path, error: io::Error) -> Error {
 async fn compare_pair(
     client: &Client,
     pair: Pair,
-    promised: Promised,
+    preserved: Preserved,
 ) -> Result<Option<(Vec<u8>, String)>> {
-    let found = match differences(client, &pair, promised).await {
+    let found = match differences(client, &pair, preserved).await {
         Err(error) if error.code == Code::AccessDenied => vec![not_compared(&error)],
         found => found?,
     };
@@ -280,7 +283,7 @@ async fn compare_pair(
 }
 
 /// What differs between something in the cluster and its copy.
-async fn differences(client: &Client, pair: &Pair, promised: Promised) -> Result<Vec<String>> {
+async fn differences(client: &Client, pair: &Pair, preserved: Preserved) -> Result<Vec<String>> {
     let Pair {
         attr, copy, place, ..
     } = pair;
@@ -288,7 +291,7 @@ async fn differences(client: &Client, pair: &Pair, promised: Promised) -> Result
     if kind != attr.kind {
         return Ok(vec![format!("came back as {word}")]);
     }
-    let mut found = other_attributes(attr, copy, promised.owners);
+    let mut found = other_attributes(attr, copy, preserved.owners);
     if kind == FileKind::Symlink {
         let target = fs::read_link(place).map_err(|error| failed(place, error))?;
         if client.read_link_inode(attr.inode).await? != target.as_os_str().as_bytes() {
@@ -299,10 +302,10 @@ async fn differences(client: &Client, pair: &Pair, promised: Promised) -> Result
         return Ok(found);
     }
     let file = open(place).map_err(|error| failed(place, error))?;
-    if promised.xattrs {
-        let is_kept = |name: &[u8]| local::is_kept(name, promised.owners);
+    if preserved.xattrs {
+        let is_kept = |name: &[u8]| local::is_kept(name, preserved.owners);
         let expected = client.xattrs_inode(attr, is_kept).await?;
-        let restored = local::read_xattrs(&file, promised.owners);
+        let restored = local::read_xattrs(&file, preserved.owners);
         let restored = restored.map_err(|error| failed(place, error))?;
         found.extend(other_xattrs(expected, restored));
     }
@@ -367,8 +370,8 @@ fn other_xattrs(expected: Xattrs, restored: Xattrs) -> Vec<String> {
     );
     let differing = expected.symmetric_difference(&restored);
     let names: BTreeSet<&[u8]> = differing.map(|(name, _)| &name[..]).collect();
-    let told = |name| format!("has another extended attribute {}", escaped(name));
-    names.into_iter().map(told).collect()
+    let describe = |name| format!("has another extended attribute {}", escaped(name));
+    names.into_iter().map(describe).collect()
 }
 
 /// Where the bytes of a copy are others, if they are.
@@ -425,7 +428,7 @@ mod tests {
         let place = scratch.path().join("file");
         fs::write(&place, "").unwrap();
         fs::set_permissions(&place, fs::Permissions::from_mode(0o1640)).unwrap();
-        let copy = look(&place).unwrap();
+        let copy = lstat(&place).unwrap();
         let mut attr = Entry::plain("file", Version(0), Node::Fifo).attr();
         attr.mode = 0o1640;
         attr.mtime = Nanos::from_parts(copy.mtime(), copy.mtime_nsec() as u32);

@@ -9,6 +9,7 @@
 //! ```
 
 pub mod create;
+mod deprecated;
 pub mod drill;
 pub mod format;
 mod process;

@@ -4,7 +4,7 @@ use crate::format::configuration::Configuration;
 use crate::format::ids::BackupId;
 use crate::repository::blobs::Blobs;
 use crate::repository::catalogue::{Catalogue, examine};
-use crate::repository::reach::{Lost, Reach};
+use crate::repository::reachability::{Lost, Reachability};
 use crate::repository::{BACKUPS, CONFIGURATIONS, INDEX, PACKS, Repository, each, is_damage};
 use quarry_client::Progress;
 use quarry_common::error::{Code, Result};
@@ -12,12 +12,15 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+#[allow(deprecated)]
+pub use crate::deprecated::Verified;
+
 /// Packs that are read at a time.
 const PACKS_AT_ONCE: usize = 3;
 
 /// What was found.
 #[derive(Debug, Default)]
-pub struct Verified {
+pub struct VerifyReport {
     /// Backups that were looked at.
     pub backups: usize,
     /// Packs that there are.
@@ -30,7 +33,7 @@ pub struct Verified {
     pub lost: Vec<(BackupId, Lost)>,
 }
 
-impl Verified {
+impl VerifyReport {
     /// Whether nothing at all is damaged.
     pub fn is_clean(&self) -> bool {
         self.lost.is_empty() && self.damaged.is_empty()
@@ -46,16 +49,16 @@ pub async fn verify(
     repository: &Arc<Repository>,
     deep: bool,
     progress: &Arc<Progress>,
-) -> Result<Verified> {
+) -> Result<VerifyReport> {
     if deep {
-        look_at_all(repository, progress).await?;
+        check_all_packs(repository, progress).await?;
     }
     loop {
         let before = pack_names(repository).await?;
-        let verified = look(repository).await?;
+        let report = check_structure(repository).await?;
         // What a prune moves meanwhile may be seen neither where it was nor where it is.
-        if verified.is_clean() || pack_names(repository).await?.is_superset(&before) {
-            return Ok(verified);
+        if report.is_clean() || pack_names(repository).await?.is_superset(&before) {
+            return Ok(report);
         }
     }
 }
@@ -66,66 +69,66 @@ async fn pack_names(repository: &Repository) -> Result<HashSet<String>> {
 }
 
 /// Looks at what is there, and at what is known to be damaged.
-async fn look(repository: &Arc<Repository>) -> Result<Verified> {
-    let mut verified = Verified::default();
+async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
+    let mut report = VerifyReport::default();
     for name in CONFIGURATIONS {
         let read = repository.store.get(name, None).await;
         match read.and_then(|bytes| Configuration::parse(&bytes)) {
             Err(error) if is_damage(&error) || error.code == Code::NotFound => {
                 let text =
                     "is damaged or missing; its copy is good: 'quarry backup prune' mends it";
-                verified.damaged.insert(name.into(), text.into());
+                report.damaged.insert(name.into(), text.into());
             }
             read => drop(read?),
         }
     }
     let backups = repository.backups().await?;
-    verified.backups = backups.len();
+    report.backups = backups.len();
     let catalogue = Catalogue::load(repository).await?;
     for (name, error) in &catalogue.damaged_indexes {
         let text = format!(
             "{}; nothing is lost by that: 'quarry backup prune' mends it",
             error.text
         );
-        verified.damaged.insert(format!("{INDEX}/{name}"), text);
+        report.damaged.insert(format!("{INDEX}/{name}"), text);
     }
-    verified.packs = catalogue.packs.len();
-    verified.bytes = catalogue.packs.iter().map(|pack| pack.len).sum();
+    report.packs = catalogue.packs.len();
+    report.bytes = catalogue.packs.iter().map(|pack| pack.len).sum();
     for pack in &catalogue.packs {
         if let Some(damage) = &pack.damage {
             let name = format!("{PACKS}/{}", pack.id);
-            verified.damaged.insert(name, damage.why.clone());
+            report.damaged.insert(name, damage.why.clone());
         }
     }
     let index = Arc::new(catalogue.index(&HashSet::new()));
     let blobs = Blobs::new(repository.clone(), index.clone());
-    let mut reach = Reach::default();
+    let mut reachability = Reachability::default();
     for listed in backups {
         let lost = match listed.manifest {
-            Ok(manifest) => reach.add(&blobs, &manifest.root).await?,
+            Ok(manifest) => reachability.add(&blobs, &manifest.root).await?,
             Err(error) => {
                 let name = format!("{BACKUPS}/{}", listed.id);
-                verified.damaged.insert(name, error.text);
+                report.damaged.insert(name, error.text);
                 Arc::new(Lost::folder())
             }
         };
-        if !lost.is_nothing() {
-            verified.lost.push((listed.id, (*lost).clone()));
+        if !lost.is_empty() {
+            report.lost.push((listed.id, (*lost).clone()));
         }
     }
     for pack in catalogue.missing.values() {
         let mut slots = pack.slots.iter();
         // One that nobody needs has been removed.
-        if slots.any(|slot| reach.blobs.contains_key(&slot.id) && !index.has(&slot.id)) {
+        if slots.any(|slot| reachability.blobs.contains_key(&slot.id) && !index.has(&slot.id)) {
             let name = format!("{PACKS}/{}", pack.id);
-            verified.damaged.insert(name, "is missing".into());
+            report.damaged.insert(name, "is missing".into());
         }
     }
-    Ok(verified)
+    Ok(report)
 }
 
 /// Reads all packs, and notes what is damaged.
-async fn look_at_all(repository: &Arc<Repository>, progress: &Arc<Progress>) -> Result<()> {
+async fn check_all_packs(repository: &Arc<Repository>, progress: &Arc<Progress>) -> Result<()> {
     let packs = Catalogue::load(repository).await?.packs;
     let total = packs.iter().map(|pack| pack.len).sum();
     progress

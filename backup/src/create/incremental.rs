@@ -33,7 +33,7 @@ impl Plan {
 
 /// What a planner wants to know.
 #[derive(Debug, PartialEq)]
-pub enum Wanted {
+pub enum PlanQuery {
     /// In which directories these are now.
     Parents(Vec<InodeId>),
     /// The entries of these directories in the backup.
@@ -80,13 +80,13 @@ impl Planner {
     }
 
     /// What is to be told next; `None` if all is known.
-    pub fn wanted(&mut self) -> Option<Wanted> {
+    pub fn wanted(&mut self) -> Option<PlanQuery> {
         if !self.orphans.is_empty() {
-            return Some(Wanted::Parents(std::mem::take(&mut self.orphans)));
+            return Some(PlanQuery::Parents(std::mem::take(&mut self.orphans)));
         }
         match self.unread.is_empty() {
             true => None,
-            false => Some(Wanted::Entries(std::mem::take(&mut self.unread))),
+            false => Some(PlanQuery::Entries(std::mem::take(&mut self.unread))),
         }
     }
 
@@ -309,7 +309,7 @@ mod tests {
             let mut planner = Planner::new(new.touched(&old), &old.entry(0, 1));
             while let Some(wanted) = planner.wanted() {
                 match wanted {
-                    Wanted::Parents(inodes) => {
+                    PlanQuery::Parents(inodes) => {
                         for inode in inodes {
                             // The cluster knows of one, which stays as long as it can.
                             let (before, now) = (old.parents(inode.0), new.parents(inode.0));
@@ -319,7 +319,7 @@ mod tests {
                             }
                         }
                     }
-                    Wanted::Entries(folders) => {
+                    PlanQuery::Entries(folders) => {
                         for (folder, _) in folders {
                             planner.handle_entries(folder, old.entries(folder.0));
                         }

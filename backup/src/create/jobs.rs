@@ -117,7 +117,7 @@ impl Jobs {
     }
 
     /// Whether it is known that nothing changed in a directory and below it since the last backup.
-    pub fn is_as_it_was(&self, found: &Found) -> bool {
+    pub fn is_unchanged(&self, found: &Found) -> bool {
         let plan = self.plan.as_ref();
         found.old.is_some() && plan.is_some_and(|plan| !plan.is_dirty(found.attr.inode))
     }

@@ -22,7 +22,7 @@ use crate::repository::catalogue::Catalogue;
 use crate::repository::run::Run;
 use crate::repository::writer::Writer;
 use crate::repository::{Repository, is_damage};
-use incremental::{Plan, Planner, Wanted};
+use incremental::{Plan, PlanQuery, Planner};
 use jobs::Jobs;
 use quarry_client::{Client, Progress, SnapshotWanted};
 use quarry_common::error::{Code, Result};
@@ -129,7 +129,7 @@ async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Opt
     let mut planner = Planner::new(touched, &previous.root);
     while let Some(wanted) = planner.wanted() {
         match wanted {
-            Wanted::Parents(inodes) => {
+            PlanQuery::Parents(inodes) => {
                 for some in inodes.chunks(PAGE_ENTRIES_MAX) {
                     for attr in source.client.stat_inodes(some).await? {
                         match attr {
@@ -141,7 +141,7 @@ async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Opt
                     }
                 }
             }
-            Wanted::Entries(folders) => {
+            PlanQuery::Entries(folders) => {
                 for (folder, contents) in folders {
                     match blobs.entries(&contents).await {
                         Ok(entries) => planner.handle_entries(folder, entries),

@@ -30,7 +30,7 @@ pub struct Source {
 }
 
 /// How the words begin for which snapshots are held; the id of the backup follows, after a space.
-fn word(repository: &Repository) -> String {
+fn hold_prefix(repository: &Repository) -> String {
     format!("backup {}", repository.id)
 }
 
@@ -44,12 +44,15 @@ fn is_taken_for_backup(snapshot: &Snapshot) -> bool {
 /// What becomes of a snapshot: backups that do not need it any more let it go, and the last of them deletes it if one has taken it.
 fn changes(
     snapshot: &Snapshot,
-    word: &str,
+    hold_prefix: &str,
     needs_it: impl Fn(&BackupId) -> bool,
 ) -> Vec<SnapshotChange> {
-    let ours = snapshot.holds.iter().filter(|hold| hold.starts_with(word));
+    let ours = snapshot
+        .holds
+        .iter()
+        .filter(|hold| hold.starts_with(hold_prefix));
     let (kept, done): (Vec<&String>, Vec<&String>) = ours.partition(|hold| {
-        let backup = BackupId::parse(hold[word.len()..].trim_start());
+        let backup = BackupId::parse(hold[hold_prefix.len()..].trim_start());
         backup.is_some_and(|backup| needs_it(&backup))
     });
     let goes = !done.is_empty() && kept.is_empty() && is_taken_for_backup(snapshot);
@@ -85,7 +88,7 @@ impl Source {
                 })?
             }
         };
-        let hold = SnapshotChange::Hold(format!("{} {}", word(&run.repository), run.id));
+        let hold = SnapshotChange::Hold(format!("{} {}", hold_prefix(&run.repository), run.id));
         match client.change_snapshot(&snapshot, hold).await {
             Ok(()) => {}
             Err(error) if error.code == Code::NotPermitted && at.is_some() => {
@@ -156,7 +159,7 @@ impl Source {
 }
 
 async fn let_go(run: &Run, client: &Client, dir: InodeId) -> Result<()> {
-    let word = word(&run.repository);
+    let hold_prefix = hold_prefix(&run.repository);
     // In this order: who holds one of these is at work by now, or its backup is there, or it has failed.
     let all = client.snapshots_of(dir).await?;
     let at_work = run.others().await?;
@@ -168,7 +171,7 @@ async fn let_go(run: &Run, client: &Client, dir: InodeId) -> Result<()> {
         newest.as_ref() == Some(backup) || !done.contains(backup) && is_at_work()
     };
     for snapshot in all {
-        for change in changes(&snapshot, &word, needs_it) {
+        for change in changes(&snapshot, &hold_prefix, needs_it) {
             match client.change_snapshot(&snapshot, change).await {
                 // Another backup has done it.
                 Err(error) if error.code == Code::NotFound => break,

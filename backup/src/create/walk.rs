@@ -77,7 +77,7 @@ impl Walk {
             attr: top,
             old,
         };
-        if self.jobs.is_as_it_was(&found) {
+        if self.jobs.is_unchanged(&found) {
             let stored = self.jobs.store(path, found).await?;
             return stored
                 .ok_or_else(|| Error::bug("a directory was not read again, and is not there"));
@@ -173,7 +173,7 @@ impl Walk {
         // The first is to come first.
         for found in listed.entries.into_iter().rev() {
             let path = [&above[..], b"/", &found.name].concat();
-            if found.attr.kind == FileKind::Directory && !self.jobs.is_as_it_was(&found) {
+            if found.attr.kind == FileKind::Directory && !self.jobs.is_unchanged(&found) {
                 self.open(Some(number), path, found);
                 continue;
             }

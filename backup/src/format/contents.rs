@@ -28,7 +28,7 @@ pub enum Span {
 
 impl Span {
     /// How many bytes it stands for.
-    pub fn stands_for(&self) -> u64 {
+    pub fn byte_len(&self) -> u64 {
         match self {
             Span::Blob { len, .. } => u64::from(*len),
             Span::Hole(len) => *len,

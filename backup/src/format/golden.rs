@@ -14,7 +14,7 @@ use quarry_common::ids::{ClusterId, Gid, InodeId, Uid, Version};
 use quarry_common::time::Nanos;
 use serde::Serialize;
 
-const CHANCE: &str = "000102030405060708090a0b0c0d0e0f";
+const SALT: &str = "000102030405060708090a0b0c0d0e0f";
 
 fn check<T: Serialize>(version: u8, value: &T, golden: &[&str]) {
     let bytes = codec::encode_record(version, value);
@@ -169,8 +169,8 @@ fn keys_and_what_they_seal() {
     let keys = Keys::of(&[7; 32]);
     let name = "7628f734947fb966a241ff0b7bc471e0eabbb110c9c9075174b04efc4d1a189c";
     assert_eq!(keys.name(b"text").to_string(), name);
-    let cutting = "3837b055a6748ca27364ec8d7b4c0bd1cd8ef4f63a92e0490e663c47de665ab1";
-    assert_eq!(to_hex(&keys.cutting()), cutting);
+    let chunking_key = "3837b055a6748ca27364ec8d7b4c0bd1cd8ef4f63a92e0490e663c47de665ab1";
+    assert_eq!(to_hex(&keys.chunking_key()), chunking_key);
     let sealed = format!("{CHANCE}c8aa3aa105714855ebdb0346b57077f296ba66c0");
     let opened = keys.open("purpose", &from_hex(&sealed).unwrap());
     assert_eq!(opened.unwrap(), b"text");

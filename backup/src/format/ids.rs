@@ -5,6 +5,9 @@ use quarry_common::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
+#[allow(deprecated)]
+pub use crate::deprecated::is_beginning;
+
 macro_rules! hash {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -79,13 +82,13 @@ impl BackupId {
         // A clock beyond the calendar gives the first day of it.
         let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
         let time = time.strftime("%Y%m%d-%H%M%S");
-        let chance = rand::random::<u16>() >> 4;
+        let random = rand::random::<u16>() >> 4;
         BackupId(format!("{time}-{:05x}{chance:03x}", nanos / 1_000))
     }
 
     /// Reads the name of an object; `None` for what is no backup's.
     pub fn parse(name: &str) -> Option<BackupId> {
-        let is_id = name.len() == SHAPE.len() && is_beginning(name);
+        let is_id = name.len() == SHAPE.len() && is_id_prefix(name);
         is_id.then(|| BackupId(name.to_owned()))
     }
 
@@ -115,7 +118,7 @@ impl BackupId {
 }
 
 /// Whether an id may begin so.
-pub fn is_beginning(text: &str) -> bool {
+pub fn is_id_prefix(text: &str) -> bool {
     let fits = |(shape, byte): (u8, u8)| match shape {
         b'0' => byte.is_ascii_digit(),
         b'x' => byte.is_ascii_digit() || (b'a'..=b'f').contains(&byte),
@@ -154,7 +157,7 @@ mod tests {
         let error = BackupId::find("2026", all.iter()).unwrap_err();
         assert_eq!(error.code, Code::NotFound);
         for no in ["202", "abcd", "2025-12", "20251219-012033-xyz", "2025/x"] {
-            assert!(!is_beginning(no), "{no}");
+            assert!(!is_id_prefix(no), "{no}");
         }
     }
 

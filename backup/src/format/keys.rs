@@ -6,13 +6,13 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use quarry_common::error::{Code, Error, Result};
 
 /// Before the sealed bytes: chance, of which their key is made, so that no key is ever used for two texts.
-const CHANCE_LEN: usize = 16;
+const SALT_LEN: usize = 16;
 
 /// After them.
 const TAG_LEN: usize = 16;
 
 /// So much longer are sealed bytes.
-const SEAL_LEN: usize = CHANCE_LEN + TAG_LEN;
+const SEAL_LEN: usize = SALT_LEN + TAG_LEN;
 
 /// A key.
 pub type Secret = [u8; 32];
@@ -25,7 +25,7 @@ pub struct Keys(Option<Box<Derived>>);
 struct Derived {
     naming: Secret,
     sealing: Secret,
-    cutting: Secret,
+    chunking_key: Secret,
 }
 
 impl Keys {
@@ -40,12 +40,12 @@ impl Keys {
         Keys(Some(Box::new(Derived {
             naming: derive("quarry 2026 backup names of blobs"),
             sealing: derive("quarry 2026 backup sealing"),
-            cutting: derive("quarry 2026 backup cutting"),
+            chunking_key: derive("quarry 2026 backup cutting"),
         })))
     }
 
     /// Whether anything is sealed.
-    pub fn are_there(&self) -> bool {
+    pub fn is_encrypted(&self) -> bool {
         self.0.is_some()
     }
 
@@ -59,8 +59,10 @@ impl Keys {
     }
 
     /// Decides where files are cut: of an encrypted repository the lengths of blobs do not tell what is in them.
-    pub fn cutting(&self) -> Secret {
-        self.0.as_ref().map_or([0; 32], |derived| derived.cutting)
+    pub fn chunking_key(&self) -> Secret {
+        self.0
+            .as_ref()
+            .map_or([0; 32], |derived| derived.chunking_key)
     }
 
     /// Seals bytes, for what `purpose` says alone.
@@ -86,8 +88,8 @@ impl Keys {
     }
 }
 
-fn cipher(secret: &Secret, chance: &[u8]) -> Result<LessSafeKey> {
-    let key = blake3::keyed_hash(secret, chance);
+fn cipher(secret: &Secret, salt: &[u8]) -> Result<LessSafeKey> {
+    let key = blake3::keyed_hash(secret, salt);
     let key = UnboundKey::new(&AES_256_GCM, key.as_bytes());
     let key = key.map_err(|_| Error::bug("a key of 32 bytes was refused"))?;
     Ok(LessSafeKey::new(key))
@@ -103,15 +105,15 @@ fn nonce() -> Nonce {
 /// # Errors
 /// As [`Keys::seal`].
 pub fn seal(secret: &Secret, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
-    let chance: [u8; CHANCE_LEN] = rand::random();
+    let salt: [u8; SALT_LEN] = rand::random();
     let mut sealed = Vec::with_capacity(bytes.len() + SEAL_LEN);
-    sealed.extend_from_slice(&chance);
+    sealed.extend_from_slice(&salt);
     sealed.extend_from_slice(bytes);
-    let cipher = cipher(secret, &chance)?;
+    let cipher = cipher(secret, &salt)?;
     let tag = cipher.seal_in_place_separate_tag(
         nonce(),
         Aad::from(purpose.as_bytes()),
-        &mut sealed[CHANCE_LEN..],
+        &mut sealed[SALT_LEN..],
     );
     let tag = tag.map_err(|_| Error::bug("bytes can not be sealed"))?;
     sealed.extend_from_slice(tag.as_ref());
@@ -124,10 +126,10 @@ pub fn seal(secret: &Secret, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
 /// As [`Keys::open`].
 pub fn open(secret: &Secret, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>> {
     let damaged = || Error::new(Code::ChecksumMismatch, "is damaged, or of another secret");
-    let (chance, sealed) = sealed.split_at_checked(CHANCE_LEN).ok_or_else(damaged)?;
+    let (salt, sealed) = sealed.split_at_checked(SALT_LEN).ok_or_else(damaged)?;
     let mut bytes = sealed.to_vec();
     let aad = Aad::from(purpose.as_bytes());
-    let opened = cipher(secret, chance)?.open_in_place(nonce(), aad, &mut bytes);
+    let opened = cipher(secret, salt)?.open_in_place(nonce(), aad, &mut bytes);
     let len = opened.map_err(|_| damaged())?.len();
     bytes.truncate(len);
     Ok(bytes)

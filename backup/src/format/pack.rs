@@ -16,6 +16,9 @@ use serde::{Deserialize, Serialize};
 use std::cell::RefCell;
 use zstd::bulk::{Compressor, Decompressor};
 
+#[allow(deprecated)]
+pub use crate::deprecated::{Filling, Full};
+
 const MAGIC: &[u8; 8] = b"QRYPACK\x01";
 
 /// Before the first blob.
@@ -84,13 +87,13 @@ pub fn store(keys: &Keys, id: BlobId, bytes: Bytes) -> Result<(Slot, Bytes)> {
     let mut packed =
         compress(&bytes).map_err(|error| Error::bug("compressing failed").with_source(error))?;
     let stored = match packed.len() < bytes.len() {
-        true if keys.are_there() => keys.seal(BLOB, packed)?.into(),
+        true if keys.is_encrypted() => keys.seal(BLOB, packed)?.into(),
         true => {
             // As much room as it could have needed would be held until the pack is stored.
             packed.shrink_to_fit();
             packed.into()
         }
-        false if keys.are_there() => keys.seal(BLOB, bytes.into())?.into(),
+        false if keys.is_encrypted() => keys.seal(BLOB, bytes.into())?.into(),
         false => bytes,
     };
     let slot = Slot {
@@ -113,7 +116,7 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
     if stored.len() != slot.stored_len as usize || slot.len > BLOB_LEN_MAX {
         return Err(damaged("it has another length"));
     }
-    let opened = match keys.are_there() {
+    let opened = match keys.is_encrypted() {
         false => stored,
         true => match keys.open(BLOB, &stored) {
             Ok(opened) => opened.into(),
@@ -135,14 +138,14 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
 }
 
 /// A pack that is being filled.
-pub struct Filling {
+pub struct PackBuilder {
     pieces: Vec<Bytes>,
     slots: Vec<Slot>,
     len: u64,
 }
 
 /// A pack that is full.
-pub struct Full {
+pub struct FinishedPack {
     /// Its name.
     pub id: PackId,
     /// Its bytes.
@@ -153,12 +156,12 @@ pub struct Full {
     pub len: u64,
 }
 
-impl Filling {
+impl PackBuilder {
     /// An empty one.
-    pub fn begin() -> Filling {
-        let chance: [u8; 16] = rand::random();
-        Filling {
-            pieces: vec![[&MAGIC[..], &chance].concat().into()],
+    pub fn begin() -> PackBuilder {
+        let nonce: [u8; 16] = rand::random();
+        PackBuilder {
+            pieces: vec![[&MAGIC[..], &nonce].concat().into()],
             slots: Vec::new(),
             len: HEAD_LEN,
         }
@@ -180,7 +183,7 @@ impl Filling {
     ///
     /// # Errors
     /// `Bug`: its list can not be written.
-    pub fn finish(mut self, keys: &Keys) -> Result<Full> {
+    pub fn finish(mut self, keys: &Keys) -> Result<FinishedPack> {
         let list = record::write(keys, LIST, LIST_VERSION, &self.slots)?;
         let len = (list.len() as u32).to_le_bytes();
         self.pieces.push(list.into());
@@ -189,7 +192,7 @@ impl Filling {
         for piece in &self.pieces {
             hash.update(piece);
         }
-        Ok(Full {
+        Ok(FinishedPack {
             id: PackId(hash.finalize().into()),
             len: self.pieces.iter().map(|piece| piece.len() as u64).sum(),
             pieces: self.pieces,
@@ -242,7 +245,7 @@ mod tests {
     #[test]
     fn a_pack_reads_back_and_has_the_name_of_its_hash() {
         for keys in [Keys::none(), Keys::of(&[3; 32])] {
-            let mut filling = Filling::begin();
+            let mut builder = PackBuilder::begin();
             let texts: Vec<Bytes> = vec![
                 Bytes::from(vec![b'a'; 100_000]),
                 Bytes::from_static(b"short"),
@@ -250,9 +253,9 @@ mod tests {
             ];
             for text in &texts {
                 let (slot, stored) = store(&keys, keys.name(text), text.clone()).unwrap();
-                filling.push(slot, stored);
+                builder.push(slot, stored);
             }
-            let full = filling.finish(&keys).unwrap();
+            let full = builder.finish(&keys).unwrap();
             let bytes = full.pieces.concat();
             assert_eq!(bytes.len() as u64, full.len);
             assert_eq!(full.id.0, *blake3::hash(&bytes).as_bytes());

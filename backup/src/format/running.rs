@@ -1,4 +1,4 @@
-//! What those who work on a repository tell each other: who is at work, and what is to go (see `repository/collect.rs`).
+//! What those who work on a repository tell each other: who is at work, and what is to go (see `repository/gc.rs`).
 
 use super::ids::{BackupId, PackId};
 use quarry_common::time::Nanos;

@@ -1,6 +1,6 @@
 //! Reading blobs, and what is made of them. Every byte is checked against the name of its blob.
 
-use super::catalogue::{Catalogue, Index, Place};
+use super::catalogue::{BlobLocation, Catalogue, Index};
 use super::{PACKS, Repository, failed_task, is_damage};
 use crate::format::contents::{Contents, SPAN_VERSION, Span};
 use crate::format::entry::{ENTRY_VERSION, Entry};
@@ -16,6 +16,9 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
+
+#[allow(deprecated)]
+pub use crate::deprecated::Reading;
 
 /// Short blobs are read in windows of this length: what is beside them in a pack is mostly wanted next.
 const WINDOW_LEN: u64 = 4 << 20;
@@ -134,7 +137,11 @@ impl Blobs {
     }
 
     /// Where a blob is whose pack has gone: a prune has copied it before.
-    async fn find_again(&self, id: &BlobId, pack: PackId) -> Result<Option<(PackId, Place)>> {
+    async fn find_again(
+        &self,
+        id: &BlobId,
+        pack: PackId,
+    ) -> Result<Option<(PackId, BlobLocation)>> {
         let Some(gone) = &self.gone else {
             return Ok(None);
         };
@@ -148,7 +155,7 @@ impl Blobs {
         Ok(self.index().find(id).filter(|(home, _)| *home != pack))
     }
 
-    async fn read_at(&self, id: &BlobId, pack: PackId, place: Place) -> Result<Bytes> {
+    async fn read_at(&self, id: &BlobId, pack: PackId, place: BlobLocation) -> Result<Bytes> {
         let start = u64::from(place.offset);
         let range = start..start + u64::from(place.stored_len);
         let stored = match place.stored_len <= SHORT_LEN_MAX {
@@ -258,9 +265,9 @@ impl Blobs {
     ///
     /// # Errors
     /// As [`Blobs::read`].
-    pub async fn file(self: &Arc<Self>, contents: &Contents) -> Result<Reading> {
+    pub async fn file(self: &Arc<Self>, contents: &Contents) -> Result<FileReader> {
         let mut rest = VecDeque::from(self.spans(contents).await?);
-        let len: u128 = rest.iter().map(|span| u128::from(span.stands_for())).sum();
+        let len: u128 = rest.iter().map(|span| u128::from(span.byte_len())).sum();
         if len > u128::from(FILE_LEN_MAX) {
             let text = "its parts are longer than any file";
             return Err(Error::new(Code::ChecksumMismatch, text));
@@ -269,14 +276,14 @@ impl Blobs {
         if let Contents::Inline(bytes) = contents
             && !bytes.is_empty()
         {
-            coming.push_back(Coming::Piece(Piece::Data(bytes.clone().into())));
+            coming.push_back(Queued::Piece(Piece::Data(bytes.clone().into())));
         }
         // Most files are short: a task of its own would cost more than it saves.
         if let [Span::Blob { id, .. }] = rest.make_contiguous() {
-            coming.push_back(Coming::Piece(Piece::Data(self.read(id).await?)));
+            coming.push_back(Queued::Piece(Piece::Data(self.read(id).await?)));
             rest.clear();
         }
-        Ok(Reading {
+        Ok(FileReader {
             blobs: self.clone(),
             rest,
             coming,
@@ -301,36 +308,36 @@ async fn fetch(repository: &Repository, pack: PackId, range: Range<u64>) -> Resu
     })
 }
 
-enum Coming {
+enum Queued {
     Piece(Piece),
     Blob(AbortOnDropHandle<Result<Bytes>>),
 }
 
 /// A file that is being read.
-pub struct Reading {
+pub struct FileReader {
     blobs: Arc<Blobs>,
     rest: VecDeque<Span>,
-    coming: VecDeque<Coming>,
+    coming: VecDeque<Queued>,
 }
 
-impl Source for Reading {
+impl Source for FileReader {
     async fn next(&mut self) -> Result<Option<Piece>> {
         while self.coming.len() < AHEAD
             && let Some(span) = self.rest.pop_front()
         {
             self.coming.push_back(match span {
-                Span::Hole(len) => Coming::Piece(Piece::Zeros(len)),
+                Span::Hole(len) => Queued::Piece(Piece::Zeros(len)),
                 Span::Blob { id, .. } => {
                     let blobs = self.blobs.clone();
                     let read = tokio::spawn(async move { blobs.read(&id).await });
-                    Coming::Blob(AbortOnDropHandle::new(read))
+                    Queued::Blob(AbortOnDropHandle::new(read))
                 }
             });
         }
         match self.coming.pop_front() {
             None => Ok(None),
-            Some(Coming::Piece(piece)) => Ok(Some(piece)),
-            Some(Coming::Blob(read)) => Ok(Some(Piece::Data(read.await.map_err(failed_task)??))),
+            Some(Queued::Piece(piece)) => Ok(Some(piece)),
+            Some(Queued::Blob(read)) => Ok(Some(Piece::Data(read.await.map_err(failed_task)??))),
         }
     }
 }

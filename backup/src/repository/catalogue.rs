@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+#[allow(deprecated)]
+pub use crate::deprecated::Place;
+
 /// The version of an index.
 const INDEX_VERSION: u8 = 1;
 
@@ -226,7 +229,7 @@ impl Catalogue {
 pub async fn examine(repository: &Arc<Repository>, pack: Pack) -> Result<Pack> {
     let name = format!("{DAMAGED}/{}", pack.id);
     let was_damaged = pack.damage.is_some();
-    let pack = look_at(repository, pack).await?;
+    let pack = check_pack(repository, pack).await?;
     if let Some(damage) = &pack.damage {
         let bad: Vec<&BlobId> = damage.bad.iter().collect();
         repository.write(&name, DAMAGED_VERSION, &bad).await?;
@@ -236,7 +239,7 @@ pub async fn examine(repository: &Arc<Repository>, pack: Pack) -> Result<Pack> {
     Ok(pack)
 }
 
-async fn look_at(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack> {
+async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack> {
     let name = format!("{PACKS}/{}", pack.id);
     let bytes = match repository.store.get(&name, None).await {
         Ok(bytes) => bytes,
@@ -252,7 +255,7 @@ async fn look_at(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack> {
                     read => pack.slots = read.unwrap_or_default(),
                 }
             }
-            pack.damage = Some(look_at_blobs(repository, &pack).await?);
+            pack.damage = Some(check_blobs(repository, &pack).await?);
             return Ok(pack);
         }
         Err(error) => return Err(error),
@@ -263,7 +266,7 @@ async fn look_at(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack> {
 }
 
 /// Of what a disk can not read as a whole it may read most.
-async fn look_at_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
+async fn check_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
     let name = format!("{PACKS}/{}", pack.id);
     let (mut bad, mut at) = (HashSet::new(), HEAD_LEN);
     for slot in &pack.slots {
@@ -403,7 +406,7 @@ async fn read_list(repository: &Repository, id: PackId, len: u64) -> Result<Vec<
 
 /// Where a blob is.
 #[derive(Clone, Copy, Debug)]
-pub struct Place {
+pub struct BlobLocation {
     /// The pack, by its number in the index.
     pack: u32,
     /// Its first byte there.
@@ -420,7 +423,7 @@ pub struct Index {
     packs: Vec<PackId>,
     /// Packs from this number on are no garbage.
     good_from: u32,
-    places: HashMap<BlobId, Place>,
+    places: HashMap<BlobId, BlobLocation>,
 }
 
 impl Index {
@@ -429,7 +432,7 @@ impl Index {
         self.packs.push(pack.id);
         let mut offset = HEAD_LEN as u32;
         for slot in &pack.slots {
-            let place = Place {
+            let place = BlobLocation {
                 pack: number,
                 offset,
                 stored_len: slot.stored_len,
@@ -444,7 +447,7 @@ impl Index {
     }
 
     /// Where a blob is; `None` if it is nowhere, or damaged.
-    pub fn find(&self, id: &BlobId) -> Option<(PackId, Place)> {
+    pub fn find(&self, id: &BlobId) -> Option<(PackId, BlobLocation)> {
         let place = self.places.get(id)?;
         Some((self.packs[place.pack as usize], *place))
     }

@@ -12,9 +12,9 @@
 
 pub mod blobs;
 pub mod catalogue;
-pub mod collect;
-pub mod cutter;
-pub mod reach;
+pub mod chunker;
+pub mod gc;
+pub mod reachability;
 pub mod run;
 pub mod stream;
 #[cfg(test)]
@@ -32,11 +32,14 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, InodeId};
 use quarry_common::time::Nanos;
-use run::List;
+use run::GarbageList;
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::HashSet;
 use std::sync::Arc;
 use tokio::task::JoinSet;
+
+#[allow(deprecated)]
+pub use crate::deprecated::{Listed, collect, cutter, reach};
 
 /// Says what a repository is, twice.
 pub const CONFIGURATIONS: [&str; 2] = ["repository.toml", "repository-copy.toml"];
@@ -73,7 +76,7 @@ pub struct Repository {
 }
 
 /// A backup, or what is left of it.
-pub struct Listed {
+pub struct ListedBackup {
     /// Its id.
     pub id: BackupId,
     /// What it is, or why that can not be read.
@@ -193,7 +196,7 @@ impl Repository {
     pub async fn ids(self: &Arc<Self>) -> Result<Vec<BackupId>> {
         // In this order: what is forgotten and gone meanwhile is not listed either.
         let lists = self.garbage().await?;
-        let forgotten: HashSet<&BackupId> = lists.iter().flat_map(List::backups).collect();
+        let forgotten: HashSet<&BackupId> = lists.iter().flat_map(GarbageList::backups).collect();
         let mut ids = self.all_ids().await?;
         ids.retain(|id| !forgotten.contains(id));
         Ok(ids)
@@ -203,7 +206,7 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    pub async fn backups(self: &Arc<Self>) -> Result<Vec<Listed>> {
+    pub async fn backups(self: &Arc<Self>) -> Result<Vec<ListedBackup>> {
         let ids = self.ids().await?;
         let read = each(ids, AT_ONCE, |id| {
             let repository = self.clone();
@@ -213,11 +216,11 @@ impl Repository {
                     // It was forgotten just now.
                     Err(error) if error.code == Code::NotFound => Ok(None),
                     Err(error) if !is_damage(&error) => Err(error),
-                    manifest => Ok(Some(Listed { id, manifest })),
+                    manifest => Ok(Some(ListedBackup { id, manifest })),
                 }
             }
         });
-        let mut listed: Vec<Listed> = read.await?.into_iter().flatten().collect();
+        let mut listed: Vec<ListedBackup> = read.await?.into_iter().flatten().collect();
         listed.sort_by(|a, b| a.id.cmp(&b.id));
         Ok(listed)
     }

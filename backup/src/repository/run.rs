@@ -14,6 +14,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::AbortOnDropHandle;
 
+#[allow(deprecated)]
+pub use crate::deprecated::{List, Other};
+
 /// Who is at work says so again after this long.
 const RENEW_EVERY: Duration = Duration::from_secs(3_600);
 
@@ -26,7 +29,7 @@ const _: () = assert!(RENEW_EVERY.as_secs() * 8 < LEASE.as_secs());
 const END_MAX: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
 /// A list of garbage.
-pub struct List {
+pub struct GarbageList {
     /// Its name in its folder.
     pub name: String,
     /// When it was written, by the clock of the store.
@@ -35,7 +38,7 @@ pub struct List {
     garbage: Option<Garbage>,
 }
 
-impl List {
+impl GarbageList {
     /// Backups that are to go.
     pub fn backups(&self) -> &[BackupId] {
         self.garbage
@@ -52,7 +55,7 @@ impl List {
 }
 
 /// Somebody else at work.
-pub struct Other {
+pub struct ActiveRun {
     /// Its name: the id of a backup.
     pub name: String,
     /// When it began, by the clock of the store.
@@ -70,7 +73,7 @@ pub struct Run {
     /// When it began, by the clock of the store.
     pub since: Nanos,
     /// The lists of garbage that there were then.
-    pub lists: Vec<List>,
+    pub lists: Vec<GarbageList>,
     _renewing: AbortOnDropHandle<()>,
 }
 
@@ -82,16 +85,18 @@ impl Run {
     pub async fn begin(repository: &Arc<Repository>, task: Task) -> Result<Run> {
         let id = BackupId::new(Nanos::now());
         let name = format!("{RUNNING}/{id}");
-        let mut told = Running {
+        let mut announcement = Running {
             task,
             since: None,
             read: Vec::new(),
             process: process::this(),
         };
-        repository.write(&name, RUNNING_VERSION, &told).await?;
-        match Run::announced(repository, &id, &mut told).await {
+        repository
+            .write(&name, RUNNING_VERSION, &announcement)
+            .await?;
+        match Run::announced(repository, &id, &mut announcement).await {
             Ok((since, lists)) => {
-                let renewing = renew(repository.clone(), name, told);
+                let renewing = renew(repository.clone(), name, announcement);
                 Ok(Run {
                     repository: repository.clone(),
                     id,
@@ -110,8 +115,8 @@ impl Run {
     async fn announced(
         repository: &Arc<Repository>,
         id: &BackupId,
-        told: &mut Running,
-    ) -> Result<(Nanos, Vec<List>)> {
+        announcement: &mut Running,
+    ) -> Result<(Nanos, Vec<GarbageList>)> {
         let here = repository.store.list(RUNNING).await?;
         let own = here.iter().find(|object| object.name == id.as_str());
         let since = own.map(|object| object.modified).ok_or_else(|| {
@@ -119,17 +124,19 @@ impl Run {
             Error::new(Code::NotSupported, text)
         })?;
         let lists = repository.garbage().await?;
-        told.since = Some(since);
+        announcement.since = Some(since);
         let read = lists.iter().filter(|list| list.garbage.is_some());
-        told.read = read.map(|list| list.name.clone()).collect();
+        announcement.read = read.map(|list| list.name.clone()).collect();
         let name = format!("{RUNNING}/{id}");
-        repository.write(&name, RUNNING_VERSION, told).await?;
+        repository
+            .write(&name, RUNNING_VERSION, announcement)
+            .await?;
         Ok((since, lists))
     }
 
     /// The packs that are not to be relied on.
     pub fn garbage(&self) -> HashSet<PackId> {
-        let packs = self.lists.iter().flat_map(List::packs);
+        let packs = self.lists.iter().flat_map(GarbageList::packs);
         packs.copied().collect()
     }
 
@@ -137,7 +144,7 @@ impl Run {
     ///
     /// # Errors
     /// Those of the store.
-    pub async fn others(&self) -> Result<Vec<Other>> {
+    pub async fn others(&self) -> Result<Vec<ActiveRun>> {
         let repository = &self.repository;
         let mut others = Vec::new();
         for object in repository.store.list(RUNNING).await? {
@@ -145,8 +152,8 @@ impl Run {
                 continue;
             };
             let name = format!("{RUNNING}/{id}");
-            let told: Running = match repository.read(&name, RUNNING_VERSION).await {
-                Ok(told) => told,
+            let announcement: Running = match repository.read(&name, RUNNING_VERSION).await {
+                Ok(announcement) => announcement,
                 // It has ended.
                 Err(error) if error.code == Code::NotFound => continue,
                 // It may be anybody's.
@@ -159,15 +166,15 @@ impl Run {
                 Err(error) => return Err(error),
             };
             let silent = self.since.0.saturating_sub(object.modified.0);
-            if silent <= LEASE.as_nanos() as i64 && !process::is_gone(&told.process) {
-                others.push(Other {
+            if silent <= LEASE.as_nanos() as i64 && !process::is_gone(&announcement.process) {
+                others.push(ActiveRun {
                     name: object.name,
-                    since: told.since.unwrap_or(object.modified),
-                    read: told.read,
+                    since: announcement.since.unwrap_or(object.modified),
+                    read: announcement.read,
                 });
                 continue;
             }
-            if told.task == Task::Create {
+            if announcement.task == Task::Create {
                 let backup = format!("{BACKUPS}/{id}");
                 match repository.store.create(&backup, Bytes::new()).await {
                     // It is a backup already.
@@ -232,10 +239,13 @@ async fn withdraw(repository: &Arc<Repository>, name: String) {
     }
 }
 
-async fn renew(repository: Arc<Repository>, name: String, told: Running) {
+async fn renew(repository: Arc<Repository>, name: String, announcement: Running) {
     loop {
         tokio::time::sleep(RENEW_EVERY).await;
-        if let Err(error) = repository.write(&name, RUNNING_VERSION, &told).await {
+        if let Err(error) = repository
+            .write(&name, RUNNING_VERSION, &announcement)
+            .await
+        {
             tracing::warn!("{name} could not be renewed: {error}");
         }
     }
@@ -246,7 +256,7 @@ impl Repository {
     ///
     /// # Errors
     /// Those of the store.
-    pub async fn garbage(self: &Arc<Self>) -> Result<Vec<List>> {
+    pub async fn garbage(self: &Arc<Self>) -> Result<Vec<GarbageList>> {
         let objects = self.store.list(GARBAGE).await?;
         let read = each(objects, AT_ONCE, |object| {
             let repository = self.clone();
@@ -263,7 +273,7 @@ impl Repository {
                     }
                     Err(error) => return Err(error),
                 };
-                Ok(Some(List {
+                Ok(Some(GarbageList {
                     name: object.name,
                     written: object.modified,
                     garbage,

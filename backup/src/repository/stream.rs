@@ -1,6 +1,6 @@
 //! Storing a run of bytes: a file, a directory, a list.
 
-use super::cutter::Cutter;
+use super::chunker::Chunker;
 use super::failed_task;
 use super::writer::{Kind, Writer};
 use crate::format::contents::{Contents, INLINE_LEN_MAX, SPAN_VERSION, SPANS_MAX, Span};
@@ -12,19 +12,19 @@ use std::sync::Arc;
 use tokio::task::JoinHandle;
 
 /// Room for a blob of usual length, unless the file is shorter.
-const ROOM_LEN: u64 = 1280 << 10;
+const BLOB_CAPACITY: u64 = 1280 << 10;
 
 enum Part {
     Ready(Span),
     /// It goes on also if this run of bytes is given up: others may count on the blob.
-    Coming(u32, JoinHandle<Result<BlobId>>),
+    Queued(u32, JoinHandle<Result<BlobId>>),
 }
 
 /// A run of bytes that is being stored.
 pub struct Stream {
     writer: Arc<Writer>,
     kind: Kind,
-    cutter: Cutter,
+    chunker: Chunker,
     blob: Vec<u8>,
     /// Bytes that are still to come, as far as is known.
     expected: u64,
@@ -35,7 +35,7 @@ impl Stream {
     /// At its beginning; `expected` is how long it will be, if that is known.
     pub fn new(writer: Arc<Writer>, kind: Kind, expected: u64) -> Stream {
         Stream {
-            cutter: Cutter::new(writer.table.clone()),
+            chunker: Chunker::new(writer.table.clone()),
             writer,
             kind,
             blob: Vec::new(),
@@ -51,11 +51,11 @@ impl Stream {
     pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let mut rest = bytes;
         while !rest.is_empty() {
-            let end = self.cutter.cut(rest);
+            let end = self.chunker.cut(rest);
             let (now, after) = rest.split_at(end.unwrap_or(rest.len()));
             if self.blob.is_empty() {
-                let room = self.expected.min(ROOM_LEN) as usize;
-                self.blob.reserve_exact(room.max(now.len()));
+                let capacity = self.expected.min(BLOB_CAPACITY) as usize;
+                self.blob.reserve_exact(capacity.max(now.len()));
             }
             self.blob.extend_from_slice(now);
             self.expected = self.expected.saturating_sub(now.len() as u64);
@@ -73,7 +73,7 @@ impl Stream {
     /// Those of the store.
     pub async fn zeros(&mut self, len: u64) -> Result<()> {
         if !self.blob.is_empty() {
-            self.cutter.begin_anew();
+            self.chunker.reset();
             self.end_blob().await?;
         }
         self.expected = self.expected.saturating_sub(len);
@@ -91,7 +91,7 @@ impl Stream {
             let _turn = turn;
             writer.store(kind, bytes).await
         });
-        self.parts.push(Part::Coming(len, stored));
+        self.parts.push(Part::Queued(len, stored));
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Stream {
         for part in self.parts {
             spans.push(match part {
                 Part::Ready(span) => span,
-                Part::Coming(len, stored) => {
+                Part::Queued(len, stored) => {
                     let id = stored.await.map_err(failed_task)??;
                     Span::Blob { id, len }
                 }
@@ -132,10 +132,10 @@ impl Stream {
 
 /// Stores a list in blobs.
 async fn cut(writer: &Writer, mut list: &[u8]) -> Result<Vec<Span>> {
-    let mut cutter = Cutter::new(writer.table.clone());
+    let mut chunker = Chunker::new(writer.table.clone());
     let mut spans = Vec::new();
     while !list.is_empty() {
-        let (blob, after) = list.split_at(cutter.cut(list).unwrap_or(list.len()));
+        let (blob, after) = list.split_at(chunker.cut(list).unwrap_or(list.len()));
         let len = blob.len() as u32;
         let id = writer.store(Kind::Tree, Bytes::copy_from_slice(blob));
         let id = id.await?;

@@ -5,8 +5,8 @@ mod trees;
 use self::trees::{HOLE_LEN, Tree, back_up, old_entries, read_back, read_from, tree};
 use super::blobs::Blobs;
 use super::catalogue::Catalogue;
-use super::collect::{Directory, Keep, prune};
-use super::reach::Reach;
+use super::gc::{Directory, PrunePolicy, prune};
+use super::reachability::Reachability;
 use super::run::Run;
 use super::stream::Stream;
 use super::writer::{Kind, Writer};
@@ -166,9 +166,9 @@ async fn a_restore_finds_what_a_prune_has_moved_and_looks_for_it_once() {
     assert_eq!(memory.lists(), once);
     // What is nowhere is lost, and is not looked for again and again.
     for _ in 0..3 {
-        let mut reach = Reach::default();
-        let lost = reach.add(&others, &root).await.unwrap();
-        assert!(!lost.is_nothing());
+        let mut reachability = Reachability::default();
+        let lost = reachability.add(&others, &root).await.unwrap();
+        assert!(!lost.is_empty());
     }
     assert_eq!(memory.lists(), once);
 }
@@ -421,8 +421,8 @@ async fn back_up_at(repository: &Arc<Repository>, snapshot: Nanos, begun: Nanos)
     id
 }
 
-fn two_days(only: Option<Directory>) -> Keep {
-    Keep {
+fn two_days(only: Option<Directory>) -> PrunePolicy {
+    PrunePolicy {
         retention: "2d".parse().unwrap(),
         only,
     }

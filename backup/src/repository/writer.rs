@@ -1,10 +1,10 @@
 //! Storing blobs: those that are not there yet are compressed, sealed and gathered in packs, which are stored in the background.
 
 use super::catalogue::{Index, Indexed, write_index};
-use super::cutter::Table;
+use super::chunker::GearTable;
 use super::{PACKS, Repository, failed_task};
 use crate::format::ids::{BackupId, BlobId};
-use crate::format::pack::{self, Filling, Slot};
+use crate::format::pack::{self, PackBuilder, Slot};
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};
 use std::collections::HashSet;
@@ -31,7 +31,7 @@ pub enum Kind {
 pub struct Writer {
     shared: Arc<Shared>,
     /// Where files are cut.
-    pub table: Table,
+    pub table: GearTable,
     /// Blobs that are worked on.
     pub turns: Arc<Semaphore>,
     turns_max: u32,
@@ -48,8 +48,8 @@ struct Shared {
 #[derive(Default)]
 struct State {
     new: HashSet<BlobId>,
-    data: Option<Filling>,
-    tree: Option<Filling>,
+    data: Option<PackBuilder>,
+    tree: Option<PackBuilder>,
     stored: Vec<Indexed>,
     failed: Option<Error>,
 }
@@ -60,14 +60,14 @@ impl State {
     }
 
     /// Adds a blob to its pack; returns one that is full.
-    fn push(&mut self, kind: Kind, slot: Slot, stored: Bytes) -> Option<Filling> {
+    fn push(&mut self, kind: Kind, slot: Slot, stored: Bytes) -> Option<PackBuilder> {
         let open = match kind {
             Kind::Data => &mut self.data,
             Kind::Tree => &mut self.tree,
         };
-        let filling = open.get_or_insert_with(Filling::begin);
-        filling.push(slot, stored);
-        match filling.is_full() {
+        let builder = open.get_or_insert_with(PackBuilder::begin);
+        builder.push(slot, stored);
+        match builder.is_full() {
             true => open.take(),
             false => None,
         }
@@ -84,7 +84,7 @@ impl Shared {
     }
 
     /// The name of a blob, after it was put into a pack if it is not there yet; and the pack if that is full.
-    fn put(&self, kind: Kind, bytes: Bytes) -> Result<(BlobId, Option<Filling>)> {
+    fn put(&self, kind: Kind, bytes: Bytes) -> Result<(BlobId, Option<PackBuilder>)> {
         let keys = &self.repository.keys;
         let id = keys.name(&bytes);
         {
@@ -99,9 +99,9 @@ impl Shared {
         Ok((id, self.state().push(kind, slot, stored)))
     }
 
-    async fn upload(self: Arc<Self>, filling: Filling) -> Result<()> {
+    async fn upload(self: Arc<Self>, builder: PackBuilder) -> Result<()> {
         let shared = self.clone();
-        let finish = move || filling.finish(&shared.repository.keys);
+        let finish = move || builder.finish(&shared.repository.keys);
         let full = tokio::task::spawn_blocking(finish);
         let full = full.await.map_err(failed_task)??;
         let name = format!("{PACKS}/{}", full.id);
@@ -121,7 +121,7 @@ impl Writer {
         let cores = std::thread::available_parallelism().map_or(2, usize::from);
         let turns_max = cores as u32 + 2;
         Writer {
-            table: Table::new(&repository.keys.cutting()),
+            table: GearTable::new(&repository.keys.chunking_key()),
             shared: Arc::new(Shared {
                 repository,
                 known,
@@ -154,7 +154,7 @@ impl Writer {
         Ok(id)
     }
 
-    fn upload(&self, filling: Filling, turn: Option<OwnedSemaphorePermit>) {
+    fn upload(&self, builder: PackBuilder, turn: Option<OwnedSemaphorePermit>) {
         let shared = self.shared.clone();
         let uploading = self.uploading.lock();
         let mut uploading = uploading.unwrap_or_else(PoisonError::into_inner);
@@ -162,7 +162,7 @@ impl Writer {
         while uploading.try_join_next().is_some() {}
         uploading.spawn(async move {
             let _turn = turn;
-            if let Err(error) = shared.clone().upload(filling).await {
+            if let Err(error) = shared.clone().upload(builder).await {
                 shared.fail(error);
             }
         });
@@ -191,8 +191,8 @@ impl Writer {
             let mut state = self.shared.state();
             [state.data.take(), state.tree.take()]
         };
-        for filling in rest.into_iter().flatten() {
-            self.upload(filling, None);
+        for builder in rest.into_iter().flatten() {
+            self.upload(builder, None);
         }
         let uploading = {
             let uploading = self.uploading.lock();

@@ -226,9 +226,9 @@ impl Destination for Cluster {
             if let Some(made) = made {
                 break made;
             }
-            let reading = blobs.file(contents).await?;
+            let reader = blobs.file(contents).await?;
             let client = &self.client;
-            let published = client.publish_at(parent.inode, &entry.name, reading, &options);
+            let published = client.publish_at(parent.inode, &entry.name, reader, &options);
             made = match published.await {
                 Err(error) if worth_repeating(&error) && repeats < REPEATS => None,
                 published => Some(self.made(published, parent, entry).await?),

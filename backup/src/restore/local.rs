@@ -187,9 +187,9 @@ impl Destination for Disk {
             // An earlier restore may have been somebody else's, or of an older backup.
             return self.set_again(&path, entry);
         }
-        let mut reading = blobs.file(contents).await?;
+        let mut reader = blobs.file(contents).await?;
         let mut file = NewFile::new(&path).by_caller();
-        while let Some(piece) = reading.next().await? {
+        while let Some(piece) = reader.next().await? {
             file = file.write(piece).await?;
         }
         // It took a while: what came there meanwhile stays.
@@ -389,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_full_or_gone_ends_a_restore() {
-        for (errno, is_of_one) in [
+        for (errno, affects_one_entry) in [
             (Errno::NOSPC, false),
             (Errno::DQUOT, false),
             (Errno::ROFS, false),
@@ -399,7 +399,11 @@ mod tests {
             (Errno::ILSEQ, true),
         ] {
             let error = failed(Path::new("/a"), "be written", errno.into());
-            assert_eq!(crate::restore::is_of_one(&error), is_of_one, "{errno}");
+            assert_eq!(
+                crate::restore::affects_one_entry(&error),
+                affects_one_entry,
+                "{errno}"
+            );
         }
     }
 }

@@ -114,7 +114,7 @@ pub async fn find(blobs: &Blobs, root: &Entry, path: &[u8]) -> Result<Entry> {
 }
 
 /// Whether an error is a matter of one thing, so that the others can be brought back.
-fn is_of_one(error: &Error) -> bool {
+fn affects_one_entry(error: &Error) -> bool {
     match error.code {
         Code::ChecksumMismatch
         | Code::Malformed
@@ -129,7 +129,7 @@ fn is_of_one(error: &Error) -> bool {
         | Code::TooBig
         | Code::FileTooBig => true,
         // File systems refuse names, lengths and kinds of files that others take, each in its own words.
-        Code::Io => local_errno(error).is_some_and(|errno| !is_of_all(errno)),
+        Code::Io => local_errno(error).is_some_and(|errno| !affects_whole_disk(errno)),
         _ => false,
     }
 }
@@ -141,7 +141,7 @@ fn local_errno(error: &Error) -> Option<Errno> {
 }
 
 /// Whether a disk that says this takes nothing else either: it is full, read-only, broken or gone.
-fn is_of_all(errno: Errno) -> bool {
+fn affects_whole_disk(errno: Errno) -> bool {
     let of_all = [
         Errno::NOSPC,
         Errno::DQUOT,
@@ -305,7 +305,7 @@ impl<D: Destination> Restoring<D> {
     }
 
     fn fail(&mut self, path: Vec<u8>, error: Error) -> Result<()> {
-        if !is_of_one(&error) {
+        if !affects_one_entry(&error) {
             return Err(error);
         }
         self.failed.push((path, error));
@@ -347,7 +347,7 @@ impl<D: Destination> Restoring<D> {
             let mut made = Vec::with_capacity(jobs.len());
             for job in jobs {
                 let done = context.make(&job).await;
-                let is_over = done.as_ref().is_err_and(|error| !is_of_one(error));
+                let is_over = done.as_ref().is_err_and(|error| !affects_one_entry(error));
                 made.push((job, done));
                 if is_over {
                     break;

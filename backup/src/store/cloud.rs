@@ -4,7 +4,7 @@
 //! (`AWS_ACCESS_KEY_ID`, `AWS_ENDPOINT_URL`, `GOOGLE_SERVICE_ACCOUNT`, `AZURE_STORAGE_ACCOUNT_NAME` …). Tests run against moto; Azurite 3.35
 //! and fake-gcs-server were tried by hand (December 2026).
 
-use super::silence::Silence;
+use super::outage::OutageDetector;
 use super::{Object, Pending, Store};
 use bytes::Bytes;
 use object_store::aws::AmazonS3Builder;
@@ -37,7 +37,7 @@ const RETRIES: usize = 1_000;
 const LONGER: f64 = 3.0;
 
 /// Where machines of these services find credentials, if none are given.
-const MACHINES_OWN: &str = "169.254.169.254";
+const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
 
 fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
     Box::new(store)
@@ -90,7 +90,7 @@ pub struct Cloud {
     /// For the first request, and for those after an answer.
     stores: [Box<dyn ObjectStore>; 2],
     has_answered: AtomicBool,
-    silence: Silence,
+    outage_detector: OutageDetector,
     folder: String,
     url: String,
 }
@@ -119,7 +119,7 @@ impl Cloud {
         Ok(Cloud {
             stores: [store(FIRST_RETRIES)?, store(RETRIES)?],
             has_answered: AtomicBool::new(false),
-            silence: Silence::default(),
+            outage_detector: OutageDetector::default(),
             folder: folder.trim_matches('/').to_owned(),
             url: url.trim_end_matches('/').to_owned(),
         })
@@ -135,18 +135,18 @@ impl Cloud {
         request: impl Future<Output = object_store::Result<T>>,
     ) -> object_store::Result<T> {
         // That there is no such object is an answer as well.
-        let is_there = || async {
+        let probe = || async {
             let path = self.path("any");
             is_answer(&self.stores[0].head(&path).await)
         };
-        let tell = || {
+        let report = || {
             let minutes = RETRY_FOR.as_secs() / 60;
             let url = &self.url;
             tracing::warn!("{url} does not answer: trying for up to {minutes} minutes");
         };
-        let answer = self.silence.wait(request, is_there, tell).await;
+        let answer = self.outage_detector.wait(request, probe, report).await;
         if is_answer(&answer) {
-            self.silence.handle_answer();
+            self.outage_detector.handle_answer();
         }
         answer
     }
@@ -157,7 +157,7 @@ impl Cloud {
 
     fn failed(&self, name: &str, error: object_store::Error) -> Error {
         let mut text = format!("{}/{name}: {error}", self.url);
-        if text.contains(MACHINES_OWN) {
+        if text.contains(INSTANCE_METADATA_ADDRESS) {
             text.push_str(
                 " (there are no credentials in the environment, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
                  GOOGLE_SERVICE_ACCOUNT, AZURE_STORAGE_ACCOUNT_KEY)",

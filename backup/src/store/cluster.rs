@@ -120,7 +120,7 @@ impl Cluster {
 }
 
 /// What a target that is full says of itself is not what one of its own users wants to read.
-fn told(error: Error) -> Error {
+fn with_advice(error: Error) -> Error {
     match error.code {
         Code::ClusterFull => {
             let text = format!(
@@ -135,7 +135,7 @@ fn told(error: Error) -> Error {
 
 impl Store for Cluster {
     fn put<'a>(&'a self, name: &'a str, pieces: Vec<Bytes>) -> Pending<'a, ()> {
-        Box::pin(async move { self.publish(name, pieces, true).await.map_err(told) })
+        Box::pin(async move { self.publish(name, pieces, true).await.map_err(with_advice) })
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()> {
@@ -144,7 +144,7 @@ impl Store for Cluster {
         } else {
             vec![bytes]
         };
-        Box::pin(async move { self.publish(name, pieces, false).await.map_err(told) })
+        Box::pin(async move { self.publish(name, pieces, false).await.map_err(with_advice) })
     }
 
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> Pending<'a, Bytes> {

@@ -21,7 +21,7 @@ struct State {
     /// So many more calls go well.
     calls_left: Option<u32>,
     /// There is room for so many bytes.
-    room: Option<usize>,
+    capacity: Option<usize>,
     /// Bytes of an object that can not be read.
     unreadable: Option<(String, Range<u64>)>,
     /// They can be again after the first try.
@@ -34,10 +34,10 @@ struct State {
 
 impl State {
     fn store(&mut self, name: &str, bytes: Bytes) -> Result<()> {
-        if let Some(room) = self.room {
+        if let Some(capacity) = self.capacity {
             let others = self.objects.iter().filter(|(other, _)| *other != name);
             let len: usize = others.map(|(_, (bytes, _))| bytes.len()).sum();
-            if len + bytes.len() > room {
+            if len + bytes.len() > capacity {
                 return Err(Error::new(Code::DiskFull, format!("{name}: no room")));
             }
         }
@@ -54,7 +54,7 @@ impl Memory {
             now: Nanos(1_000_000_000_000_000_000),
             random: None,
             calls_left: None,
-            room: None,
+            capacity: None,
             unreadable: None,
             once: false,
             is_silent: false,
@@ -80,7 +80,7 @@ impl Memory {
     /// From now on there is room for so many bytes more.
     pub fn fill_up(&self, left: usize) {
         let len: usize = self.objects().values().map(Bytes::len).sum();
-        self.0.lock().unwrap().room = Some(len + left);
+        self.0.lock().unwrap().capacity = Some(len + left);
     }
 
     /// Some bytes of an object can not be read; `None`: all can be again.

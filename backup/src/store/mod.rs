@@ -1,7 +1,7 @@
 //! Where a repository is kept: a directory, an object store, another cluster.
 //!
 //! A store needs little: objects appear whole or not at all, what was stored is on stable storage and is seen by everybody from then
-//! on, and of two who create one name one is refused. It has no locks: `repository/collect.rs` says how they are done without.
+//! on, and of two who create one name one is refused. It has no locks: `repository/gc.rs` says how they are done without.
 
 #[cfg(feature = "cloud")]
 pub mod cloud;
@@ -10,7 +10,7 @@ pub mod directory;
 #[cfg(test)]
 pub mod memory;
 #[cfg(any(feature = "cloud", test))]
-mod silence;
+mod outage;
 
 use bytes::Bytes;
 use quarry_common::error::Result;

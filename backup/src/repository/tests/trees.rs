@@ -206,9 +206,9 @@ pub async fn read_from(
 }
 
 async fn read(blobs: &Arc<Blobs>, contents: &Contents) -> Result<Vec<u8>> {
-    let mut reading = blobs.file(contents).await?;
+    let mut reader = blobs.file(contents).await?;
     let mut bytes = Vec::new();
-    while let Some(piece) = reading.next().await? {
+    while let Some(piece) = reader.next().await? {
         match piece {
             Piece::Data(piece) => bytes.extend_from_slice(&piece),
             Piece::Zeros(len) => bytes.resize(bytes.len() + len as usize, 0),

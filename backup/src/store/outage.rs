@@ -6,53 +6,53 @@ use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// Who has waited so long asks whether the store is there, and waits as long for that.
-const PATIENCE: Duration = match cfg!(test) {
+const PROBE_AFTER: Duration = match cfg!(test) {
     true => Duration::from_millis(20),
     false => Duration::from_secs(10),
 };
 
 /// What is known of the silence of a store.
 #[derive(Default)]
-pub struct Silence {
+pub struct OutageDetector {
     /// Until there is an answer again.
-    is_told: AtomicBool,
+    is_reported: AtomicBool,
 }
 
-impl Silence {
+impl OutageDetector {
     /// Waits for the answer to a request. If that takes long and the store is not there for anything else either, that is told, once:
     /// a pack may also take minutes, over a slow link.
     pub async fn wait<T, F: Future<Output = bool>>(
         &self,
         request: impl Future<Output = T>,
-        is_there: impl Fn() -> F,
-        tell: impl Fn(),
+        probe: impl Fn() -> F,
+        report: impl Fn(),
     ) -> T {
         tokio::select! {
             answer = request => answer,
-            never = self.watch(is_there, tell) => match never {},
+            never = self.watch(probe, report) => match never {},
         }
     }
 
     async fn watch<F: Future<Output = bool>>(
         &self,
-        is_there: impl Fn() -> F,
-        tell: impl Fn(),
+        probe: impl Fn() -> F,
+        report: impl Fn(),
     ) -> Infallible {
         loop {
-            sleep(PATIENCE).await;
-            if self.is_told.load(Ordering::Relaxed) {
+            sleep(PROBE_AFTER).await;
+            if self.is_reported.load(Ordering::Relaxed) {
                 continue;
             }
-            let is_there = timeout(PATIENCE, is_there()).await.unwrap_or(false);
-            if !is_there && !self.is_told.swap(true, Ordering::Relaxed) {
-                tell();
+            let probe = timeout(PROBE_AFTER, probe()).await.unwrap_or(false);
+            if !probe && !self.is_reported.swap(true, Ordering::Relaxed) {
+                report();
             }
         }
     }
 
     /// The store has answered.
     pub fn handle_answer(&self) {
-        self.is_told.store(false, Ordering::Relaxed);
+        self.is_reported.store(false, Ordering::Relaxed);
     }
 }
 
@@ -63,23 +63,25 @@ mod tests {
 
     #[tokio::test]
     async fn an_outage_is_told_once_and_a_slow_link_is_none() {
-        let silence = Silence::default();
-        let told = AtomicU32::new(0);
-        let tell = || {
-            told.fetch_add(1, Ordering::Relaxed);
+        let outage_detector = OutageDetector::default();
+        let reports = AtomicU32::new(0);
+        let report = || {
+            reports.fetch_add(1, Ordering::Relaxed);
         };
-        let request = || sleep(20 * PATIENCE);
-        silence.wait(request(), || async { true }, tell).await;
-        assert_eq!(told.load(Ordering::Relaxed), 0);
+        let request = || sleep(20 * PROBE_AFTER);
+        outage_detector
+            .wait(request(), || async { true }, report)
+            .await;
+        assert_eq!(reports.load(Ordering::Relaxed), 0);
         for outage in 1..3 {
             let gone = || async { false };
             let hangs = || std::future::pending();
             tokio::join!(
-                silence.wait(request(), gone, tell),
-                silence.wait(request(), hangs, tell)
+                outage_detector.wait(request(), gone, report),
+                outage_detector.wait(request(), hangs, report)
             );
-            assert_eq!(told.load(Ordering::Relaxed), outage);
-            silence.handle_answer();
+            assert_eq!(reports.load(Ordering::Relaxed), outage);
+            outage_detector.handle_answer();
         }
     }
 }

@@ -20,33 +20,33 @@ const _: () = assert!(LEN_MAX <= crate::format::pack::BLOB_LEN_MAX as usize);
 
 /// What bytes mean for the hash, for one repository.
 #[derive(Clone)]
-pub struct Table(Arc<[u64; 256]>);
+pub struct GearTable(Arc<[u64; 256]>);
 
-impl Table {
+impl GearTable {
     /// Other cuts for other secrets.
-    pub fn new(secret: &Secret) -> Table {
+    pub fn new(secret: &Secret) -> GearTable {
         let mut random = blake3::Hasher::new_keyed(secret).finalize_xof();
         let mut number = || {
             let mut bytes = [0; 8];
             random.fill(&mut bytes);
             u64::from_le_bytes(bytes)
         };
-        Table(Arc::new(std::array::from_fn(|_| number())))
+        GearTable(Arc::new(std::array::from_fn(|_| number())))
     }
 }
 
 /// Cuts one run of bytes.
-pub struct Cutter {
-    table: Table,
+pub struct Chunker {
+    table: GearTable,
     hash: u64,
     /// Since the last cut.
     len: usize,
 }
 
-impl Cutter {
+impl Chunker {
     /// At the beginning.
-    pub fn new(table: Table) -> Cutter {
-        Cutter {
+    pub fn new(table: GearTable) -> Chunker {
+        Chunker {
             table,
             hash: 0,
             len: 0,
@@ -64,19 +64,19 @@ impl Cutter {
             at += passed;
             self.len += passed;
             if seen.is_some() {
-                self.begin_anew();
+                self.reset();
                 return Some(at);
             }
         }
         if self.len < LEN_MAX {
             return None;
         }
-        self.begin_anew();
+        self.reset();
         Some(at)
     }
 
     /// The run was cut for another reason.
-    pub fn begin_anew(&mut self) {
+    pub fn reset(&mut self) {
         self.hash = 0;
         self.len = 0;
     }
@@ -103,13 +103,13 @@ mod tests {
 
     /// The blobs of some bytes that come in pieces.
     fn blobs(secret: u8, bytes: &[u8], pieces: u64) -> Vec<Vec<u8>> {
-        let mut cutter = Cutter::new(Table::new(&[secret; 32]));
+        let mut chunker = Chunker::new(GearTable::new(&[secret; 32]));
         let mut random = SmallRng::seed_from_u64(pieces);
         let mut rest = bytes;
         let (mut all, mut blob) = (Vec::new(), Vec::new());
         while !rest.is_empty() {
             let (piece, after) = rest.split_at(random.random_range(1..=rest.len().min(900_000)));
-            rest = match cutter.cut(piece) {
+            rest = match chunker.cut(piece) {
                 Some(end) => {
                     blob.extend_from_slice(&piece[..end]);
                     all.push(std::mem::take(&mut blob));

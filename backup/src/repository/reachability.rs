@@ -28,7 +28,7 @@ pub struct Lost {
 
 impl Lost {
     /// Whether nothing is.
-    pub fn is_nothing(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.files + self.folders == 0
     }
 
@@ -36,8 +36,8 @@ impl Lost {
         self.files += below.files;
         self.folders += below.folders;
         self.unknown += below.unknown;
-        let room = PATHS_MAX.saturating_sub(self.paths.len());
-        let paths = below.paths.iter().take(room);
+        let capacity = PATHS_MAX.saturating_sub(self.paths.len());
+        let paths = below.paths.iter().take(capacity);
         let paths = paths.map(|path| match path.is_empty() {
             true => name.to_vec(),
             false => [name, b"/", path].concat(),
@@ -67,7 +67,7 @@ impl Lost {
 
 /// What several backups need. Directories that they share are read once.
 #[derive(Default)]
-pub struct Reach {
+pub struct Reachability {
     /// All blobs.
     pub blobs: HashMap<BlobId, Kind>,
     folders: HashMap<Contents, Arc<Lost>>,
@@ -92,7 +92,7 @@ struct Frame {
     lost: Lost,
 }
 
-impl Reach {
+impl Reachability {
     /// Adds what a backup needs; returns what of it is lost.
     ///
     /// # Errors

@@ -33,8 +33,8 @@
 
 use super::blobs::Blobs;
 use super::catalogue::{Catalogue, Index, Indexed, Pack, examine, write_index, write_lost};
-use super::reach::Reach;
-use super::run::{List, Run};
+use super::reachability::Reachability;
+use super::run::{GarbageList, Run};
 use super::writer::{Kind, Writer};
 use super::{
     AT_ONCE, BACKUPS, CONFIGURATIONS, DAMAGED, GARBAGE, INDEX, PACKS, Repository, each, is_damage,
@@ -76,7 +76,7 @@ const LISTED_MAX: usize = 100_000;
 
 /// Which backups are not forgotten.
 #[derive(Clone, Debug)]
-pub struct Keep {
+pub struct PrunePolicy {
     /// Which of each directory.
     pub retention: Retention,
     /// All but those of one directory, if this is there.
@@ -94,7 +94,7 @@ pub struct Directory {
 
 /// A backup, for who asks when it was. In the order of their snapshots, in which no clock has a say.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Made {
+struct BackupTime {
     /// Its snapshot.
     of: Version,
     id: BackupId,
@@ -104,7 +104,7 @@ struct Made {
 
 /// What became of the garbage.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Collected {
+pub struct PruneReport {
     /// Backups that were forgotten.
     pub forgotten: Vec<BackupId>,
     /// Bytes of packs that are gone.
@@ -122,18 +122,18 @@ pub struct Collected {
 /// there are no backups of the one directory that is meant.
 pub async fn prune(
     repository: &Arc<Repository>,
-    keep: Option<&Keep>,
+    keep: Option<&PrunePolicy>,
     now: bool,
-) -> Result<Collected> {
+) -> Result<PruneReport> {
     let run = Run::begin(repository, Task::Prune).await?;
-    let collected = collect(&run, keep, now).await;
+    let report = collect(&run, keep, now).await;
     run.end().await;
-    collected
+    report
 }
 
-async fn collect(run: &Run, keep: Option<&Keep>, now: bool) -> Result<Collected> {
+async fn collect(run: &Run, keep: Option<&PrunePolicy>, now: bool) -> Result<PruneReport> {
     let repository = &run.repository;
-    mend_configuration(repository).await?;
+    repair_configuration(repository).await?;
     let mut forgotten = Vec::new();
     if let Some(keep) = keep {
         forgotten = not_kept(repository, keep).await?;
@@ -141,19 +141,19 @@ async fn collect(run: &Run, keep: Option<&Keep>, now: bool) -> Result<Collected>
             repository.forget(forgotten.clone()).await?;
         }
     }
-    let mut collected = pass(run, now).await?;
-    if now && collected.waiting > 0 && collected.at_work.is_empty() {
+    let mut report = pass(run, now).await?;
+    if now && report.waiting > 0 && report.at_work.is_empty() {
         // What was listed just now may go when everything has been looked at once more.
-        let before = collected.removed;
-        collected = pass(run, now).await?;
-        collected.removed += before;
+        let before = report.removed;
+        report = pass(run, now).await?;
+        report.removed += before;
     }
-    collected.forgotten = forgotten;
-    Ok(collected)
+    report.forgotten = forgotten;
+    Ok(report)
 }
 
 /// Writes the configuration anew where one of its copies is damaged or missing.
-async fn mend_configuration(repository: &Repository) -> Result<()> {
+async fn repair_configuration(repository: &Repository) -> Result<()> {
     let mut good = None;
     let mut bad = Vec::new();
     for name in CONFIGURATIONS {
@@ -172,15 +172,15 @@ async fn mend_configuration(repository: &Repository) -> Result<()> {
 }
 
 /// Backups that are not to be kept. Each directory of each cluster has its own.
-async fn not_kept(repository: &Arc<Repository>, keep: &Keep) -> Result<Vec<BackupId>> {
+async fn not_kept(repository: &Arc<Repository>, keep: &PrunePolicy) -> Result<Vec<BackupId>> {
     let now = Nanos::now();
-    let mut groups: BTreeMap<_, Vec<Made>> = BTreeMap::new();
+    let mut groups: BTreeMap<_, Vec<BackupTime>> = BTreeMap::new();
     let mut only = None;
     for listed in repository.backups().await? {
         // Else nothing could be removed, and others would be forgotten for nothing.
         let manifest = listed
             .manifest
-            .map_err(|error| undecided(error, &listed.id))?;
+            .map_err(|error| unreadable_backup(error, &listed.id))?;
         // Whatever its path was.
         let of = (manifest.cluster, manifest.root.inode);
         let is_meant =
@@ -188,7 +188,7 @@ async fn not_kept(repository: &Arc<Repository>, keep: &Keep) -> Result<Vec<Backu
         if keep.only.as_ref().is_some_and(is_meant) {
             only = only.max(Some((manifest.snapshot.at, of)));
         }
-        groups.entry(of).or_default().push(Made {
+        groups.entry(of).or_default().push(BackupTime {
             of: manifest.snapshot.at,
             id: listed.id,
             begun: manifest.begun,
@@ -213,13 +213,13 @@ async fn not_kept(repository: &Arc<Repository>, keep: &Keep) -> Result<Vec<Backu
 }
 
 /// When the backups of a directory were, in their order. Those of which nobody knows are left out: they stay.
-fn times(group: &[Made], now: Nanos) -> Vec<(BackupId, Nanos)> {
+fn times(group: &[BackupTime], now: Nanos) -> Vec<(BackupId, Nanos)> {
     let is_ahead = |one: Nanos, other: Nanos| {
         let ahead = one.0.saturating_sub(other.0);
         ahead > AHEAD.as_nanos() as i64
     };
     // Versions never go back: since the cluster's clock was far ahead all snapshots are of one moment, until that has come.
-    let stood_still = |(old, new): (&Made, &Made)| {
+    let stood_still = |(old, new): (&BackupTime, &BackupTime)| {
         let versions = new.of.time().0.saturating_sub(old.of.time().0);
         let clock = new.begun.0.saturating_sub(old.begun.0);
         is_ahead(new.of.time(), new.begun) && (1..clock / STILL).contains(&versions)
@@ -239,38 +239,38 @@ fn times(group: &[Made], now: Nanos) -> Vec<(BackupId, Nanos)> {
 }
 
 /// Removes what may go, and lists what may go later.
-async fn pass(run: &Run, now: bool) -> Result<Collected> {
+async fn pass(run: &Run, now: bool) -> Result<PruneReport> {
     let repository = &run.repository;
     // The order of these is rule 2.
     let lists = repository.garbage().await?;
     let others = run.others().await?;
-    let is_read = |list: &&List| others.iter().all(|other| other.read.contains(&list.name));
-    let read: Vec<&List> = lists.iter().filter(is_read).collect();
+    let is_read = |list: &&GarbageList| others.iter().all(|other| other.read.contains(&list.name));
+    let read: Vec<&GarbageList> = lists.iter().filter(is_read).collect();
     for backup in read.iter().flat_map(|list| list.backups()) {
         let name = format!("{BACKUPS}/{backup}");
         repository.store.remove(&name).await?;
     }
-    let listed = lists.iter().flat_map(List::packs).copied().collect();
-    let sorting = Sorting::begin(repository, listed).await?;
+    let listed = lists.iter().flat_map(GarbageList::packs).copied().collect();
+    let sweep = Sweep::begin(repository, listed).await?;
 
     // What came since somebody began may be needed when they are done.
     let since = others.iter().map(|other| other.since).chain([run.since]);
-    let mut garbage = sorting.garbage(since.min().unwrap_or(run.since));
-    let is_due = |list: &&&List| {
+    let mut garbage = sweep.garbage(since.min().unwrap_or(run.since));
+    let is_due = |list: &&&GarbageList| {
         let age = run.since.0.saturating_sub(list.written.0);
         now || list.packs().is_empty() || age >= GRACE.as_nanos() as i64
     };
-    let due: Vec<&List> = read.iter().filter(is_due).copied().collect();
+    let due: Vec<&GarbageList> = read.iter().filter(is_due).copied().collect();
     let mut going: HashSet<PackId> = due.iter().flat_map(|list| list.packs()).copied().collect();
 
     // What is needed of them is in others before anything else happens.
-    let copied = sorting
+    let copied = sweep
         .copy(|pack| going.contains(&pack) || garbage.contains(&pack))
         .await;
     let copied = match copied {
         // What goes without a copy makes room for the copies of the next prune.
         Err(error) if is_full(&error) => {
-            let needed = sorting.needed_packs();
+            let needed = sweep.needed_packs();
             garbage.retain(|pack| !needed.contains(pack));
             going.retain(|pack| !needed.contains(pack));
             if garbage.is_empty() && going.is_empty() {
@@ -288,36 +288,36 @@ async fn pass(run: &Run, now: bool) -> Result<Collected> {
         };
         repository.write(&name, GARBAGE_VERSION, &list).await?;
     }
-    sorting.write_lost().await?;
-    let is_written = sorting.write_index(&run.id, &going, &copied).await?;
+    sweep.write_lost().await?;
+    let is_written = sweep.write_index(&run.id, &going, &copied).await?;
     let packs = going.iter().map(|pack| format!("{PACKS}/{pack}"));
     remove(repository, packs.collect()).await?;
     // There may be room for it now. Until it is there, the old one names packs that have gone: that costs the next backup time.
     if !is_written && !going.is_empty() {
-        sorting.write_index(&run.id, &going, &copied).await?;
+        sweep.write_index(&run.id, &going, &copied).await?;
     }
-    let there = sorting.catalogue.packs.iter();
+    let there = sweep.catalogue.packs.iter();
     let damaged = there.filter(|pack| pack.damage.is_some() && going.contains(&pack.id));
     let marks = damaged.map(|pack| format!("{DAMAGED}/{}", pack.id));
     remove(repository, marks.collect()).await?;
     // A list goes last: until then nobody relies on what it names.
-    let is_done = |list: &&&List| list.packs().iter().all(|pack| going.contains(pack));
+    let is_done = |list: &&&GarbageList| list.packs().iter().all(|pack| going.contains(pack));
     let done = due.iter().filter(is_done);
     let done = done.map(|list| format!("{GARBAGE}/{}", list.name));
     remove(repository, done.collect()).await?;
 
     let len = |is_meant: &dyn Fn(&PackId) -> bool| -> u64 {
-        let packs = sorting.catalogue.packs.iter();
+        let packs = sweep.catalogue.packs.iter();
         packs
             .filter(|pack| is_meant(&pack.id))
             .map(|pack| pack.len)
             .sum()
     };
-    Ok(Collected {
+    Ok(PruneReport {
         forgotten: Vec::new(),
         removed: len(&|pack| going.contains(pack)),
         waiting: len(&|pack| {
-            !going.contains(pack) && (sorting.listed.contains(pack) || garbage.contains(pack))
+            !going.contains(pack) && (sweep.listed.contains(pack) || garbage.contains(pack))
         }),
         at_work: others.into_iter().map(|other| other.name).collect(),
     })
@@ -332,7 +332,7 @@ async fn remove(repository: &Arc<Repository>, names: Vec<String>) -> Result<()> 
 }
 
 /// What is there, and what of it is needed.
-struct Sorting {
+struct Sweep {
     repository: Arc<Repository>,
     catalogue: Catalogue,
     /// Packs that are in a list of garbage.
@@ -341,15 +341,15 @@ struct Sorting {
     needed: HashMap<BlobId, Kind>,
 }
 
-impl Sorting {
-    async fn begin(repository: &Arc<Repository>, listed: HashSet<PackId>) -> Result<Sorting> {
+impl Sweep {
+    async fn begin(repository: &Arc<Repository>, listed: HashSet<PackId>) -> Result<Sweep> {
         let mut roots = Vec::new();
         for id in repository.all_ids().await? {
             match repository.manifest(&id).await {
                 Ok(manifest) => roots.push((id, manifest.root)),
                 // Another prune has removed it.
                 Err(error) if error.code == Code::NotFound => {}
-                Err(error) => return Err(undecided(error, &id)),
+                Err(error) => return Err(unreadable_backup(error, &id)),
             }
         }
         let mut catalogue = Catalogue::load(repository).await?;
@@ -361,23 +361,26 @@ impl Sorting {
         }
         let index = Arc::new(catalogue.index(&listed));
         let blobs = Blobs::new(repository.clone(), index.clone());
-        let mut reach = Reach::default();
+        let mut reachability = Reachability::default();
         for (id, root) in &roots {
-            let lost = reach.add(&blobs, root).await?;
+            let lost = reachability.add(&blobs, root).await?;
             if lost.unknown > 0 {
                 let text = format!(
                     "{} of its directories and long files can not be read",
                     lost.unknown
                 );
-                return Err(undecided(Error::new(Code::ChecksumMismatch, text), id));
+                return Err(unreadable_backup(
+                    Error::new(Code::ChecksumMismatch, text),
+                    id,
+                ));
             }
         }
-        Ok(Sorting {
+        Ok(Sweep {
             repository: repository.clone(),
             catalogue,
             listed,
             index,
-            needed: reach.blobs,
+            needed: reachability.blobs,
         })
     }
 
@@ -484,8 +487,8 @@ impl Sorting {
             damaged_indexes,
             ..
         } = &self.catalogue;
-        let is_as_it_was = going.is_empty() && copied.is_empty() && missing.is_empty();
-        if is_as_it_was && damaged_indexes.is_empty() && indexes.len() <= INDEXES_MAX {
+        let is_unchanged = going.is_empty() && copied.is_empty() && missing.is_empty();
+        if is_unchanged && damaged_indexes.is_empty() && indexes.len() <= INDEXES_MAX {
             return Ok(true);
         }
         // What is in one without a list is not known.
@@ -512,7 +515,7 @@ impl Sorting {
     }
 }
 
-fn undecided(error: Error, backup: &BackupId) -> Error {
+fn unreadable_backup(error: Error, backup: &BackupId) -> Error {
     let text = format!(
         "backup {backup} can not be read, so that nobody knows what it needs, and nothing was removed: 'quarry backup verify' tells \
          more, and 'quarry backup forget' gives it up ({error})"
