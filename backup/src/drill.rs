@@ -1,4 +1,5 @@
-//! Restoring a backup for no other reason than to see that it can be done.
+//! Restore drills: restore a backup into a scratch directory to prove that it is restorable, and compare the result
+//! with the source snapshot.
 
 use crate::create::snapshot_of;
 use crate::format::manifest::Manifest;
@@ -27,20 +28,21 @@ pub use crate::deprecated::Drilled;
 /// Files that are compared at a time.
 const AT_ONCE: usize = 16;
 
-/// What a hole has.
+/// The contents of a hole.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The bits of a mode that are not the kind of the file.
 const PERMISSIONS: u32 = 0o7777;
 
-/// What came of it.
+/// The result of a restore drill.
 #[derive(Debug, Default)]
 pub struct DrillReport {
-    /// Everything but directories that is in the backup.
+    /// Number of non-directory entries in the backup.
     pub files: u64,
-    /// Whether it was compared with the snapshot that it is of. Without that each byte has the hash that it had.
+    /// Whether the restored tree was compared with the source snapshot. If not, only the hashes of the data were
+    /// checked.
     pub compared: bool,
-    /// What could not be restored, or is not as it was.
+    /// Paths that could not be restored or differ from the snapshot, each with the reason.
     pub wrong: BTreeMap<Vec<u8>, String>,
 }
 
@@ -51,7 +53,10 @@ impl Drop for Scratch {
     fn drop(&mut self) {
         let removed = reopen_all(&self.0).and_then(|()| fs::remove_dir_all(&self.0));
         if let Err(error) = removed {
-            tracing::warn!("{}: could not be removed: {error}", self.0.display());
+            tracing::warn!(
+                "{}: cannot remove the scratch directory: {error}",
+                self.0.display()
+            );
         }
     }
 }
@@ -111,7 +116,7 @@ pub async fn drill(
     Ok(report)
 }
 
-/// What a restore here brings back beside the rest.
+/// The optional attributes that a restore on this machine preserves.
 #[derive(Clone, Copy)]
 struct Preserved {
     /// Owners and access control lists.
@@ -154,13 +159,13 @@ impl Links {
         if let Some((first, name)) = self.copies.get(&inode) {
             return match *first == copy {
                 true => Link::Known,
-                false => Link::Wrong(format!("is not one file with {} any more", escaped(name))),
+                false => Link::Wrong(format!("is no longer a hard link to {}", escaped(name))),
             };
         }
         self.copies.insert(inode, (copy, path.to_vec()));
         match self.files.insert(copy, inode) {
             None => Link::New,
-            Some(_) => Link::Wrong("has become one file with another one".to_owned()),
+            Some(_) => Link::Wrong("was restored as a hard link to an unrelated file".to_owned()),
         }
     }
 }
@@ -206,7 +211,7 @@ async fn compare(
             let path = [&path[..], b"/", &entry.name].concat();
             let place = folder.join(local::local_name(&entry.name)?);
             if !left.remove(&entry.name) {
-                wrong.insert(path, "is in the snapshot, and was not restored".to_owned());
+                wrong.insert(path, "is in the snapshot but was not restored".to_owned());
                 continue;
             }
             let attr = match entry.attr {
@@ -236,7 +241,7 @@ async fn compare(
         }
         for name in left {
             let path = [&path[..], b"/", &name].concat();
-            wrong.insert(path, "was restored, and is not in the snapshot".to_owned());
+            wrong.insert(path, "was restored but is not in the snapshot".to_owned());
         }
         let compared = each(all, AT_ONCE, |pair| {
             let client = client.clone();
@@ -261,11 +266,11 @@ fn lstat(place: &Path) -> Result<Metadata> {
 }
 
 fn not_compared(error: &Error) -> String {
-    format!("can not be compared with its snapshot: {}", error.text)
+    format!("cannot be compared with its snapshot: {}", error.text)
 }
 
 fn failed(place: &Path, error: io::Error) -> Error {
-    let text = format!("{}: can not be read: {error}", place.display());
+    let text = format!("cannot read {}: {error}", place.display());
     Error::new(Code::Io, text).with_source(error)
 }
 
@@ -289,13 +294,13 @@ async fn differences(client: &Client, pair: &Pair, preserved: Preserved) -> Resu
     } = pair;
     let (kind, word) = local::kind_of(copy);
     if kind != attr.kind {
-        return Ok(vec![format!("came back as {word}")]);
+        return Ok(vec![format!("was restored as {word}")]);
     }
     let mut found = other_attributes(attr, copy, preserved.owners);
     if kind == FileKind::Symlink {
         let target = fs::read_link(place).map_err(|error| failed(place, error))?;
         if client.read_link_inode(attr.inode).await? != target.as_os_str().as_bytes() {
-            found.push("leads elsewhere".to_owned());
+            found.push("has a different link target".to_owned());
         }
     }
     if !matches!(kind, FileKind::File | FileKind::Directory) {
@@ -331,7 +336,7 @@ fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
     let mut found = Vec::new();
     let mut compare = |what: &str, restored: String, expected: String| {
         if restored != expected {
-            found.push(format!("has {what} {restored}, not {expected}"));
+            found.push(format!("has {what} {restored}, expected {expected}"));
         }
     };
     let (seconds, nanos) = attr.mtime.parts();
@@ -370,7 +375,7 @@ fn other_xattrs(expected: Xattrs, restored: Xattrs) -> Vec<String> {
     );
     let differing = expected.symmetric_difference(&restored);
     let names: BTreeSet<&[u8]> = differing.map(|(name, _)| &name[..]).collect();
-    let describe = |name| format!("has another extended attribute {}", escaped(name));
+    let describe = |name| format!("differs in extended attribute {}", escaped(name));
     names.into_iter().map(describe).collect()
 }
 
@@ -383,7 +388,11 @@ async fn other_contents(client: &Client, pair: &Pair, file: &File) -> Result<Opt
         path,
     } = pair;
     if copy.len() != attr.size {
-        return Ok(Some(format!("has {} bytes, not {}", copy.len(), attr.size)));
+        return Ok(Some(format!(
+            "has {} bytes, expected {}",
+            copy.len(),
+            attr.size
+        )));
     }
     let reader = Reader::new(client.clone(), attr.inode, escaped(path))?;
     let mut sequence = Sequence::new(Arc::new(reader), 0..attr.size);
@@ -400,7 +409,9 @@ async fn other_contents(client: &Client, pair: &Pair, file: &File) -> Result<Opt
                 zeros -= expected.len() as u64;
             }
             if !has(file, at, expected).map_err(|error| failed(place, error))? {
-                return Ok(Some(format!("has other bytes from {at} on")));
+                return Ok(Some(format!(
+                    "has different contents at or after offset {at}"
+                )));
             }
             at += expected.len() as u64;
             expected = &[];

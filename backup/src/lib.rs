@@ -1,6 +1,8 @@
-//! Backups outside the cluster: a snapshot of a directory, in a [repository] of content-addressed, compressed, optionally
-//! encrypted packs, which a [store] keeps. What is there already is not stored again; what is stored can be restored without the
-//! cluster, and without this program by what docs/FORMATS.md says.
+//! Backups outside the cluster. A backup copies a snapshot of a directory into a [repository] of content-addressed,
+//! compressed and optionally encrypted packs, kept in a [store].
+//!
+//! Data that the repository already holds is not stored again. A backup can be restored without the cluster, and even
+//! without this program by following docs/formats.md.
 //!
 //! ```text
 //! snapshot ─► create ─► repository::{stream, writer} ─► packs ─► store

@@ -1,4 +1,5 @@
-//! Whether a process on this machine still lives: what it had announced is worth nothing when it does not.
+//! Detects whether a process on this machine has exited, so that its run announcement can be discarded without waiting
+//! for the lease to expire.
 
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};

@@ -1,4 +1,4 @@
-//! Whether backups can be restored: what is damaged, and what that costs.
+//! Checks that backups are restorable: finds damaged or missing objects and the files that they affect.
 
 use crate::format::configuration::Configuration;
 use crate::format::ids::BackupId;
@@ -18,18 +18,18 @@ pub use crate::deprecated::Verified;
 /// Packs that are read at a time.
 const PACKS_AT_ONCE: usize = 3;
 
-/// What was found.
+/// The result of verifying a repository.
 #[derive(Debug, Default)]
 pub struct VerifyReport {
-    /// Backups that were looked at.
+    /// Number of backups checked.
     pub backups: usize,
-    /// Packs that there are.
+    /// Number of packs in the repository.
     pub packs: usize,
-    /// Bytes in them.
+    /// Total size of the packs in bytes.
     pub bytes: u64,
-    /// Damaged or missing objects, and what is wrong with each.
+    /// Damaged or missing objects, each with a description of the problem.
     pub damaged: BTreeMap<String, String>,
-    /// What backups lack by that.
+    /// The data that each affected backup has lost.
     pub lost: Vec<(BackupId, Lost)>,
 }
 
@@ -40,11 +40,11 @@ impl VerifyReport {
     }
 }
 
-/// Looks at everything that backups need: that it is there and has its length, and if `deep`, every byte. What is found to be damaged
-/// is not relied on by later backups.
+/// Checks that every object the backups need exists and has the right length. With `deep`, also reads and checks every
+/// byte. Later backups do not reuse blobs that are found to be damaged.
 ///
 /// # Errors
-/// Those of the store. Damage is none: it is what this is for.
+/// Store errors. Damage is not an error: it is listed in the report.
 pub async fn verify(
     repository: &Arc<Repository>,
     deep: bool,
@@ -68,15 +68,14 @@ async fn pack_names(repository: &Repository) -> Result<HashSet<String>> {
     Ok(packs.into_iter().map(|pack| pack.name).collect())
 }
 
-/// Looks at what is there, and at what is known to be damaged.
+/// Checks the objects that exist against the backups and the recorded damage.
 async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     for name in CONFIGURATIONS {
         let read = repository.store.get(name, None).await;
         match read.and_then(|bytes| Configuration::parse(&bytes)) {
             Err(error) if is_damage(&error) || error.code == Code::NotFound => {
-                let text =
-                    "is damaged or missing; its copy is good: 'quarry backup prune' mends it";
+                let text = "is damaged or missing; the other copy is intact: run 'quarry backup prune' to repair it";
                 report.damaged.insert(name.into(), text.into());
             }
             read => drop(read?),
@@ -87,7 +86,7 @@ async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
     let catalogue = Catalogue::load(repository).await?;
     for (name, error) in &catalogue.damaged_indexes {
         let text = format!(
-            "{}; nothing is lost by that: 'quarry backup prune' mends it",
+            "{}; no data is lost: run 'quarry backup prune' to repair it",
             error.text
         );
         report.damaged.insert(format!("{INDEX}/{name}"), text);

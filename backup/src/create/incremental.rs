@@ -1,9 +1,9 @@
-//! What is to be looked at again since a backup, told from what changed between two snapshots.
+//! Plans an incremental backup from the changes between two snapshots.
 //!
-//! A directory that is clean, with all that is below it, has the same entries as in the backup, whatever it is called and wherever it
-//! is by now: it is not even listed. Dirty are those in which something changed, and all above them.
+//! A directory is dirty if something changed in it or below it. A clean directory has the same entries as in the
+//! previous backup, even if it was renamed or moved, so it is not listed at all.
 //!
-//! [`Planner`] reads nothing: it says what it wants to know, and is told.
+//! [`Planner`] does no I/O: it returns queries, and the caller feeds it the results.
 
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
@@ -31,7 +31,7 @@ impl Plan {
     }
 }
 
-/// What a planner wants to know.
+/// A query that the planner needs answered.
 #[derive(Debug, PartialEq)]
 pub enum PlanQuery {
     /// In which directories these are now.
@@ -79,7 +79,7 @@ impl Planner {
         }
     }
 
-    /// What is to be told next; `None` if all is known.
+    /// Returns the next query, or `None` when the plan is complete.
     pub fn wanted(&mut self) -> Option<PlanQuery> {
         if !self.orphans.is_empty() {
             return Some(PlanQuery::Parents(std::mem::take(&mut self.orphans)));

@@ -1,4 +1,4 @@
-//! Reading one thing from the snapshot and storing it, unless the last backup has it.
+//! Reads one entry from the snapshot and stores it, unless the previous backup already has it.
 
 use super::incremental::Plan;
 use crate::format::contents::{Contents, Span};
@@ -106,7 +106,7 @@ impl Jobs {
         }
         let mut unread = self.unread_so_far();
         if unread.len() >= UNREAD_MAX {
-            let text = format!("{UNREAD_MAX} things could not be read, and this is one more");
+            let text = format!("giving up after more than {UNREAD_MAX} unreadable entries");
             return Err(error.context(text));
         }
         unread.push(Unread {
@@ -138,7 +138,7 @@ impl Jobs {
             let mut entries = Vec::new();
             while let Some(entry) = listing.next().await? {
                 let attr = entry.attr.ok_or_else(|| {
-                    let text = "its names may be read, but nothing else in it";
+                    let text = "permission denied: the directory can be listed but not searched";
                     Error::new(Code::AccessDenied, text)
                 })?;
                 entries.push((entry.name, attr));
@@ -263,7 +263,7 @@ impl Jobs {
         while at < attr.size {
             let piece = sequence.next().await.and_then(|piece| {
                 piece.ok_or_else(|| {
-                    let text = format!("ends after {at} bytes of {}", attr.size);
+                    let text = format!("unexpected end of file after {at} of {} bytes", attr.size);
                     Error::new(Code::Io, text)
                 })
             });

@@ -1,10 +1,10 @@
-//! Making a backup: a snapshot of the directory is walked, what is in it is stored, and the manifest comes last.
+//! Creates a backup: walks a snapshot of the directory, stores its contents, and writes the manifest last.
 //!
 //! ```text
-//! source        the snapshot, and what changed since that of the last backup
-//! incremental   which directories are to be looked at again
-//! walk          which are open, and what of them is still under way
-//! jobs          reading and storing one thing
+//! source        the snapshot, and the changes since the previous backup
+//! incremental   which directories must be listed again
+//! walk          open directories and their pending entries
+//! jobs          reading and storing one entry
 //! ```
 
 mod incremental;

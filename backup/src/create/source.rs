@@ -1,7 +1,8 @@
-//! The snapshot that a backup is made of.
+//! The snapshot that a backup reads.
 //!
-//! It is held as `backup REPOSITORY ID`, and stays after the backup of that id: the next one asks what changed since, and reads nothing
-//! else. Then it goes, unless it is somebody else's.
+//! The backup places a hold named `backup REPOSITORY ID` on the snapshot and keeps it afterwards, so that the next
+//! backup can read only the changes since then. That backup releases the hold, and deletes the snapshot if a backup
+//! created it.
 
 use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest};
@@ -29,7 +30,7 @@ pub struct Source {
     pub snapshot: Snapshot,
 }
 
-/// How the words begin for which snapshots are held; the id of the backup follows, after a space.
+/// The prefix of this repository's snapshot holds. A space and the backup id follow.
 fn hold_prefix(repository: &Repository) -> String {
     format!("backup {}", repository.id)
 }
@@ -79,7 +80,7 @@ impl Source {
                 taken.map_err(|error| match error.code {
                     Code::NotPermitted => {
                         let text = format!(
-                            "{}: have one taken ('quarry snapshot create'), and back that up with --at NAME",
+                            "{}: ask for a snapshot to be taken ('quarry snapshot create'), then back it up with --at NAME",
                             error.text
                         );
                         Error::new(error.code, text)
@@ -93,7 +94,9 @@ impl Source {
             Ok(()) => {}
             Err(error) if error.code == Code::NotPermitted && at.is_some() => {
                 let name = escaped(&snapshot.name);
-                tracing::warn!("snapshot {name} has to stay until the backup has ended: {error}");
+                tracing::warn!(
+                    "cannot place a hold on snapshot {name}; do not delete it before the backup ends: {error}"
+                );
             }
             Err(error) => {
                 if at.is_none() {
@@ -153,7 +156,7 @@ impl Source {
     pub async fn let_go(&self, run: &Run, client: &Client) {
         if let Err(error) = let_go(run, client, self.snapshot.dir).await {
             let path = escaped(&self.path);
-            tracing::warn!("{path}: snapshots of earlier backups stay for now: {error}");
+            tracing::warn!("{path}: cannot release the snapshots of earlier backups yet: {error}");
         }
     }
 }

@@ -1,5 +1,5 @@
-//! One task owns the [`Walk`]: which directories are open, and what of them is still under way. Reading and storing are jobs beside
-//! it. A directory is stored when everything in it is, so that it can name all of it.
+//! Walks the snapshot. One task owns the [`Walk`], which tracks open directories and their pending entries, while
+//! concurrent jobs read and store the entries. A directory is stored after all its entries, because it refers to them.
 
 use super::jobs::{Found, Jobs, Listed};
 use crate::format::contents::Contents;
@@ -79,8 +79,9 @@ impl Walk {
         };
         if self.jobs.is_unchanged(&found) {
             let stored = self.jobs.store(path, found).await?;
-            return stored
-                .ok_or_else(|| Error::bug("a directory was not read again, and is not there"));
+            return stored.ok_or_else(|| {
+                Error::bug("an unchanged directory is missing from the previous backup")
+            });
         }
         let path = path.strip_suffix(b"/").unwrap_or(path);
         self.open(None, path.to_vec(), found);

@@ -1,9 +1,10 @@
-//! The file that makes a directory a repository. Everything else can be lost in part: this one is there twice.
+//! The configuration file that identifies a repository. It is stored twice, because losing it loses the whole
+//! repository.
 //!
-//! TOML after a first line with the hash of the rest, so that damage is told from a wrong password:
+//! The file is TOML. Its first line holds a hash of the rest, which distinguishes damage from a wrong password:
 //!
 //! ```toml
-//! check = "BLAKE3 of all after this line"
+//! check = "BLAKE3 of everything after this line"
 //! format = 1
 //! id = "32 hexadecimal digits"
 //!
@@ -11,7 +12,7 @@
 //! memory_kib = 65536
 //! passes = 3
 //! salt = "32 hexadecimal digits"
-//! secret = "the secret, sealed with what Argon2id makes of the password"
+//! secret = "the secret, encrypted with the Argon2id hash of the password"
 //! ```
 
 use super::ids::{from_hex, to_hex};
@@ -23,23 +24,23 @@ use serde::{Deserialize, Serialize};
 /// The version of everything in a repository.
 const FORMAT: u32 = 1;
 
-/// What a guess at the password costs: a fifth of a second and 64 MiB.
+/// Argon2 cost of one password guess: 64 MiB and about 0.2 s.
 const MEMORY_KIB: u32 = 64 << 10;
 const PASSES: u32 = 3;
 
-/// More than this is no configuration of ours: whoever wrote it wants our memory.
+/// Upper limits, so that a crafted configuration cannot exhaust memory.
 const MEMORY_KIB_MAX: u32 = 4 << 20;
 const PASSES_MAX: u32 = 100;
 
-/// What the secret is sealed for.
+/// Associated data for encrypting the secret.
 const PURPOSE: &str = "repository";
 
-/// What makes a directory a repository.
+/// The configuration of a repository.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Configuration {
     format: u32,
-    /// Tells it from others.
+    /// Unique id of the repository.
     pub id: String,
     encryption: Option<Encryption>,
 }
@@ -55,7 +56,7 @@ struct Encryption {
 
 impl Encryption {
     fn key(&self, password: &[u8]) -> Result<Secret> {
-        let strange = || Error::new(Code::ChecksumMismatch, "its encryption makes no sense");
+        let strange = || Error::new(Code::ChecksumMismatch, "invalid encryption parameters");
         if self.memory_kib > MEMORY_KIB_MAX || self.passes > PASSES_MAX {
             return Err(strange());
         }
@@ -120,7 +121,7 @@ impl Configuration {
         let head: Head = toml::from_str(rest).map_err(|_| damaged())?;
         if head.format != FORMAT {
             let text = format!(
-                "has format {}, this program knows {FORMAT}: use a newer quarry",
+                "has format version {}, but this program supports version {FORMAT}: use a newer quarry",
                 head.format
             );
             return Err(Error::new(Code::TooNew, text));

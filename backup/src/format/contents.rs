@@ -1,4 +1,5 @@
-//! What a long run of bytes is made of: a file, a directory's entries, or a list of such parts itself.
+//! Describes how a byte stream (a file, the entries of a directory, or a list of spans) is stored: inline, or as a
+//! sequence of blobs and holes.
 
 use super::ids::BlobId;
 use serde::{Deserialize, Serialize};
@@ -12,7 +13,7 @@ pub const INLINE_LEN_MAX: usize = quarry_common::limits::INLINE_LEN_MAX;
 /// More parts than this become a list, which is stored as blobs itself.
 pub const SPANS_MAX: usize = 256;
 
-/// A part.
+/// One part of a byte stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Span {
     /// All bytes of a blob.
@@ -27,7 +28,7 @@ pub enum Span {
 }
 
 impl Span {
-    /// How many bytes it stands for.
+    /// The number of bytes that the span covers.
     pub fn byte_len(&self) -> u64 {
         match self {
             Span::Blob { len, .. } => u64::from(*len),
@@ -44,7 +45,7 @@ impl Span {
     }
 }
 
-/// What it is made of.
+/// The stored form of a byte stream.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Contents {
     /// These bytes.

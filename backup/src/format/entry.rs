@@ -1,7 +1,7 @@
-//! A name in a directory, with all that is known of what has it.
+//! Directory entries: a name and the attributes of its inode.
 //!
-//! A directory is stored as the bytes of its entries, in byte order of their names, each with its version before it. So a
-//! directory that did not change is the same blob in every backup.
+//! A directory is stored as its encoded entries, sorted by name in byte order, each preceded by its format version. An
+//! unchanged directory is therefore the same blob in every backup.
 
 use super::contents::Contents;
 use quarry_common::ids::{Gid, InodeId, Uid, Version};
@@ -37,7 +37,7 @@ pub struct Entry {
     pub node: Node,
 }
 
-/// What has a name.
+/// The type of an entry and its type-specific data.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Node {
     /// A regular file.
@@ -68,7 +68,7 @@ pub enum Node {
     BlockDevice(u64),
 }
 
-/// What is in a directory and below it.
+/// Totals for a directory and its descendants.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Below {
     /// Everything but directories.

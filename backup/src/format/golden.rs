@@ -1,4 +1,5 @@
-//! Bytes that must be read for ever. Those of keys, sealed records and packs were made by another program, from docs/FORMATS.md.
+//! Golden bytes that every future version must read. The vectors for keys, encrypted records and packs were produced by
+//! an independent program written from docs/formats.md.
 
 use super::configuration::Configuration;
 use super::contents::{Contents, SPAN_VERSION, Span};

@@ -1,4 +1,4 @@
-//! Names within a repository.
+//! Identifiers of blobs, packs and backups.
 
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
@@ -104,20 +104,23 @@ impl BackupId {
     pub fn find<'a>(text: &str, all: impl Iterator<Item = &'a BackupId>) -> Result<BackupId> {
         let mut found = all.filter(|id| id.0.starts_with(text));
         let only = found.next().ok_or_else(|| {
-            let text = format!("{text}: there is no such backup: 'quarry backup list' shows all");
+            let text =
+                format!("no such backup '{text}': run 'quarry backup list' to see all backups");
             Error::new(Code::NotFound, text)
         })?;
         match found.next() {
             None => Ok(only.clone()),
             Some(other) => {
-                let text = format!("{text}: may be {only} or {other}: give more of the id");
+                let text = format!(
+                    "ambiguous backup id '{text}': matches {only} and {other}; give more of the id"
+                );
                 Err(Error::new(Code::Invalid, text))
             }
         }
     }
 }
 
-/// Whether an id may begin so.
+/// Whether `text` is a valid prefix of a backup id.
 pub fn is_id_prefix(text: &str) -> bool {
     let fits = |(shape, byte): (u8, u8)| match shape {
         b'0' => byte.is_ascii_digit(),

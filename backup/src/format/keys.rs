@@ -1,23 +1,23 @@
-//! What a repository's secret does: it names blobs and seals what is stored. Without one, names are plain hashes and nothing is
-//! sealed.
+//! Keys derived from the repository secret, which name blobs and encrypt (seal) stored objects. An unencrypted
+//! repository uses plain hashes as names and stores objects as they are.
 
 use super::ids::BlobId;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use quarry_common::error::{Code, Error, Result};
 
-/// Before the sealed bytes: chance, of which their key is made, so that no key is ever used for two texts.
+/// Length of the random salt before the ciphertext. Each message's key is derived from it, so no key is used twice.
 const SALT_LEN: usize = 16;
 
-/// After them.
+/// Length of the authentication tag after the ciphertext.
 const TAG_LEN: usize = 16;
 
-/// So much longer are sealed bytes.
+/// Bytes that encryption adds to a message.
 const SEAL_LEN: usize = SALT_LEN + TAG_LEN;
 
 /// A key.
 pub type Secret = [u8; 32];
 
-/// What a repository's secret does.
+/// The keys of a repository.
 #[derive(Clone)]
 pub struct Keys(Option<Box<Derived>>);
 
@@ -44,7 +44,7 @@ impl Keys {
         })))
     }
 
-    /// Whether anything is sealed.
+    /// Whether the repository is encrypted.
     pub fn is_encrypted(&self) -> bool {
         self.0.is_some()
     }
@@ -58,7 +58,8 @@ impl Keys {
         BlobId(hash.into())
     }
 
-    /// Decides where files are cut: of an encrypted repository the lengths of blobs do not tell what is in them.
+    /// The key that determines chunk boundaries, so that blob lengths in an encrypted repository do not reveal their
+    /// contents.
     pub fn chunking_key(&self) -> Secret {
         self.0
             .as_ref()
@@ -91,7 +92,7 @@ impl Keys {
 fn cipher(secret: &Secret, salt: &[u8]) -> Result<LessSafeKey> {
     let key = blake3::keyed_hash(secret, salt);
     let key = UnboundKey::new(&AES_256_GCM, key.as_bytes());
-    let key = key.map_err(|_| Error::bug("a key of 32 bytes was refused"))?;
+    let key = key.map_err(|_| Error::bug("the cipher rejected a 32-byte key"))?;
     Ok(LessSafeKey::new(key))
 }
 
@@ -115,7 +116,7 @@ pub fn seal(secret: &Secret, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
         Aad::from(purpose.as_bytes()),
         &mut sealed[SALT_LEN..],
     );
-    let tag = tag.map_err(|_| Error::bug("bytes can not be sealed"))?;
+    let tag = tag.map_err(|_| Error::bug("encryption failed"))?;
     sealed.extend_from_slice(tag.as_ref());
     Ok(sealed)
 }
@@ -125,7 +126,12 @@ pub fn seal(secret: &Secret, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
 /// # Errors
 /// As [`Keys::open`].
 pub fn open(secret: &Secret, purpose: &str, sealed: &[u8]) -> Result<Vec<u8>> {
-    let damaged = || Error::new(Code::ChecksumMismatch, "is damaged, or of another secret");
+    let damaged = || {
+        Error::new(
+            Code::ChecksumMismatch,
+            "is damaged or was encrypted with a different key",
+        )
+    };
     let (salt, sealed) = sealed.split_at_checked(SALT_LEN).ok_or_else(damaged)?;
     let mut bytes = sealed.to_vec();
     let aad = Aad::from(purpose.as_bytes());

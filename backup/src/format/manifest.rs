@@ -1,4 +1,4 @@
-//! What makes a backup of blobs: the last object that is written of it.
+//! The manifest of a backup. It is written last, and writing it commits the backup.
 
 use super::entry::{Below, Entry, Node};
 use super::keys::Keys;

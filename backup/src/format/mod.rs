@@ -1,4 +1,5 @@
-//! The bytes of a repository: docs/FORMATS.md, "A backup repository", says how to read them without this program.
+//! The stored format of a repository. "A backup repository" in docs/formats.md explains how to read it without this
+//! program.
 
 pub mod configuration;
 pub mod contents;

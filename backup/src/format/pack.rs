@@ -1,9 +1,9 @@
-//! Packs: objects of some 32 MiB with many blobs. Nothing in them ever changes.
+//! Packs: immutable objects of about 32 MiB that hold many blobs.
 //!
 //! ```text
-//! "QRYPACK" | 1 | 16 bytes of chance, so that no two packs have one name
-//! the blobs, one after the other: each compressed with zstd if that makes it shorter, then sealed
-//! the list of them: a record (a `Vec<Slot>`, version 1)
+//! "QRYPACK" | 1 | 16 random bytes, so that every pack has a unique name
+//! the blobs: each compressed with zstd if that makes it shorter, then encrypted
+//! the blob list: a record (a `Vec<Slot>`, version 1)
 //! the length of that record, u32 little-endian
 //! ```
 
@@ -85,11 +85,11 @@ fn compress(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 pub fn store(keys: &Keys, id: BlobId, bytes: Bytes) -> Result<(Slot, Bytes)> {
     let len = bytes.len() as u32;
     let mut packed =
-        compress(&bytes).map_err(|error| Error::bug("compressing failed").with_source(error))?;
+        compress(&bytes).map_err(|error| Error::bug("compression failed").with_source(error))?;
     let stored = match packed.len() < bytes.len() {
         true if keys.is_encrypted() => keys.seal(BLOB, packed)?.into(),
         true => {
-            // As much room as it could have needed would be held until the pack is stored.
+            // The worst-case capacity would otherwise stay allocated until the pack is uploaded.
             packed.shrink_to_fit();
             packed.into()
         }
@@ -114,13 +114,13 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
         Error::new(Code::ChecksumMismatch, text)
     };
     if stored.len() != slot.stored_len as usize || slot.len > BLOB_LEN_MAX {
-        return Err(damaged("it has another length"));
+        return Err(damaged("wrong length"));
     }
     let opened = match keys.is_encrypted() {
         false => stored,
         true => match keys.open(BLOB, &stored) {
             Ok(opened) => opened.into(),
-            Err(_) => return Err(damaged("it can not be opened")),
+            Err(_) => return Err(damaged("decryption failed")),
         },
     };
     let len = slot.len as usize;
@@ -133,18 +133,18 @@ pub fn load(keys: &Keys, slot: &Slot, stored: Bytes) -> Result<Bytes> {
     };
     match keys.name(&bytes) == slot.id {
         true => Ok(bytes),
-        false => Err(damaged("its hash is another one")),
+        false => Err(damaged("hash mismatch")),
     }
 }
 
-/// A pack that is being filled.
+/// Collects blobs into a new pack.
 pub struct PackBuilder {
     pieces: Vec<Bytes>,
     slots: Vec<Slot>,
     len: u64,
 }
 
-/// A pack that is full.
+/// A complete pack, ready to upload.
 pub struct FinishedPack {
     /// Its name.
     pub id: PackId,
@@ -209,7 +209,7 @@ pub fn tail_len(len: u64, last: &[u8]) -> Result<u64> {
     let damaged = || {
         Error::new(
             Code::ChecksumMismatch,
-            "is damaged: it has no list of blobs",
+            "is damaged: its blob list is missing",
         )
     };
     let list = last.last_chunk().ok_or_else(damaged)?;

@@ -1,4 +1,4 @@
-//! Small things: encoded, compressed with a checksum, sealed.
+//! Records: small values that are encoded, compressed with a checksum, and then encrypted.
 
 use super::keys::Keys;
 use quarry_common::codec;
@@ -20,14 +20,17 @@ const LEVEL: i32 = 3;
 pub fn write<T: Serialize>(keys: &Keys, purpose: &str, version: u8, value: &T) -> Result<Vec<u8>> {
     let encoded = codec::encode_record(version, value);
     if encoded.len() > LEN_MAX {
-        return Err(Error::bug(format!("{purpose} has {} bytes", encoded.len())));
+        return Err(Error::bug(format!(
+            "record {purpose} is too large: {} bytes",
+            encoded.len()
+        )));
     }
     let pack = || {
         let mut compressor = Compressor::new(LEVEL)?;
         compressor.set_parameter(CParameter::ChecksumFlag(true))?;
         compressor.compress(&encoded)
     };
-    let packed = pack().map_err(|error| Error::bug("compressing failed").with_source(error))?;
+    let packed = pack().map_err(|error| Error::bug("compression failed").with_source(error))?;
     keys.seal(purpose, packed)
 }
 
@@ -62,12 +65,12 @@ pub fn unpack(keys: &Keys, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
 /// # Errors
 /// As [`read`].
 pub fn decode<T: DeserializeOwned>(version: u8, encoded: &[u8]) -> Result<T> {
-    let (value, len) = codec::decode_record("it", version, encoded)?;
+    let (value, len) = codec::decode_record("the record", version, encoded)?;
     match len == encoded.len() {
         true => Ok(value),
         false => Err(Error::new(
             Code::ChecksumMismatch,
-            "is damaged: it is too long",
+            "is damaged: trailing bytes after the record",
         )),
     }
 }

@@ -1,4 +1,5 @@
-//! What those who work on a repository tell each other: who is at work, and what is to go (see `repository/gc.rs`).
+//! Records that coordinate concurrent runs: announcements of active runs, and garbage lists. `repository/gc.rs`
+//! describes the protocol.
 
 use super::ids::{BackupId, PackId};
 use quarry_common::time::Nanos;
@@ -10,7 +11,7 @@ pub const RUNNING_VERSION: u8 = 1;
 /// The version of a list of garbage.
 pub const GARBAGE_VERSION: u8 = 1;
 
-/// Somebody who is at work, and relies on packs.
+/// The announcement of an active run, which may depend on existing packs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
     /// What it does.
@@ -23,7 +24,7 @@ pub struct Running {
     pub process: String,
 }
 
-/// What somebody does.
+/// The kind of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Task {
     /// Makes a backup of the same id.
@@ -32,7 +33,7 @@ pub enum Task {
     Prune,
 }
 
-/// What nobody is to rely on any more, and what goes when nobody does.
+/// A garbage list: objects that new runs must not use, and that are deleted once no active run can depend on them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Garbage {
     /// Backups that were forgotten.

@@ -1,4 +1,4 @@
-//! Reading blobs, and what is made of them. Every byte is checked against the name of its blob.
+//! Reads blobs, and the files and directories built from them. Every blob is verified against its id.
 
 use super::catalogue::{BlobLocation, Catalogue, Index};
 use super::{PACKS, Repository, failed_task, is_damage};
@@ -218,7 +218,7 @@ impl Blobs {
         for _ in 0..*depth {
             lists.extend(spans.iter().filter_map(Span::blob));
             let list = self.read_spans(&spans).await?;
-            spans = record::decode_all("a list of parts", SPAN_VERSION, &list)?;
+            spans = record::decode_all("a span list", SPAN_VERSION, &list)?;
         }
         Ok((spans, lists))
     }
@@ -244,7 +244,7 @@ impl Blobs {
                 Span::Blob { id, .. } => bytes.extend_from_slice(&self.read(id).await?),
                 // Lists and directories have none.
                 Span::Hole(_) => {
-                    let text = "there is a hole where none can be";
+                    let text = "unexpected hole in a directory or span list";
                     return Err(Error::new(Code::ChecksumMismatch, text));
                 }
             }
@@ -258,7 +258,7 @@ impl Blobs {
     /// As [`Blobs::read`].
     pub async fn entries(&self, contents: &Contents) -> Result<Vec<Entry>> {
         let bytes = self.read_all(contents).await?;
-        record::decode_all("an entry of a directory", ENTRY_VERSION, &bytes)
+        record::decode_all("a directory entry", ENTRY_VERSION, &bytes)
     }
 
     /// The bytes of a file in their order, read ahead.
@@ -269,7 +269,7 @@ impl Blobs {
         let mut rest = VecDeque::from(self.spans(contents).await?);
         let len: u128 = rest.iter().map(|span| u128::from(span.byte_len())).sum();
         if len > u128::from(FILE_LEN_MAX) {
-            let text = "its parts are longer than any file";
+            let text = "the file's spans exceed the maximum file size";
             return Err(Error::new(Code::ChecksumMismatch, text));
         }
         let mut coming = VecDeque::new();
@@ -313,7 +313,7 @@ enum Queued {
     Blob(AbortOnDropHandle<Result<Bytes>>),
 }
 
-/// A file that is being read.
+/// Reads a file sequentially, prefetching its blobs.
 pub struct FileReader {
     blobs: Arc<Blobs>,
     rest: VecDeque<Span>,

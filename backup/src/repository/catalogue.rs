@@ -1,7 +1,7 @@
-//! Which packs there are, and what is in them.
+//! The catalogue of packs and the blobs in them.
 //!
-//! What is there is what the store lists. The index only saves reading the ends of packs: one that is missing or damaged costs time,
-//! and what a killed run has stored is found without it.
+//! The store's listing decides which packs exist. Indexes only avoid reading the blob list at the end of each pack, so
+//! a missing or damaged index costs time but no data, and the packs of a killed run are found without one.
 
 use super::{AT_ONCE, DAMAGED, INDEX, PACKS, Repository, each, failed_task, is_damage, is_full};
 use crate::format::ids::{BackupId, BlobId, PackId};
@@ -73,8 +73,8 @@ impl Damage {
     /// Some blobs of a pack of so many.
     pub fn new(bad: HashSet<BlobId>, count: usize) -> Damage {
         let why = match (bad.len(), count) {
-            (_, 0) => "is damaged, and nobody knows what was in it".to_owned(),
-            (0, _) => "is damaged, but no blob in it is".to_owned(),
+            (_, 0) => "is damaged and its contents are unknown".to_owned(),
+            (0, _) => "is damaged, but all its blobs are intact".to_owned(),
             (bad, _) => format!("{bad} of its {count} blobs are damaged"),
         };
         Damage { why, bad }
@@ -91,7 +91,7 @@ impl Pack {
                 end > found_len
             });
             Damage {
-                why: format!("has {found_len} bytes, not {}", indexed.len),
+                why: format!("has {found_len} bytes, expected {}", indexed.len),
                 bad: cut_off.map(|slot| slot.id).collect(),
             }
         });
@@ -105,7 +105,7 @@ impl Pack {
     }
 }
 
-/// What is there.
+/// The packs and indexes of a repository, and their known damage.
 #[derive(Default)]
 pub struct Catalogue {
     /// All packs, in the order in which they were stored.
@@ -404,7 +404,7 @@ async fn read_list(repository: &Repository, id: PackId, len: u64) -> Result<Vec<
     pack::list(&repository.keys, &tail).map_err(|error| error.context(&name))
 }
 
-/// Where a blob is.
+/// The location of a blob in a pack.
 #[derive(Clone, Copy, Debug)]
 pub struct BlobLocation {
     /// The pack, by its number in the index.

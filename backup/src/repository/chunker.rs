@@ -1,4 +1,5 @@
-//! Where long files are cut: where their bytes say so, so that a change moves no cut but those beside it (FastCDC).
+//! Content-defined chunking (FastCDC). Blob boundaries depend on the data, so an edit moves only the boundaries next to
+//! it.
 
 use crate::format::keys::Secret;
 use std::sync::Arc;
@@ -18,12 +19,12 @@ const FREQUENTLY: u64 = !0 << (64 - 18);
 
 const _: () = assert!(LEN_MAX <= crate::format::pack::BLOB_LEN_MAX as usize);
 
-/// What bytes mean for the hash, for one repository.
+/// The table of the rolling gear hash, specific to one repository.
 #[derive(Clone)]
 pub struct GearTable(Arc<[u64; 256]>);
 
 impl GearTable {
-    /// Other cuts for other secrets.
+    /// Derives the table from `secret`. Different secrets give different boundaries.
     pub fn new(secret: &Secret) -> GearTable {
         let mut random = blake3::Hasher::new_keyed(secret).finalize_xof();
         let mut number = || {
@@ -35,7 +36,7 @@ impl GearTable {
     }
 }
 
-/// Cuts one run of bytes.
+/// Finds the blob boundaries in one byte stream.
 pub struct Chunker {
     table: GearTable,
     hash: u64,
@@ -44,7 +45,7 @@ pub struct Chunker {
 }
 
 impl Chunker {
-    /// At the beginning.
+    /// Creates a chunker at the start of a stream.
     pub fn new(table: GearTable) -> Chunker {
         Chunker {
             table,
@@ -53,7 +54,8 @@ impl Chunker {
         }
     }
 
-    /// Looks at the next bytes: after how many of them the next cut is, if it is among them. The rest is to be given again.
+    /// Scans `bytes` and returns the offset of the next boundary, if it lies within them. The caller must pass the
+    /// bytes after the boundary again.
     pub fn cut(&mut self, bytes: &[u8]) -> Option<usize> {
         let mut at = bytes.len().min(LEN_MIN.saturating_sub(self.len));
         self.len += at;
@@ -75,7 +77,7 @@ impl Chunker {
         Some(at)
     }
 
-    /// The run was cut for another reason.
+    /// Starts a new blob, for example after a hole.
     pub fn reset(&mut self) {
         self.hash = 0;
         self.len = 0;

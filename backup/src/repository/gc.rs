@@ -1,35 +1,39 @@
-//! Collecting garbage while others are at work, on stores that have no locks.
+//! Garbage collection (`prune`) that runs concurrently with other runs, on stores without locks.
 //!
-//! # The rules
-//! 1. Whoever relies on something that is there **announces** itself, then **reads** the lists of garbage, then says which lists it has
-//!    read ([`Run::begin`]). It relies on nothing that they name: it builds on no forgotten backup, and counts no blob as stored that is
-//!    only in a listed pack.
-//! 2. What a list names **goes** when everybody who is at work has read that list. Who is at work is looked at after the list was
-//!    written; which backups there are is looked at after that. What they need of a listed pack is copied to another one before.
-//!    A list goes after everything that it names.
-//! 3. Who was not heard of for a day is **ended**: an empty object takes the name of its backup, so that it can not become one.
+//! # Rules
+//! 1. A run that depends on existing objects first **announces** itself, then **reads** the garbage lists, then records
+//!    which lists it has read ([`Run::begin`]). It uses nothing that those lists name: it does not build on a forgotten
+//!    backup, and it does not count a blob as stored if the blob is only in a listed pack.
+//! 2. The objects in a list are **deleted** once every active run has read that list. The collector lists the active
+//!    runs after the garbage list was written, and lists the backups after that. It copies the blobs that those backups
+//!    need out of a listed pack before deleting the pack. It deletes the list last.
+//! 3. A run that has not renewed its announcement for a day is **fenced**: an empty object takes the name of its
+//!    manifest, so the run can never commit.
 //!
-//! # Why nothing goes that is needed
-//! Say a run R relies on a blob in a pack that is not in the lists that it read. If that pack is listed later, R was announced
-//! before that list was written, so who looks at who is at work after that sees R, which has not read it, and waits; or R has ended,
-//! and its backup is seen, since that is looked at later still. (A list that R did not see because it was gone had gone after its
-//! packs, which R did not see either: it lists packs after lists.)
+//! # Why no live data is deleted
+//! Suppose run R depends on a blob in a pack that is in none of the lists it read. If the pack is listed later, R
+//! announced itself before that list was written. A collector then either sees that R is active and has not read the
+//! list, and waits; or R has ended, and the collector sees its backup, because it lists backups after runs. (If R
+//! missed a list because it was already deleted, the list's packs were deleted before it, and R did not see them
+//! either: it lists packs after garbage lists.)
 //!
-//! Say R builds on a backup B: it takes over directories of B without looking at what is in them, and B may need blobs of listed
-//! packs. B was in no list that R read, so by the same argument B stays as long as R is at work. Whoever removes packs meanwhile sees B,
-//! or the one that B was built on when B itself was not there yet, and copies what it needs. When R has ended, its own backup needs
-//! the same.
+//! Suppose R builds on backup B. It reuses directories of B without reading them, and B may need blobs in listed packs.
+//! B was in no list that R read, so by the same argument B exists as long as R is active. A collector that deletes
+//! packs in the meantime sees B, or the backup that B was built on if B was not yet committed, and copies the blobs it
+//! needs. Once R has ended, its own backup keeps those blobs live.
 //!
-//! Two who collect at once do not harm each other either: each relies on packs that are in no list, has announced itself, and what is
-//! in a list is never relied on again. So also one that was taken for dead and wakes up can remove what it was about to remove.
+//! Concurrent collectors are safe too: each has announced itself and depends only on unlisted packs, and a listed
+//! object is never used again. Even a collector that was presumed dead and then resumes can safely finish its
+//! deletions.
 //!
-//! No clock has a say in this but in who is taken for dead, and then rule 3 decides. The day that garbage is kept longer
-//! (`GRACE`) is for those who announce nothing: they restore a backup that was just forgotten. Who restores another one looks again when a
-//! pack has gone ([`Blobs::load`]).
+//! Clocks only decide which runs are presumed dead, and rule 3 makes that decision safe. The extra day for which
+//! garbage is kept (`GRACE`) protects readers, which do not announce themselves, while they restore a backup that was
+//! just forgotten. A reader of any other backup reloads the index when a pack disappears ([`Blobs::load`]).
 //!
 //! # Damage
-//! A damaged pack is garbage: it is looked at once more, and what can be read of it is copied. What was lost is written down, so that
-//! the next backup looks at all files and not only at those that changed: it stores again what the cluster still has.
+//! A damaged pack is garbage: the collector checks it once more and copies the readable blobs. It records the lost
+//! blobs, so that the next backup checks all files rather than only the changed ones, and stores again the data that
+//! the cluster still has.
 
 use super::blobs::Blobs;
 use super::catalogue::{Catalogue, Index, Indexed, Pack, examine, write_index, write_lost};
@@ -74,12 +78,12 @@ const INDEXES_MAX: usize = 64;
 /// A list has no more packs or blobs: the others come into the next one.
 const LISTED_MAX: usize = 100_000;
 
-/// Which backups are not forgotten.
+/// Selects the backups that a prune keeps.
 #[derive(Clone, Debug)]
 pub struct PrunePolicy {
-    /// Which of each directory.
+    /// The retention rule, applied to each directory separately.
     pub retention: Retention,
-    /// All but those of one directory, if this is there.
+    /// If set, only backups of this directory may be forgotten.
     pub only: Option<Directory>,
 }
 
@@ -92,7 +96,7 @@ pub struct Directory {
     pub path: Vec<u8>,
 }
 
-/// A backup, for who asks when it was. In the order of their snapshots, in which no clock has a say.
+/// The timestamps of a backup. Sorts by snapshot version, which does not depend on any clock.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct BackupTime {
     /// Its snapshot.
@@ -102,20 +106,21 @@ struct BackupTime {
     begun: Nanos,
 }
 
-/// What became of the garbage.
+/// The result of a prune.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PruneReport {
     /// Backups that were forgotten.
     pub forgotten: Vec<BackupId>,
-    /// Bytes of packs that are gone.
+    /// Bytes of deleted packs.
     pub removed: u64,
-    /// Bytes of packs that are to go later.
+    /// Bytes of packs that are pending deletion.
     pub waiting: u64,
-    /// Those at work, for whom garbage waits.
+    /// Other active runs, which delay deletion.
     pub at_work: Vec<String>,
 }
 
-/// Forgets backups that are not to be kept, and removes what nobody needs. With `now`, what is garbage goes at once, not after a day.
+/// Forgets the backups that `keep` does not select and deletes unreferenced data. With `now`, skips the one-day grace
+/// period.
 ///
 /// # Errors
 /// Those of the store; `ChecksumMismatch` if a backup can not be read that may need anything: then nothing is removed. `NotFound` if
@@ -152,7 +157,7 @@ async fn collect(run: &Run, keep: Option<&PrunePolicy>, now: bool) -> Result<Pru
     Ok(report)
 }
 
-/// Writes the configuration anew where one of its copies is damaged or missing.
+/// Rewrites a damaged or missing copy of the configuration from the intact one.
 async fn repair_configuration(repository: &Repository) -> Result<()> {
     let mut good = None;
     let mut bad = Vec::new();
@@ -268,7 +273,7 @@ async fn pass(run: &Run, now: bool) -> Result<PruneReport> {
         .copy(|pack| going.contains(&pack) || garbage.contains(&pack))
         .await;
     let copied = match copied {
-        // What goes without a copy makes room for the copies of the next prune.
+        // What goes without a copy frees space for the copies of the next prune.
         Err(error) if is_full(&error) => {
             let needed = sweep.needed_packs();
             garbage.retain(|pack| !needed.contains(pack));
@@ -292,7 +297,7 @@ async fn pass(run: &Run, now: bool) -> Result<PruneReport> {
     let is_written = sweep.write_index(&run.id, &going, &copied).await?;
     let packs = going.iter().map(|pack| format!("{PACKS}/{pack}"));
     remove(repository, packs.collect()).await?;
-    // There may be room for it now. Until it is there, the old one names packs that have gone: that costs the next backup time.
+    // There may be space for it now. Until it is there, the old one names packs that have gone: that costs the next backup time.
     if !is_written && !going.is_empty() {
         sweep.write_index(&run.id, &going, &copied).await?;
     }
@@ -331,7 +336,7 @@ async fn remove(repository: &Arc<Repository>, names: Vec<String>) -> Result<()> 
     removed.await.map(drop)
 }
 
-/// What is there, and what of it is needed.
+/// The state of one collection pass: the existing packs and the live blobs.
 struct Sweep {
     repository: Arc<Repository>,
     catalogue: Catalogue,
@@ -366,7 +371,7 @@ impl Sweep {
             let lost = reachability.add(&blobs, root).await?;
             if lost.unknown > 0 {
                 let text = format!(
-                    "{} of its directories and long files can not be read",
+                    "{} of its directories and large files cannot be read",
                     lost.unknown
                 );
                 return Err(unreadable_backup(
@@ -451,13 +456,14 @@ impl Sweep {
         let examined = examine(&self.repository, pack.clone()).await?;
         if examined.damage.is_none() {
             let text = format!(
-                "{PACKS}/{} was removed by another prune, or could not be read for a moment: run this again",
+                "{PACKS}/{} was removed by another prune, or was temporarily unreadable: run the prune again",
                 pack.id
             );
             return Ok(Error::new(Code::Busy, text));
         }
         let text = format!(
-            "{}: nothing was removed; run this again, which does without it: the next backup stores again what the cluster still has",
+            "{}: nothing was removed; run the prune again, which skips the damaged data; the next backup stores it \
+             again if the cluster still has it",
             error.text
         );
         Ok(Error::new(error.code, text))
@@ -473,7 +479,7 @@ impl Sweep {
         write_lost(&self.repository, &lost).await
     }
 
-    /// Writes down anew where everything is, if much has changed. False if there is no room for that: then the old index stays.
+    /// Writes down anew where everything is, if much has changed. False if there is no space for that: then the old index stays.
     async fn write_index(
         &self,
         run: &BackupId,
@@ -502,7 +508,7 @@ impl Sweep {
         let all = staying.chain(copied.iter().cloned()).collect();
         match write_index(&self.repository, run, all).await {
             Err(error) if is_full(&error) => {
-                tracing::info!("there is no room for an index: {error}");
+                tracing::info!("not enough space to write a new index: {error}");
                 return Ok(false);
             }
             written => written?,
@@ -517,8 +523,8 @@ impl Sweep {
 
 fn unreadable_backup(error: Error, backup: &BackupId) -> Error {
     let text = format!(
-        "backup {backup} can not be read, so that nobody knows what it needs, and nothing was removed: 'quarry backup verify' tells \
-         more, and 'quarry backup forget' gives it up ({error})"
+        "nothing was removed because backup {backup} cannot be read and the data it needs is unknown: run 'quarry \
+         backup verify' for details, or 'quarry backup forget' to drop it ({error})"
     );
     Error::new(error.code, text)
 }

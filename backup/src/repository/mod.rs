@@ -1,13 +1,13 @@
-//! A repository: what is in a store, and the secret that opens it.
+//! A backup repository: the objects in a store, and the keys that decrypt them.
 //!
 //! ```text
-//! repository.toml, repository-copy.toml    what it is and how it is opened
-//! packs/HASH                               blobs: pieces of files, directories
-//! index/ID-X                               what is in which pack; a lost one costs time, no data
+//! repository.toml, repository-copy.toml    format, id and encrypted secret
+//! packs/HASH                               blobs: parts of files and directories
+//! index/ID-X                               the blobs in each pack; losing an index costs time but no data
 //! damaged/HASH                             blobs of a pack that were found to be damaged
-//! backups/ID                               one a backup, written last; an empty one says that the run ID is not to become a backup
-//! running/ID                               who is at work
-//! garbage/ID                               backups and packs that are to go
+//! backups/ID                               manifests, written last; an empty one fences the run ID
+//! running/ID                               announcements of active runs
+//! garbage/ID                               backups and packs pending deletion
 //! ```
 
 pub mod blobs;
@@ -75,7 +75,7 @@ pub struct Repository {
     pub id: String,
 }
 
-/// A backup, or what is left of it.
+/// A backup in a listing, whose manifest may be unreadable.
 pub struct ListedBackup {
     /// Its id.
     pub id: BackupId,
@@ -90,7 +90,7 @@ impl Repository {
     /// `Exists` if there is one; those of the store.
     pub async fn init(store: Arc<dyn Store>, password: Option<&[u8]>) -> Result<Repository> {
         let exists = || {
-            let text = "there is a repository already: it is left as it is";
+            let text = "a repository already exists here and was left unchanged";
             Error::new(Code::Exists, text)
         };
         let (configuration, keys) = Configuration::new(password)?;
@@ -136,7 +136,7 @@ impl Repository {
             match read {
                 Ok(configuration) => {
                     if let Some(error) = first {
-                        tracing::warn!("{error}: its copy is good");
+                        tracing::warn!("{error}; using the intact copy");
                     }
                     let keys = match configuration.is_encrypted() {
                         true => configuration.unlock(&password()?)?,
@@ -155,7 +155,7 @@ impl Repository {
         Err(match first {
             Some(error) if error.code != Code::NotFound => error,
             _ => {
-                let text = "there is no repository: 'quarry backup init' makes one";
+                let text = "no repository found: create one with 'quarry backup init'";
                 Error::new(Code::NotFound, text)
             }
         })
@@ -258,7 +258,8 @@ impl Repository {
         Ok(None)
     }
 
-    /// Forgets backups: they are listed no more, and go with what only they need when [`collect`] finds that nobody builds on them.
+    /// Forgets backups. They are no longer listed, and [`gc`] deletes them and their unshared data once no run builds
+    /// on them.
     ///
     /// # Errors
     /// Those of the store.
@@ -280,7 +281,7 @@ pub fn is_damage(error: &Error) -> bool {
     )
 }
 
-/// Whether an error of storing says that there is no room.
+/// Whether an error of storing says that the store is full.
 pub fn is_full(error: &Error) -> bool {
     matches!(error.code, Code::DiskFull | Code::ClusterFull)
 }
@@ -316,5 +317,5 @@ where
 
 /// A task of ours that has no answer.
 pub fn failed_task(error: tokio::task::JoinError) -> Error {
-    Error::bug("a task of the backup failed").with_source(error)
+    Error::bug("a backup task failed").with_source(error)
 }

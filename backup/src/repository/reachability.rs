@@ -1,4 +1,4 @@
-//! What backups need, and what of it is lost.
+//! Walks backups to find the blobs that they reference, and the files and directories whose blobs are lost.
 
 use super::blobs::Blobs;
 use super::is_damage;
@@ -27,7 +27,7 @@ pub struct Lost {
 }
 
 impl Lost {
-    /// Whether nothing is.
+    /// Whether nothing is lost.
     pub fn is_empty(&self) -> bool {
         self.files + self.folders == 0
     }
@@ -65,7 +65,7 @@ impl Lost {
     }
 }
 
-/// What several backups need. Directories that they share are read once.
+/// The blobs reachable from a set of backups. Shared directories are read once.
 #[derive(Default)]
 pub struct Reachability {
     /// All blobs.

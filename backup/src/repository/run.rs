@@ -1,4 +1,5 @@
-//! Being at work on a repository: whoever relies on packs that are there says so first. See [`super::collect`].
+//! Runs (backups and prunes in progress). A run announces itself before it depends on existing packs; [`super::gc`]
+//! describes the protocol.
 
 use super::{AT_ONCE, BACKUPS, GARBAGE, RUNNING, Repository, each, is_damage};
 use crate::format::ids::{BackupId, PackId};
@@ -17,18 +18,19 @@ use tokio_util::task::AbortOnDropHandle;
 #[allow(deprecated)]
 pub use crate::deprecated::{List, Other};
 
-/// Who is at work says so again after this long.
+/// Interval at which a run renews its announcement.
 const RENEW_EVERY: Duration = Duration::from_secs(3_600);
 
-/// Who has not said so for this long is not at work any more.
+/// A run that has not renewed its announcement for this long is presumed dead.
 const LEASE: Duration = Duration::from_secs(24 * 3_600);
 
 const _: () = assert!(RENEW_EVERY.as_secs() * 8 < LEASE.as_secs());
 
-/// Who has ended waits no longer for the store to hear of it: it may have vanished, and what became of the work is to be told.
+/// How long a finished run waits to withdraw its announcement. The store may be unreachable, and the result must still
+/// be reported.
 const END_MAX: Duration = Duration::from_secs(if cfg!(test) { 1 } else { 10 });
 
-/// A list of garbage.
+/// A stored garbage list.
 pub struct GarbageList {
     /// Its name in its folder.
     pub name: String,
@@ -54,7 +56,7 @@ impl GarbageList {
     }
 }
 
-/// Somebody else at work.
+/// Another run that is active on the repository.
 pub struct ActiveRun {
     /// Its name: the id of a backup.
     pub name: String,
@@ -64,7 +66,7 @@ pub struct ActiveRun {
     pub read: Vec<String>,
 }
 
-/// Somebody at work.
+/// An announced backup or prune in progress.
 pub struct Run {
     /// The repository.
     pub repository: Arc<Repository>,
@@ -120,7 +122,7 @@ impl Run {
         let here = repository.store.list(RUNNING).await?;
         let own = here.iter().find(|object| object.name == id.as_str());
         let since = own.map(|object| object.modified).ok_or_else(|| {
-            let text = "the store does not show what was just stored there: it can not be used";
+            let text = "cannot use this store: it does not list an object that was just written";
             Error::new(Code::NotSupported, text)
         })?;
         let lists = repository.garbage().await?;
@@ -140,7 +142,7 @@ impl Run {
         packs.copied().collect()
     }
 
-    /// Everybody else at work. Those that are dead are ended: none of them can become a backup any more.
+    /// Returns the other active runs. Fences dead runs, so that they can no longer commit a backup.
     ///
     /// # Errors
     /// Those of the store.
@@ -202,8 +204,8 @@ impl Run {
                 match repository.store.get(&name, None).await? == bytes {
                     true => Ok(()),
                     false => {
-                        let text = "nothing was heard of this backup for a day, so that it was taken for dead: run it again, \
-                                    which uses what was stored";
+                        let text = "this backup was presumed dead after a day without a heartbeat: run it again, \
+                         which reuses the data already stored";
                         Err(Error::new(Code::SessionLost, text))
                     }
                 }
@@ -231,11 +233,11 @@ async fn withdraw(repository: &Arc<Repository>, name: String) {
     // It goes on though nobody waits for it any more.
     let removing = tokio::spawn(async move {
         if let Err(error) = repository.store.remove(&name).await {
-            tracing::info!("{name} could not be removed: {error}");
+            tracing::info!("cannot remove {name}: {error}");
         }
     });
     if tokio::time::timeout(END_MAX, removing).await.is_err() {
-        tracing::info!("the store does not answer: what was announced there stays for now");
+        tracing::info!("the store is not responding: leaving this run's announcement in place");
     }
 }
 
@@ -246,7 +248,7 @@ async fn renew(repository: Arc<Repository>, name: String, announcement: Running)
             .write(&name, RUNNING_VERSION, &announcement)
             .await
         {
-            tracing::warn!("{name} could not be renewed: {error}");
+            tracing::warn!("cannot renew {name}: {error}");
         }
     }
 }
@@ -268,7 +270,7 @@ impl Repository {
                     Err(error) if error.code == Code::NotFound => return Ok(None),
                     // Not so if it can only not be read now: others may have read it.
                     Err(error) if is_damage(&error) && error.code != Code::Io => {
-                        tracing::warn!("{error}: nothing is removed by it");
+                        tracing::warn!("{error}; ignoring this garbage list");
                         None
                     }
                     Err(error) => return Err(error),

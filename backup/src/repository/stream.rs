@@ -1,4 +1,4 @@
-//! Storing a run of bytes: a file, a directory, a list.
+//! Splits a byte stream (a file, a directory or a span list) into blobs and stores them.
 
 use super::chunker::Chunker;
 use super::failed_task;
@@ -11,7 +11,7 @@ use quarry_common::error::{Error, Result};
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
-/// Room for a blob of usual length, unless the file is shorter.
+/// Initial buffer capacity: enough for a typical blob, unless the file is shorter.
 const BLOB_CAPACITY: u64 = 1280 << 10;
 
 enum Part {
@@ -85,7 +85,8 @@ impl Stream {
         let bytes = Bytes::from(std::mem::take(&mut self.blob));
         let len = bytes.len() as u32;
         let turn = self.writer.turns.clone().acquire_owned().await;
-        let turn = turn.map_err(|error| Error::bug("nobody works on blobs").with_source(error))?;
+        let turn =
+            turn.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?;
         let (writer, kind) = (self.writer.clone(), self.kind);
         let stored = tokio::spawn(async move {
             let _turn = turn;
@@ -114,7 +115,7 @@ impl Stream {
             });
         }
         if !self.blob.is_empty() {
-            // A buffer with much more room would be held until its pack is stored.
+            // A buffer with much spare capacity would be held until its pack is stored.
             self.blob.shrink_to_fit();
             let len = self.blob.len() as u32;
             let id = self.writer.store(self.kind, self.blob.into()).await?;

@@ -1,4 +1,5 @@
-//! Backups of made-up directories over a store in memory: with failures at every call, damage, and everybody at work at once.
+//! Tests backups of synthetic directories on an in-memory store, with a failure injected at every call, damaged
+//! objects, and concurrent runs.
 
 mod trees;
 

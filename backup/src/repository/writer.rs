@@ -1,4 +1,5 @@
-//! Storing blobs: those that are not there yet are compressed, sealed and gathered in packs, which are stored in the background.
+//! Writes blobs with deduplication. New blobs are compressed, encrypted and collected into packs, which are uploaded in
+//! the background.
 
 use super::catalogue::{Index, Indexed, write_index};
 use super::chunker::GearTable;
@@ -186,7 +187,7 @@ impl Writer {
     pub async fn finish_without_index(&self) -> Result<Vec<Indexed>> {
         // Blobs of files that were given up may be on their way still, and others count on them.
         let turns = self.turns.acquire_many(self.turns_max).await;
-        drop(turns.map_err(|error| Error::bug("nobody works on blobs").with_source(error))?);
+        drop(turns.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?);
         let rest = {
             let mut state = self.shared.state();
             [state.data.take(), state.tree.take()]

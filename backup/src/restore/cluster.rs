@@ -1,4 +1,4 @@
-//! Bringing things back into a cluster: the one that they are from, or another.
+//! Restores into a Quarry cluster, either the source cluster or another one.
 
 use super::Destination;
 use crate::format::contents::Contents;
@@ -134,7 +134,9 @@ impl Cluster {
             match self.client.set_attr_inode(made.inode, with_owner).await {
                 Err(error) if error.code == Code::NotPermitted => {
                     if self.owners.swap(false, Ordering::Relaxed) {
-                        tracing::warn!("owners are left out: only an admin can give files away");
+                        tracing::warn!(
+                            "ownership is not restored: only an admin can change a file's owner"
+                        );
                     }
                 }
                 set => return set.map(drop),
@@ -174,7 +176,8 @@ fn inherits(made: &Attr, entry: &Entry) -> bool {
 
 fn exists(entry: &Entry) -> Error {
     let name = escaped(&entry.name);
-    let text = format!("{name}: something else is there, and nothing is replaced");
+    let text =
+        format!("{name}: already exists and differs from the backup; a restore never overwrites");
     Error::new(Code::Exists, text)
 }
 

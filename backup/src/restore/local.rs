@@ -1,4 +1,4 @@
-//! Bringing things back to the local disk.
+//! Restores to the local file system.
 
 use super::Destination;
 use crate::format::contents::Contents;
@@ -61,7 +61,7 @@ impl Disk {
     /// Gives a file that is there what it has beside its contents.
     fn set_again(&self, path: &Path, entry: &Entry) -> Result<()> {
         let (attr, there) = (entry.attr(), path.symlink_metadata());
-        let there = there.map_err(|error| failed(path, "be looked at", error))?;
+        let there = there.map_err(|error| failed(path, "stat", error))?;
         if !self.owners && there.uid() != rustix::process::geteuid().as_raw() {
             // It is for somebody else to change.
             return Ok(());
@@ -83,7 +83,7 @@ impl Disk {
         if !self.without_xattrs.swap(true, Ordering::Relaxed) {
             let path = path.display();
             tracing::warn!(
-                "{path}: the file system takes no extended attributes: they are left out"
+                "{path}: the file system does not support extended attributes; skipping them"
             );
         }
     }
@@ -110,7 +110,7 @@ pub fn reopen(folder: &Path) -> io::Result<()> {
 
 /// Removes what an interrupted restore has left unfinished in a directory.
 fn tidy(folder: &Path) -> Result<()> {
-    local::tidy(folder).map_err(|error| failed(folder, "be tidied", error))
+    local::tidy(folder).map_err(|error| failed(folder, "clean up", error))
 }
 
 fn failed(path: &Path, what: &str, error: io::Error) -> Error {
@@ -118,13 +118,13 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
         io::ErrorKind::PermissionDenied => Code::AccessDenied,
         _ => Code::Io,
     };
-    let text = format!("{}: can not {what}: {error}", path.display());
+    let text = format!("cannot {what} {}: {error}", path.display());
     Error::new(code, text).with_source(error)
 }
 
 fn exists(path: &Path) -> Error {
     let text = format!(
-        "{}: something else is there, and nothing is replaced",
+        "{}: already exists and differs from the backup; a restore never overwrites",
         path.display()
     );
     Error::new(Code::Exists, text)
@@ -134,7 +134,7 @@ fn exists(path: &Path) -> Error {
 fn is_there(path: &Path, entry: &Entry) -> Result<bool> {
     let there = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(failed(path, "be looked at", error)),
+        Err(error) => return Err(failed(path, "stat", error)),
         Ok(there) => there,
     };
     let (seconds, _) = entry.mtime.parts();
@@ -172,7 +172,7 @@ impl Destination for Disk {
             }
             Ok(false)
         };
-        look().map_err(|error| failed(folder, "be listed", error))
+        look().map_err(|error| failed(folder, "list", error))
     }
 
     async fn file(
@@ -398,7 +398,7 @@ mod tests {
             (Errno::FBIG, true),
             (Errno::ILSEQ, true),
         ] {
-            let error = failed(Path::new("/a"), "be written", errno.into());
+            let error = failed(Path::new("/a"), "write", errno.into());
             assert_eq!(
                 crate::restore::affects_one_entry(&error),
                 affects_one_entry,

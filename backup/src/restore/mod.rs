@@ -1,4 +1,4 @@
-//! Bringing back what a backup has: to the local disk, or into a cluster.
+//! Restores a backup to the local file system or into a cluster.
 
 pub mod cluster;
 pub mod local;
@@ -31,8 +31,8 @@ const RUN_LEN_MAX: u64 = 1 << 20;
 const LONG_FILE_LEN: u64 = 4 << 20;
 const LONG_FILES_MAX: usize = 4;
 
-/// Where things are brought back to. Nothing that is there is replaced; what is there as the backup has it is fine: so a restore
-/// that was interrupted is run again.
+/// The target of a restore. Existing entries are never overwritten, and entries that already match the backup are
+/// accepted, so an interrupted restore can be run again.
 pub trait Destination: Send + Sync + 'static {
     /// A directory there.
     type Folder: Clone + Send + Sync + 'static;
@@ -83,7 +83,7 @@ pub trait Destination: Send + Sync + 'static {
     ) -> impl Future<Output = Result<()>> + Send;
 }
 
-/// What could not be brought back, and why; everything else was.
+/// The paths that could not be restored, each with its error.
 pub type Failures = Vec<(Vec<u8>, Error)>;
 
 /// Finds what a path within a backup names.
@@ -98,7 +98,7 @@ pub async fn find(blobs: &Blobs, root: &Entry, path: &[u8]) -> Result<Entry> {
     {
         let not_there = || {
             let text = format!(
-                "{}: is not in the backup, whose paths begin at the directory that was backed up",
+                "{}: not in the backup (paths are relative to the directory that was backed up)",
                 escaped(path)
             );
             Error::new(Code::NotFound, text)
@@ -113,7 +113,7 @@ pub async fn find(blobs: &Blobs, root: &Entry, path: &[u8]) -> Result<Entry> {
     Ok(found)
 }
 
-/// Whether an error is a matter of one thing, so that the others can be brought back.
+/// Whether an error affects only one entry, so that the restore can continue.
 fn affects_one_entry(error: &Error) -> bool {
     match error.code {
         Code::ChecksumMismatch
@@ -140,7 +140,7 @@ fn local_errno(error: &Error) -> Option<Errno> {
     Errno::from_io_error(source)
 }
 
-/// Whether a disk that says this takes nothing else either: it is full, read-only, broken or gone.
+/// Whether an error means that the disk is full, read-only, broken or gone.
 fn affects_whole_disk(errno: Errno) -> bool {
     let of_all = [
         Errno::NOSPC,
@@ -265,7 +265,7 @@ impl<D: Destination> Restoring<D> {
         while let Some((folder, path, depth, entry)) = stack.pop() {
             let entries = match &entry.node {
                 Node::Directory { contents, .. } => self.context.blobs.entries(contents).await,
-                _ => Err(Error::new(Code::NotDirectory, "is no directory")),
+                _ => Err(Error::new(Code::NotDirectory, "not a directory")),
             };
             let entries = match entries {
                 Ok(entries) => entries,

@@ -1,8 +1,8 @@
-//! A repository in an object store: Amazon S3 and whatever speaks its protocol, Google Cloud Storage, Azure.
+//! A store in Amazon S3 or a compatible service, Google Cloud Storage, or Azure Blob Storage.
 //!
-//! Credentials, region and endpoint are those of the environment, in the variables that the tools of these services know
-//! (`AWS_ACCESS_KEY_ID`, `AWS_ENDPOINT_URL`, `GOOGLE_SERVICE_ACCOUNT`, `AZURE_STORAGE_ACCOUNT_NAME` …). Tests run against moto; Azurite 3.35
-//! and fake-gcs-server were tried by hand (December 2026).
+//! Credentials, region and endpoint come from each service's usual environment variables (`AWS_ACCESS_KEY_ID`,
+//! `AWS_ENDPOINT_URL`, `GOOGLE_SERVICE_ACCOUNT`, `AZURE_STORAGE_ACCOUNT_NAME` and so on). The tests run against moto.
+//! Azurite 3.35 and fake-gcs-server were tried outside the test suite in December 2026.
 
 use super::outage::OutageDetector;
 use super::{Object, Pending, Store};
@@ -36,7 +36,7 @@ const RETRIES: usize = 1_000;
 /// Each wait may be so many times as long as the last one.
 const LONGER: f64 = 3.0;
 
-/// Where machines of these services find credentials, if none are given.
+/// The instance metadata service, which `object_store` queries when no credentials are configured.
 const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
 
 fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
@@ -142,7 +142,7 @@ impl Cloud {
         let report = || {
             let minutes = RETRY_FOR.as_secs() / 60;
             let url = &self.url;
-            tracing::warn!("{url} does not answer: trying for up to {minutes} minutes");
+            tracing::warn!("{url} is not responding: retrying for up to {minutes} minutes");
         };
         let answer = self.outage_detector.wait(request, probe, report).await;
         if is_answer(&answer) {
@@ -159,8 +159,8 @@ impl Cloud {
         let mut text = format!("{}/{name}: {error}", self.url);
         if text.contains(INSTANCE_METADATA_ADDRESS) {
             text.push_str(
-                " (there are no credentials in the environment, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
-                 GOOGLE_SERVICE_ACCOUNT, AZURE_STORAGE_ACCOUNT_KEY)",
+                " (no credentials found in the environment: set for example AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
+                 GOOGLE_SERVICE_ACCOUNT, or AZURE_STORAGE_ACCOUNT_KEY)",
             );
         }
         Error::new(code(&error), text).with_source(error)
@@ -190,7 +190,7 @@ impl Cloud {
             Err(object_store::Error::NotImplemented { .. }) => {
                 match self.wait(self.remote().head(&path)).await {
                     Ok(_) => {
-                        let text = format!("{}/{name}: exists", self.url);
+                        let text = format!("{}/{name}: already exists", self.url);
                         Err(Error::new(Code::Exists, text))
                     }
                     Err(object_store::Error::NotFound { .. }) => {

@@ -1,4 +1,5 @@
-//! A repository in a directory of a Quarry cluster: another one than that which is backed up, if it is to survive it.
+//! A store in a directory of a Quarry cluster. To survive the loss of the source cluster, it must be in a different
+//! one.
 
 use super::{Object, Pending, Store};
 use bytes::Bytes;
@@ -119,12 +120,12 @@ impl Cluster {
     }
 }
 
-/// What a target that is full says of itself is not what one of its own users wants to read.
+/// Adds advice for backup users to a "cluster full" error.
 fn with_advice(error: Error) -> Error {
     match error.code {
         Code::ClusterFull => {
             let text = format!(
-                "{}: free some there, or with 'quarry backup prune --now'",
+                "{}: free up space in that cluster, or run 'quarry backup prune --now'",
                 error.text
             );
             Error::new(error.code, text)

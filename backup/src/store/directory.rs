@@ -1,4 +1,4 @@
-//! A repository in a local directory, or on whatever is mounted there.
+//! A store in a local directory, which may be on any mounted file system.
 
 use super::{Object, Pending, Store};
 use bytes::Bytes;
@@ -44,7 +44,7 @@ impl Directory {
                 work(&root, &path).map_err(|error| failed(&path, what, error))
             });
             done.await
-                .map_err(|error| Error::bug("a disk's task failed").with_source(error))?
+                .map_err(|error| Error::bug("a disk I/O task failed").with_source(error))?
         })
     }
 }
@@ -56,11 +56,11 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
         io::ErrorKind::PermissionDenied => (Code::AccessDenied, ""),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
             Code::DiskFull,
-            ": make room there, or free some with 'quarry backup prune --now'",
+            ": free up space there, or run 'quarry backup prune --now'",
         ),
         _ => (Code::Io, ""),
     };
-    let text = format!("{}: can not {what}: {error}{remedy}", path.display());
+    let text = format!("cannot {what} {}: {error}{remedy}", path.display());
     Error::new(code, text).with_source(error)
 }
 
@@ -73,7 +73,7 @@ fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
     let is_object =
         |entry: io::Result<fs::DirEntry>| entry.is_ok_and(|entry| entry.path().is_file());
     if !fs::read_dir(root)?.any(is_object) {
-        let text = "the repository is not there any more: is its file system mounted?";
+        let text = "the repository has disappeared: is its file system mounted?";
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
     durable::create_directory(folder)
@@ -184,13 +184,13 @@ fn list(folder: &Path) -> io::Result<Vec<Object>> {
 
 impl Store for Directory {
     fn put<'a>(&'a self, name: &'a str, pieces: Vec<Bytes>) -> Pending<'a, ()> {
-        self.doing(name, "be stored", move |root, path| {
+        self.doing(name, "write", move |root, path| {
             store(root, path, &pieces, true)
         })
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()> {
-        self.doing(name, "be stored", move |root, path| {
+        self.doing(name, "write", move |root, path| {
             let pieces = if bytes.is_empty() {
                 Vec::new()
             } else {
@@ -201,17 +201,15 @@ impl Store for Directory {
     }
 
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> Pending<'a, Bytes> {
-        self.doing(name, "be read", move |_, path| {
-            read(&File::open(path)?, range)
-        })
+        self.doing(name, "read", move |_, path| read(&File::open(path)?, range))
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> Pending<'a, Vec<Object>> {
-        self.doing(folder, "be listed", |_, path| list(path))
+        self.doing(folder, "list", |_, path| list(path))
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> Pending<'a, ()> {
-        self.doing(name, "be removed", |root, path| {
+        self.doing(name, "remove", |root, path| {
             match fs::remove_file(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,

@@ -1,4 +1,4 @@
-//! A store in memory for tests: with a clock that they move, failures that they ask for, and calls that overtake each other.
+//! An in-memory store for tests, with a manual clock, fault injection and reordering of concurrent calls.
 
 use super::{Object, Pending, Store};
 use bytes::Bytes;
@@ -20,7 +20,7 @@ struct State {
     random: Option<SmallRng>,
     /// So many more calls go well.
     calls_left: Option<u32>,
-    /// There is room for so many bytes.
+    /// Capacity in bytes.
     capacity: Option<usize>,
     /// Bytes of an object that can not be read.
     unreadable: Option<(String, Range<u64>)>,
@@ -38,7 +38,7 @@ impl State {
             let others = self.objects.iter().filter(|(other, _)| *other != name);
             let len: usize = others.map(|(_, (bytes, _))| bytes.len()).sum();
             if len + bytes.len() > capacity {
-                return Err(Error::new(Code::DiskFull, format!("{name}: no room")));
+                return Err(Error::new(Code::DiskFull, format!("{name}: no space left")));
             }
         }
         self.objects.insert(name.to_owned(), (bytes, self.now));
@@ -77,7 +77,7 @@ impl Memory {
         self.0.lock().unwrap().calls_left = calls;
     }
 
-    /// From now on there is room for so many bytes more.
+    /// Limits the free space to `left` bytes.
     pub fn fill_up(&self, left: usize) {
         let len: usize = self.objects().values().map(Bytes::len).sum();
         self.0.lock().unwrap().capacity = Some(len + left);
@@ -189,7 +189,7 @@ impl Store for Memory {
                 if state.once {
                     state.unreadable = None;
                 }
-                return Err(Error::new(Code::Io, format!("{name}: can not be read")));
+                return Err(Error::new(Code::Io, format!("cannot read {name}")));
             }
             Ok(bytes.slice(range.start as usize..range.end as usize))
         })

@@ -1,7 +1,7 @@
-//! Where a repository is kept: a directory, an object store, another cluster.
+//! Storage backends for a repository: a local directory, an object store, or another cluster.
 //!
-//! A store needs little: objects appear whole or not at all, what was stored is on stable storage and is seen by everybody from then
-//! on, and of two who create one name one is refused. It has no locks: `repository/gc.rs` says how they are done without.
+//! A store must give three guarantees: an object appears atomically; a stored object is durable and visible to all
+//! clients; and of two concurrent creates of one name, one fails. It needs no locks: `repository/gc.rs` explains why.
 
 #[cfg(feature = "cloud")]
 pub mod cloud;

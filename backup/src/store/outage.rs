@@ -1,26 +1,27 @@
-//! Telling of a store that has fallen silent: requests are sent again for minutes, and somebody waits for them.
+//! Detects that a store has stopped responding. Requests are retried for minutes, so the waiting user gets one warning
+//! per outage.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// Who has waited so long asks whether the store is there, and waits as long for that.
+/// How long a request waits before the store is probed, and the timeout of that probe.
 const PROBE_AFTER: Duration = match cfg!(test) {
     true => Duration::from_millis(20),
     false => Duration::from_secs(10),
 };
 
-/// What is known of the silence of a store.
+/// Reports each outage of a store once.
 #[derive(Default)]
 pub struct OutageDetector {
-    /// Until there is an answer again.
+    /// Set from the report until the store responds again.
     is_reported: AtomicBool,
 }
 
 impl OutageDetector {
-    /// Waits for the answer to a request. If that takes long and the store is not there for anything else either, that is told, once:
-    /// a pack may also take minutes, over a slow link.
+    /// Waits for `request`. If it is slow and `probe` fails too, calls `report`, once per outage. A slow request alone
+    /// is not an outage: uploading a pack over a slow link can take minutes.
     pub async fn wait<T, F: Future<Output = bool>>(
         &self,
         request: impl Future<Output = T>,
@@ -50,7 +51,7 @@ impl OutageDetector {
         }
     }
 
-    /// The store has answered.
+    /// Records that the store responded, which ends the outage.
     pub fn handle_answer(&self) {
         self.is_reported.store(false, Ordering::Relaxed);
     }
@@ -62,7 +63,7 @@ mod tests {
     use std::sync::atomic::AtomicU32;
 
     #[tokio::test]
-    async fn an_outage_is_told_once_and_a_slow_link_is_none() {
+    async fn an_outage_is_reported_once_and_a_slow_link_is_not_reported() {
         let outage_detector = OutageDetector::default();
         let reports = AtomicU32::new(0);
         let report = || {

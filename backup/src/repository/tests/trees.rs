@@ -1,4 +1,4 @@
-//! Made-up directories of files, backed up as [`crate::create`] does it and read back.
+//! Synthetic directory trees, backed up the way [`crate::create`] does it and read back.
 
 use crate::format::contents::{Contents, Span};
 use crate::format::entry::{Below, ENTRY_VERSION, Entry, Node};
