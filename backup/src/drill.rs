@@ -9,7 +9,7 @@ use crate::restore::local::{Disk, reopen};
 use crate::restore::restore;
 use bytes::Bytes;
 use quarry_client::local::Xattrs;
-use quarry_client::{Client, Piece, Progress, Reader, Sequence, escaped, local};
+use quarry_client::{Client, Piece, Progress, Reader, SequentialReader, escaped, local};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -395,7 +395,7 @@ async fn other_contents(client: &Client, pair: &Pair, file: &File) -> Result<Opt
         )));
     }
     let reader = Reader::new(client.clone(), attr.inode, escaped(path))?;
-    let mut sequence = Sequence::new(Arc::new(reader), 0..attr.size);
+    let mut sequence = SequentialReader::new(Arc::new(reader), 0..attr.size);
     let mut at = 0;
     while let Some(piece) = sequence.next().await? {
         let (bytes, mut zeros) = match piece {

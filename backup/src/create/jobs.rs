@@ -10,7 +10,7 @@ use crate::repository::is_damage;
 use crate::repository::stream::Stream;
 use crate::repository::writer::{Kind, Writer};
 use quarry_client::local::Xattrs;
-use quarry_client::{Client, Piece, Progress, Reader, Sequence, escaped};
+use quarry_client::{Client, Piece, Progress, Reader, SequentialReader, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -257,7 +257,7 @@ impl Jobs {
             false => None,
         };
         let reader = Arc::new(Reader::new(self.client.clone(), attr.inode, escaped(path))?);
-        let mut sequence = Sequence::new(reader, 0..attr.size);
+        let mut sequence = SequentialReader::new(reader, 0..attr.size);
         let mut stream = Stream::new(self.writer.clone(), Kind::Data, attr.size);
         let mut at = 0;
         while at < attr.size {

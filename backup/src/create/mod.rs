@@ -24,7 +24,7 @@ use crate::repository::writer::Writer;
 use crate::repository::{Repository, is_damage};
 use incremental::{Plan, PlanQuery, Planner};
 use jobs::Jobs;
-use quarry_client::{Client, Progress, SnapshotWanted};
+use quarry_client::{Client, Progress, SnapshotSelector};
 use quarry_common::error::{Code, Result};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::time::Nanos;
@@ -41,7 +41,7 @@ pub async fn create(
     repository: &Arc<Repository>,
     client: &Client,
     path: &[u8],
-    at: Option<&SnapshotWanted>,
+    at: Option<&SnapshotSelector>,
     progress: &Arc<Progress>,
 ) -> Result<(BackupId, Manifest)> {
     let run = Run::begin(repository, Task::Create).await?;

@@ -8,7 +8,7 @@ use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest};
 use crate::repository::Repository;
 use crate::repository::run::Run;
-use quarry_client::{Client, SnapshotWanted, escaped};
+use quarry_client::{Client, SnapshotSelector, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Snapshot, SnapshotChange, Touched};
@@ -70,7 +70,7 @@ impl Source {
         run: &Run,
         client: &Client,
         path: &[u8],
-        at: Option<&SnapshotWanted>,
+        at: Option<&SnapshotSelector>,
     ) -> Result<Source> {
         let snapshot = match at {
             Some(at) => client.snapshot(path, at).await?,
@@ -123,7 +123,7 @@ impl Source {
         &self,
         older: &manifest::Snapshot,
     ) -> Result<Option<HashSet<Touched>>> {
-        let present = self.client.present();
+        let present = self.client.live();
         let all = present.snapshots_of(self.snapshot.dir).await?;
         let older = all.iter().find(|snapshot| snapshot.at == older.at);
         let Some(older) = older.filter(|older| older.at <= self.snapshot.at) else {

@@ -172,11 +172,11 @@ fn keys_and_what_they_seal() {
     assert_eq!(keys.name(b"text").to_string(), name);
     let chunking_key = "3837b055a6748ca27364ec8d7b4c0bd1cd8ef4f63a92e0490e663c47de665ab1";
     assert_eq!(to_hex(&keys.chunking_key()), chunking_key);
-    let sealed = format!("{CHANCE}c8aa3aa105714855ebdb0346b57077f296ba66c0");
+    let sealed = format!("{SALT}c8aa3aa105714855ebdb0346b57077f296ba66c0");
     let opened = keys.open("purpose", &from_hex(&sealed).unwrap());
     assert_eq!(opened.unwrap(), b"text");
     let sealed =
-        format!("{CHANCE}947a6d28e207d49afd6ec0061001f2a0dc34204d6ab4be8c8a42df3467034e336685");
+        format!("{SALT}947a6d28e207d49afd6ec0061001f2a0dc34204d6ab4be8c8a42df3467034e336685");
     let sealed = from_hex(&sealed).unwrap();
     let text: String = record::read(&keys, "purpose", 1, &sealed).unwrap();
     assert_eq!(text, "abc");
@@ -194,7 +194,7 @@ fn a_configuration() {
          memory_kib = 64\n\
          passes = 1\n\
          salt = \"09090909090909090909090909090909\"\n\
-         secret = \"{CHANCE}{secret}\"\n"
+         secret = \"{SALT}{secret}\"\n"
     );
     let configuration = Configuration::parse(text.as_bytes()).unwrap();
     assert_eq!(configuration.to_text(), text);

@@ -83,7 +83,7 @@ impl BackupId {
         let time = jiff::Timestamp::from_second(seconds).unwrap_or_default();
         let time = time.strftime("%Y%m%d-%H%M%S");
         let random = rand::random::<u16>() >> 4;
-        BackupId(format!("{time}-{:05x}{chance:03x}", nanos / 1_000))
+        BackupId(format!("{time}-{:05x}{random:03x}", nanos / 1_000))
     }
 
     /// Reads the name of an object; `None` for what is no backup's.

@@ -4,7 +4,7 @@ use super::Destination;
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
 use crate::repository::blobs::Blobs;
-use quarry_client::{Client, PublishOptions, escaped, worth_repeating};
+use quarry_client::{Client, PublishOptions, escaped, is_upload_retryable};
 use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -195,7 +195,7 @@ impl Destination for Cluster {
         match is_new {
             true => {
                 // What is made in it would have them as well.
-                self.client.disinherit(&made).await?;
+                self.client.remove_inherited_acls(&made).await?;
                 Ok(new(&made))
             }
             false => self.enter(&made).await,
@@ -233,14 +233,14 @@ impl Destination for Cluster {
             let client = &self.client;
             let published = client.publish_at(parent.inode, &entry.name, reader, &options);
             made = match published.await {
-                Err(error) if worth_repeating(&error) && repeats < REPEATS => None,
+                Err(error) if is_upload_retryable(&error) && repeats < REPEATS => None,
                 published => Some(self.made(published, parent, entry).await?),
             };
             repeats += 1;
         };
         let inherits = is_new && inherits(&made, entry);
         if inherits {
-            self.client.disinherit(&made).await?;
+            self.client.remove_inherited_acls(&made).await?;
         }
         let is_same = (made.uid, made.gid, made.mode) == (entry.uid, entry.gid, entry.mode);
         if is_same && !inherits {
@@ -271,7 +271,7 @@ impl Destination for Cluster {
         };
         let made = self.made(made, parent, entry).await?;
         if is_new && inherits(&made, entry) {
-            self.client.disinherit(&made).await?;
+            self.client.remove_inherited_acls(&made).await?;
         }
         self.set_xattrs(made.inode, entry).await?;
         self.set(&made, entry).await

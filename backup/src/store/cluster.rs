@@ -4,7 +4,7 @@
 use super::{Object, Pending, Store};
 use bytes::Bytes;
 use quarry_client::{
-    Client, Piece, PublishOptions, Reader, Sequence, Source, escaped, worth_repeating,
+    Client, Piece, PublishOptions, Reader, SequentialReader, Source, escaped, is_upload_retryable,
 };
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -56,7 +56,7 @@ impl Cluster {
             let pieces = Pieces(pieces.iter().cloned().collect());
             let published = self.client.publish_at(parent, file, pieces, &options);
             match published.await {
-                Err(error) if worth_repeating(&error) && repeats < REPEATS => repeats += 1,
+                Err(error) if is_upload_retryable(&error) && repeats < REPEATS => repeats += 1,
                 published => {
                     return published
                         .map(drop)
@@ -82,7 +82,7 @@ impl Cluster {
         let range = range.unwrap_or(0..attr.size);
         let range = range.start.min(attr.size)..range.end.min(attr.size);
         let reader = Reader::new(self.client.clone(), attr.inode, escaped(&path))?;
-        let mut sequence = Sequence::new(Arc::new(reader), range.clone());
+        let mut sequence = SequentialReader::new(Arc::new(reader), range.clone());
         let mut bytes = Vec::with_capacity((range.end - range.start) as usize);
         while let Some(piece) = sequence.next().await? {
             match piece {
