@@ -1,4 +1,4 @@
-//! `quarry du`.
+//! `quarry du`: shows the space used by directories and their snapshots.
 
 use super::for_each;
 use super::ls::JsonList;
@@ -12,28 +12,31 @@ use quarry_client::Client;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 
-/// Show how much is in directories
+/// Show the space used by directories
 ///
-/// Bytes of files as they are read, from counters: the tree is not walked, but for a directory below the one whose snapshot --at shows. What was removed and can be had back is told as such; what
-/// snapshots show of it is theirs when it is gone for good, which takes up to a minute.
+/// Sizes are logical file sizes. They come from counters, so the tree is not walked, except with --at for a
+/// subdirectory of the snapshotted directory.
+///
+/// Deleted files that can still be undeleted are counted separately. Once they are purged, any of their data that a
+/// snapshot still references counts toward that snapshot; this takes up to a minute.
 #[derive(Debug, clap::Args)]
 pub struct Du {
-    /// What is kept for snapshots of the directory and is not in it any more, for each alone and for all together; and what was removed
-    /// and can be had back
+    /// Show the space held only by the directory's snapshots, for each snapshot and in total, and by deleted files that
+    /// can be undeleted
     #[arg(long, conflicts_with = "at")]
     snapshots: bool,
     #[command(flatten)]
     at: At,
-    /// Directories of the cluster
+    /// Directories in the cluster
     #[arg(default_value = "/", value_name = "DIR")]
     paths: Vec<OsString>,
 }
 
 impl Du {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let mut list = JsonList::new(context.json);
@@ -103,11 +106,11 @@ async fn snapshots(
         });
         return list.add(&json_object(&[("path", path.bytes())], fields));
     }
-    let mut table = Table::new(&["snapshot", "alone"], &[1]);
+    let mut table = Table::new(&["snapshot", "exclusive"], &[1]);
     for one in &all {
         table.row(vec![escaped(&one.name), human(alone(one.at))]);
     }
-    table.row(vec!["all together".into(), human(usage.together)]);
-    table.row(vec!["removed, can be had back".into(), human(removed)]);
+    table.row(vec!["all snapshots".into(), human(usage.together)]);
+    table.row(vec!["deleted, restorable".into(), human(removed)]);
     context.print(&format!("{}\n{}", path.shown(), table.text()))
 }

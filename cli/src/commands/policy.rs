@@ -1,4 +1,4 @@
-//! `quarry policy`.
+//! `quarry policy`: shows and sets the policies that a directory passes on to its descendants.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -10,7 +10,7 @@ use quarry_client::Client;
 use serde_json::json;
 use std::ffi::OsString;
 
-/// What a directory says about everything below it
+/// Show or set the policies of a directory tree
 #[derive(Debug, clap::Args)]
 pub struct Policy {
     #[command(subcommand)]
@@ -19,19 +19,19 @@ pub struct Policy {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show what counts for a directory
+    /// Show the policies in effect for a directory
     Get {
-        /// A directory of the cluster
+        /// Directory in the cluster
         dir: OsString,
     },
-    /// Set something for a directory and all below it that say nothing else
+    /// Set a policy for a directory and the descendants that do not override it
     ///
-    /// undelete=7d: what is removed from now on can be had back for seven days ('quarry undelete'); undelete=0: not at all; undelete=inherit: as the
-    /// directory above it says.
+    /// undelete=7d keeps files deleted from now on restorable for seven days (see 'quarry undelete'). undelete=0 turns
+    /// undelete off. undelete=inherit uses the policy of the parent directory.
     Set {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// As in undelete=7d
+        /// Policy to set, such as undelete=7d
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = undelete)]
         settings: Vec<Undelete>,
     },
@@ -43,12 +43,14 @@ struct Undelete(Option<u32>);
 
 fn undelete(typed: &str) -> std::result::Result<Undelete, String> {
     let Some(("undelete", value)) = typed.split_once('=') else {
-        return Err("there is one setting, undelete=TIME".into());
+        return Err("expected undelete=TIME, the only policy".into());
     };
     if value == "inherit" {
         return Ok(Undelete(None));
     }
-    let wrong = || format!("{value}: is no time: 0, 12h, 7d would be");
+    let wrong = || {
+        format!("invalid duration '{value}': expected 0, inherit, or a duration such as 12h or 7d")
+    };
     if value == "0" {
         return Ok(Undelete(Some(0)));
     }
@@ -64,17 +66,17 @@ fn undelete(typed: &str) -> std::result::Result<Undelete, String> {
 }
 
 impl Policy {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Get { dir } => get(context, &RemotePath::parse(&dir)?).await,
             Action::Set { dir, settings } => {
                 let dir = RemotePath::parse(&dir)?;
                 let [Undelete(seconds)] = settings[..] else {
-                    return Err(UsageError::new("undelete is set once").into());
+                    return Err(UsageError::new("undelete can be given only once").into());
                 };
                 let set =
                     async |client: &Client| Ok(client.set_undelete(dir.bytes(), seconds).await?);

@@ -1,4 +1,4 @@
-//! `quarry schedule`.
+//! `quarry schedule`: manages scheduled snapshots and backups.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -16,12 +16,13 @@ use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::time::Duration;
 
-/// How long 'run' waits for the metaserver to have done it.
+/// How long 'run' waits for the leader to take the snapshot.
 const RUN_WITHIN: Duration = Duration::from_secs(30);
 
-/// Snapshots that the cluster takes by itself
+/// Manage scheduled snapshots and backups
 ///
-/// Whichever metaserver leads takes them. What was missed while none did is made up once. That one failed shows in 'quarry status'.
+/// The metaserver leader runs the schedules. Runs that were missed while there was no leader are made up with a single
+/// run. Failures appear in 'quarry status'.
 #[derive(Debug, clap::Args)]
 pub struct Schedule {
     #[command(subcommand)]
@@ -30,55 +31,60 @@ pub struct Schedule {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Take snapshots of a directory by schedule
+    /// Add a snapshot schedule to a directory
     Add {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// 15m, 1h, 1d: whenever that many hours or days have passed since midnight UTC
+        /// Interval between snapshots, aligned to midnight UTC, such as 15m, 1h or 1d
         #[arg(long, value_name = "TIME", value_parser = every, required_unless_present = "cron")]
         every: Option<u32>,
-        /// As in cron(8), in UTC and without seconds: '30 2 * * *' is half past two each day
+        /// Cron expression as in cron(8), in UTC and without seconds: '30 2 * * *' is 02:30 every day
         #[arg(long, value_name = "EXPRESSION", conflicts_with = "every")]
         cron: Option<String>,
-        /// Which of its snapshots are kept: the newest of each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years. All schedules of a directory
-        /// together keep 4095 at most
+        /// Snapshots to keep. The default keeps the newest in each of the last 24 hours, 7 days, 4 weeks, 12 months and
+        /// 3 years. The schedules of one directory can keep at most 4095 in total
         #[arg(long, value_name = "COUNTS", default_value = "24h,7d,4w,12m,3y", value_parser = keep)]
         keep: String,
-        /// Back the newest of them up, as 'quarry backup create' does, from the metaserver that leads, which makes two backups at a time: with
-        /// its environment, and for admins
+        /// Back up the newest snapshot to this repository, like 'quarry backup create' (admins only). The backup runs
+        /// on the leader, with the leader's environment; the leader runs two backups at a time
         #[arg(long, value_name = "TARGET")]
         backup: Option<String>,
-        /// Which backups of the directory are kept there, as with --keep: after each new one the others go, and so does what only they need,
-        /// a day later. Backups of other directories stay [default: all are kept, until 'quarry backup prune']
+        /// Backups of this directory to keep, in the format of --keep. The others are forgotten after each new backup,
+        /// and their data is deleted a day later. Backups of other directories are not affected [default: keep all
+        /// until 'quarry backup prune']
         #[arg(long, value_name = "COUNTS", requires = "backup", value_parser = keep)]
         keep_backups: Option<String>,
     },
-    /// List the schedules of a directory, or all (for admins)
+    /// List the schedules of a directory, or all schedules (admins only)
     List {
-        /// A directory of the cluster
+        /// Directory in the cluster
         dir: Option<OsString>,
     },
-    /// Remove a schedule; its snapshots stay
+    /// Remove a schedule and keep its snapshots
     Remove(Which),
-    /// Take no snapshots until 'resume'
+    /// Pause a schedule until it is resumed
     Pause(Which),
-    /// Take them again
+    /// Resume a paused schedule
     Resume(Which),
-    /// Take one now
+    /// Run a schedule now
     Run(Which),
 }
 
-/// A schedule.
+/// Selects one schedule.
 #[derive(Debug, clap::Args)]
 struct Which {
-    /// A directory of the cluster that you own
+    /// Directory in the cluster that you own
     dir: OsString,
-    /// The number that 'quarry schedule list' shows, if the directory has several
+    /// Schedule number from 'quarry schedule list'; required if the directory has several schedules
     number: Option<u64>,
 }
 
 fn every(typed: &str) -> std::result::Result<u32, String> {
-    let wrong = || format!("{typed}: is no time from a minute to a year: 15m, 1h, 1d would be");
+    let wrong = || {
+        format!(
+            "invalid interval '{typed}': expected a duration from a minute to a year, such as 15m, 1h or 1d"
+        )
+    };
     let span: jiff::Span = typed.parse().map_err(|_| wrong())?;
     let days = jiff::SpanRelativeTo::days_are_24_hours();
     let seconds = span
@@ -94,10 +100,10 @@ fn keep(typed: &str) -> std::result::Result<String, String> {
 }
 
 impl Schedule {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Add {
@@ -112,7 +118,7 @@ impl Schedule {
                 let when = match (every, cron) {
                     (Some(seconds), None) => When::Every(seconds),
                     (None, Some(cron)) => When::Cron(cron),
-                    _ => return Err(UsageError::new("say when: --every or --cron").into()),
+                    _ => return Err(UsageError::new("specify either --every or --cron").into()),
                 };
                 let plan = Plan {
                     when,
@@ -148,12 +154,12 @@ impl Which {
         match (all.pop(), all.is_empty()) {
             (Some(schedule), true) => Ok(schedule),
             (Some(_), false) => Err(UsageError::new(format!(
-                "{0}: has several schedules: name one by its number, which 'quarry schedule list {0}' shows",
+                "{0}: has several schedules: select one by its number (see 'quarry schedule list {0}')",
                 dir.shown()
             ))
             .into()),
             (None, _) => Err(anyhow!(
-                "{0}: has no such schedule: 'quarry schedule list {0}' shows those that it has",
+                "{0}: no such schedule (see 'quarry schedule list {0}')",
                 dir.shown()
             )),
         }
@@ -167,8 +173,8 @@ impl Which {
         context.with_client(work).await
     }
 
-    /// Lets it run, and waits until it has. What is told of it then may be about its backups, also of earlier snapshots: the run failed if
-    /// there is no newer snapshot.
+    /// Triggers the schedule and waits for the run. A recorded failure may concern a backup, even of an earlier
+    /// snapshot, so the run counts as failed only if it produced no new snapshot.
     async fn run(&self, context: &Context) -> Result<()> {
         let work = async |client: &Client| {
             let before = self.find(client).await?;
@@ -186,9 +192,7 @@ impl Which {
                     };
                 }
                 if begun.elapsed() > RUN_WITHIN {
-                    bail!(
-                        "the metaserver has not taken a snapshot yet: 'quarry status' shows how it is"
-                    );
+                    bail!("the metaserver has not taken a snapshot yet: check 'quarry status'");
                 }
                 tokio::time::sleep(Duration::from_millis(200)).await;
             }
@@ -218,7 +222,7 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
         return context.print_json(&all.iter().map(|(path, one)| value(path, one)).collect());
     }
     let mut table = Table::new(
-        &["directory", "number", "when", "keep", "ran for", ""],
+        &["directory", "number", "when", "keep", "last run", ""],
         &[1],
     );
     for (path, one) in &all {

@@ -1,4 +1,4 @@
-//! `quarry undelete`.
+//! `quarry undelete`: lists and restores deleted or overwritten files.
 
 use super::for_each;
 use super::ls::{JsonList, attr_json};
@@ -17,10 +17,11 @@ use serde_json::{Value, json};
 use std::cell::{Cell, RefCell};
 use std::ffi::OsString;
 
-/// Have back what was removed or replaced
+/// Restore deleted or overwritten files
 ///
-/// For a day, or as long as 'quarry policy' says, what was removed can be had back: files and whole trees, under their names, with owners
-/// and attributes. What went last is meant, unless --number names another one. Room that is needed is taken from the oldest.
+/// Deleted files and directory trees can be restored, with their names, owners and attributes, for one day or for the
+/// period set with 'quarry policy'. The most recently deleted version is restored unless --number selects another. When
+/// the cluster needs space, it purges the oldest deleted files first.
 #[derive(Debug, clap::Args)]
 #[command(
     args_conflicts_with_subcommands = true,
@@ -29,35 +30,35 @@ use std::ffi::OsString;
 pub struct Undelete {
     #[command(subcommand)]
     action: Option<Action>,
-    /// Give it another name, or put it into a directory that is there
+    /// Restore under this name, or into this existing directory
     #[arg(long, value_name = "PATH")]
     to: Option<OsString>,
-    /// The one that 'quarry undelete list' shows with this number
+    /// Restore the version with this number in 'quarry undelete list'
     #[arg(long, value_name = "NUMBER")]
     number: Option<u64>,
-    /// Paths of the cluster, as they were
+    /// Original paths in the cluster
     #[arg(value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List what was removed from directories
+    /// List the deleted files that can be restored
     List {
-        /// From all directories below them too
+        /// Include all subdirectories
         #[arg(short = 'R', short_alias = 'r', long)]
         recursive: bool,
-        /// Directories of the cluster
+        /// Directories in the cluster
         #[arg(required = true, value_name = "DIR")]
         paths: Vec<OsString>,
     },
 }
 
 impl Undelete {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         if let Some(Action::List { recursive, paths }) = &self.action {
             return list(context, &RemotePath::parse_all(paths)?, *recursive).await;
@@ -65,7 +66,7 @@ impl Undelete {
         let paths = RemotePath::parse_all(&self.paths)?;
         let several = paths.len() > 1;
         if paths.is_empty() || (several && (self.to.is_some() || self.number.is_some())) {
-            let text = "name what was removed; --to and --number are for one file at a time";
+            let text = "specify the paths to restore; --to and --number accept only one path";
             return Err(UsageError::new(text).into());
         }
         let to = self.to.as_ref().map(RemotePath::parse).transpose()?;
@@ -89,8 +90,8 @@ impl Undelete {
                         .iter()
                         .for_each(|error| failures.report(&error.clone().into()));
                     if back.names > 0 && context.terminal {
-                        let names = counted(back.names, "thing", "things");
-                        eprintln!("{}: came back with {names} in it", target.shown());
+                        let names = counted(back.names, "entry", "entries");
+                        eprintln!("{}: restored with {names}", target.shown());
                     }
                     failures.end()
                 })
@@ -131,12 +132,9 @@ async fn list(context: &Context, paths: &[RemotePath], recursive: bool) -> Resul
                 if !found.get() && !context.json {
                     let hint = match recursive {
                         true => "",
-                        false => "; -R looks into the directories below it too",
+                        false => "; use -R to include subdirectories",
                     };
-                    eprintln!(
-                        "{}: nothing was removed from it that can be had back{hint}",
-                        path.shown()
-                    );
+                    eprintln!("{}: no deleted files to restore{hint}", path.shown());
                 }
                 Ok(())
             })

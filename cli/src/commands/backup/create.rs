@@ -1,4 +1,4 @@
-//! `quarry backup create`.
+//! `quarry backup create`: backs up a snapshot of a directory.
 
 use super::place::{Password, Target};
 use crate::context::Context;
@@ -16,29 +16,33 @@ use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::sync::Arc;
 
-/// Back a directory of the cluster up
+/// Back up a directory of the cluster
 ///
-/// It is of a snapshot: of one moment, however long it takes. That snapshot stays until the next backup, which asks for what changed
-/// since, and reads and stores no more than that. A backup is there when this has ended well, and not before; after an interruption the
-/// next run uses what was stored. What can not be read is named, and is in it as it was in the backup before: then the exit code is 3.
+/// The backup is made from a snapshot, so it is consistent however long it takes. The snapshot is kept until the next
+/// backup, which reads and stores only the changes since then.
+///
+/// A backup exists only once this command has completed. After an interruption, the next run reuses the data already
+/// stored. Files that cannot be read are reported and keep their version from the previous backup; the exit code is
+/// then 3.
 #[derive(Debug, clap::Args)]
 pub struct Create {
-    /// Back up this snapshot of the directory, or the newest that is not younger [default: one is taken, which only its owner may do]
+    /// Back up this snapshot, or the newest one taken at or before this time [default: take a new snapshot, which only
+    /// the directory's owner may do]
     #[arg(long, value_name = "NAME|TIME")]
     at: Option<OsString>,
     #[command(flatten)]
     password: Password,
-    /// A directory of the cluster
+    /// Directory in the cluster
     directory: OsString,
-    /// Where backups are kept: not in the directory itself, nor in a mount of it
+    /// Backup repository; must not be inside the directory or a mount of it
     target: OsString,
 }
 
 impl Create {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the target says; [`Incomplete`] if something could not be read.
+    /// Cluster and repository errors; [`Incomplete`] if something could not be read.
     pub async fn run(self, context: &Context) -> Result<()> {
         let path = RemotePath::parse(&self.directory)?.trimmed().to_vec();
         let target = Target::parse(&self.target);
@@ -76,7 +80,7 @@ impl Create {
                 human(manifest.added)
             );
         }
-        // After all else: of a schedule's backup 'quarry status' tells the last line.
+        // Printed last: 'quarry status' shows the last line of a scheduled backup's output.
         for unread in &manifest.unread {
             eprintln!("quarry: backup: {}: {}", escaped(&unread.path), unread.why);
         }
@@ -88,7 +92,7 @@ impl Create {
     }
 }
 
-/// A backup for programs.
+/// The JSON form of a backup.
 pub fn json(id: &BackupId, manifest: &Manifest) -> Value {
     let below = manifest.below();
     let unread = manifest.unread.iter().map(|unread| {

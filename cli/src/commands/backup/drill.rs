@@ -1,4 +1,4 @@
-//! `quarry backup drill`.
+//! `quarry backup drill`: test-restores a backup and compares it with its snapshot.
 
 use super::place::{Password, Target};
 use crate::context::Context;
@@ -7,34 +7,34 @@ use crate::output::format::counted;
 use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, json_object};
 use anyhow::{Result, anyhow};
-use quarry_backup::drill::{Drilled, drill};
+use quarry_backup::drill::{DrillReport, drill};
 use quarry_client::{Client, ClientFile, Progress};
 use serde_json::json;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Restore the newest backup to see that it works
+/// Test a backup by restoring it
 ///
-/// It goes to a scratch directory, which is removed afterwards, and is compared with the snapshot that it is of: every byte, and all else
-/// that 'quarry backup restore' brings back, which is more if root does it. Where the snapshot can not be reached, hashes tell whether
-/// every byte is right.
+/// Restores the newest backup into a scratch directory, compares it with the snapshot it was made from, and removes the
+/// scratch directory. The comparison covers every byte and all attributes that 'quarry backup restore' restores (more
+/// when run as root). If the snapshot is unavailable, the data is checked against its hashes.
 #[derive(Debug, clap::Args)]
 pub struct Drill {
-    /// Where there is room for the scratch directory [default: $TMPDIR, else /tmp]
+    /// Where to create the scratch directory; needs space for the whole backup [default: $TMPDIR, or /tmp]
     #[arg(long, value_name = "DIR")]
     scratch: Option<PathBuf>,
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept, with :ID for another one than the newest of all directories
+    /// Backup repository; append :ID to select a backup [default: the newest backup of any directory]
     target: OsString,
 }
 
 impl Drill {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target says; [`Reported`] if something was not restored as it was.
+    /// Repository errors; [`Reported`] if the restored tree differs.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let scratch = self.scratch.clone().unwrap_or_else(std::env::temp_dir);
@@ -77,7 +77,7 @@ impl Drill {
         }
         if chosen.directories.len() > 1 {
             eprintln!(
-                "this is the newest of the backups of {}: {}:ID names another one, 'quarry backup list' shows them",
+                "this is the newest of the backups of {}: select another with {}:ID (see 'quarry backup list')",
                 chosen.directories.join(", "),
                 target.shown()
             );
@@ -95,21 +95,21 @@ async fn source(context: &Context) -> Option<Client> {
     match crate::context::connect(found, quarry_client::Options::default()).await {
         Ok(client) => Some(client),
         Err(error) => {
-            eprintln!("quarry: backup: the cluster can not be reached: {error}");
+            eprintln!("quarry: backup: cannot reach the cluster: {error}");
             None
         }
     }
 }
 
-fn text(drilled: &Drilled) -> String {
+fn text(drilled: &DrillReport) -> String {
     let files = counted(drilled.files, "file", "files");
     let with = match drilled.compared {
         true => "compared with its snapshot",
-        false => "compared with its hashes alone: its snapshot is not there",
+        false => "checked against its hashes only (its snapshot is unavailable)",
     };
     let wrong = match drilled.wrong.len() as u64 {
-        0 => "all is as it was".to_owned(),
-        wrong => format!("{} wrong", counted(wrong, "thing", "things")),
+        0 => "no differences".to_owned(),
+        wrong => counted(wrong, "problem", "problems"),
     };
     format!("{files} restored, {with}: {wrong}")
 }

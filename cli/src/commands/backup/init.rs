@@ -1,4 +1,4 @@
-//! `quarry backup init`.
+//! `quarry backup init`: creates a backup repository.
 
 use super::place::{Password, Target};
 use crate::context::Context;
@@ -13,38 +13,42 @@ use std::io::{ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-/// Make a place for backups
+/// Create a backup repository
 #[derive(Debug, clap::Args)]
 pub struct Init {
-    /// Encrypt everything with a password; who loses it has no backups
+    /// Encrypt the repository with a password; without the password, the backups cannot be restored
     #[arg(long)]
     encrypt: bool,
-    /// Encrypt everything with a new key, which is written to this new file; later commands take it with --password-file. Keep a
-    /// copy somewhere else: who loses it has no backups
+    /// Encrypt the repository with a new random key, written to this new file. Pass the file to later commands with
+    /// --password-file. Keep a copy elsewhere: without the key, the backups cannot be restored
     #[arg(long, value_name = "FILE", conflicts_with_all = ["encrypt", "password_file"])]
     new_key: Option<PathBuf>,
     #[command(flatten)]
     password: Password,
-    /// Where: a new or empty directory, or a folder of an object store or of another cluster
+    /// Location of the repository: a new or empty local directory, a path in an object store, or a directory in another
+    /// cluster
     target: OsString,
 }
 
 impl Init {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// There is one already; what the target says.
+    /// A repository already exists, or the store fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         target.whole().map_err(|_| {
-            let text = format!("{}: a target can not end like a backup", target.shown());
+            let text = format!(
+                "invalid target '{}': its name cannot end in a colon and a backup id",
+                target.shown()
+            );
             UsageError::new(text)
         })?;
         let password = match &self.new_key {
             Some(file) => Some(new_key(file)?),
             None if self.encrypt => Some(self.password.get(&target, true)?),
             None if self.password.given(&target)?.is_some() => {
-                let text = "a password is given, and encrypts nothing without --encrypt";
+                let text = "a password was given without --encrypt: add --encrypt to encrypt the repository";
                 return Err(UsageError::new(text).into());
             }
             None => None,
@@ -57,7 +61,7 @@ impl Init {
         let id = match &self.new_key {
             Some(file) => id.with_context(|| {
                 let file = file.display();
-                format!("{file} has a new key, which is of no use unless the target was made all the same")
+                format!("a new key was written to {file}; it is needed only if the repository was created despite this error")
             })?,
             None => id?,
         };
@@ -81,13 +85,13 @@ fn new_key(path: &Path) -> Result<Vec<u8>> {
     match written {
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             let text = format!(
-                "{}: is there already: if it has a key, --encrypt --password-file takes that",
+                "{}: already exists: to use the key in it, pass --encrypt --password-file",
                 path.display()
             );
             Err(UsageError::new(text).into())
         }
         written => {
-            written.with_context(|| format!("{}: no key was written", path.display()))?;
+            written.with_context(|| format!("cannot write the key to {}", path.display()))?;
             Ok(key.into_bytes())
         }
     }

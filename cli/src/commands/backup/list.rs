@@ -1,4 +1,4 @@
-//! `quarry backup list` and `show`.
+//! `quarry backup list` and `quarry backup show`: list backups and their contents.
 
 use super::create::json;
 use super::place::{Password, Target};
@@ -11,7 +11,7 @@ use crate::parse::path::{RemotePath, escaped, join};
 use anyhow::Result;
 use quarry_backup::format::entry::{Entry, Node};
 use quarry_backup::repository::blobs::Blobs;
-use quarry_backup::repository::{Listed, Repository};
+use quarry_backup::repository::{ListedBackup, Repository};
 use quarry_backup::restore::find;
 use quarry_common::acl;
 use quarry_common::wire::meta::Attr;
@@ -19,20 +19,20 @@ use serde_json::json;
 use std::ffi::OsString;
 use std::sync::Arc;
 
-/// List all backups
+/// List the backups in a repository
 #[derive(Debug, clap::Args)]
 pub struct List {
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept
+    /// Backup repository
     target: OsString,
 }
 
 impl List {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target says; [`Reported`] if a backup is damaged.
+    /// Repository errors; [`Reported`] if a backup is damaged.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let list = async |repository: Arc<_>| Ok(Repository::backups(&repository).await?);
@@ -55,8 +55,8 @@ impl List {
     }
 }
 
-fn text(backups: &[Listed]) -> String {
-    let head = ["id", "begun", "directory", "files", "size", "new"];
+fn text(backups: &[ListedBackup]) -> String {
+    let head = ["id", "started", "directory", "files", "size", "new"];
     let mut table = Table::new(&head, &[3, 4, 5]);
     for backup in backups {
         table.row(match &backup.manifest {
@@ -82,28 +82,28 @@ fn text(backups: &[Listed]) -> String {
     table.text()
 }
 
-/// What `ls --json` tells of a file, and a backup does not know.
+/// Keys of `ls --json` that a backup does not record.
 const UNKNOWN: [&str; 6] = ["stored", "links", "ctime", "atime", "btime", "data_version"];
 
-/// Show what a backup is of, or what is in it
+/// Show the details or contents of a backup
 ///
-/// With PATH it lists that directory of the backup, or the one file, as 'quarry ls -l' does: 'quarry backup restore' takes the same paths.
-/// The size of a directory is that of all files in it and below.
+/// With PATH, lists that directory or file of the backup like 'quarry ls -l'. 'quarry backup restore' accepts the same
+/// paths. The size of a directory is the total size of all files below it.
 #[derive(Debug, clap::Args)]
 pub struct Show {
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept, with :ID for another one than the newest
+    /// Backup repository; append :ID to select a backup [default: the newest]
     target: OsString,
-    /// A directory or a file in the backup: / is the directory that was backed up [default: only totals are shown]
+    /// Directory or file in the backup, where / is the directory that was backed up [default: show totals only]
     path: Option<OsString>,
 }
 
 impl Show {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target says.
+    /// Repository errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         if let Some(path) = &self.path {
@@ -117,7 +117,8 @@ impl Show {
         }
         let below = manifest.below();
         let mut text = format!(
-            "{id}\n  directory  {} of cluster {}\n  snapshot   {}\n  begun      {}\n  ended      {}\n  contents   {}, {}, {}\n  new        {}\n",
+            "{id}\n  directory  {} of cluster {}\n  snapshot   {}\n  started    {}\n  ended      {}\n  contents   {}, \
+             {}, {}\n  new        {}\n",
             escaped(&manifest.path),
             manifest.cluster,
             escaped(&manifest.snapshot.name),

@@ -1,4 +1,4 @@
-//! `quarry backup`.
+//! `quarry backup`: commands that manage backups outside the cluster.
 
 mod create;
 mod drill;
@@ -16,14 +16,17 @@ use clap::Subcommand;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::Errno;
 
-/// Backups outside the cluster
+/// Manage backups outside the cluster
 ///
-/// TARGET is where they are kept: a local directory, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER (credentials come from
-/// the variables that the tools of these services know, AWS_ACCESS_KEY_ID and so on), or quarry://CLUSTER/DIR, a directory of the cluster
-/// whose client file is quarry/CLUSTER.toml in the XDG config directory. TARGET:ID is one backup there; the beginning of its id is enough.
+/// TARGET is a backup repository: a local directory, s3://BUCKET/FOLDER, gs://BUCKET/FOLDER, az://CONTAINER/FOLDER, or
+/// quarry://CLUSTER/DIR. Object store credentials come from each service's usual environment variables, such as
+/// AWS_ACCESS_KEY_ID. quarry://CLUSTER/DIR is a directory in the cluster whose client file is quarry/CLUSTER.toml in
+/// the XDG config directory.
+///
+/// TARGET:ID selects one backup. A unique prefix of the id is enough.
 #[derive(Debug, clap::Args)]
 pub struct Backup {
-    /// End when nobody reads standard error any more, which is a pipe: so schedules leave nothing behind when their metaserver is killed
+    /// Exit when the pipe on standard error has no reader, so that a scheduled backup does not outlive its metaserver
     #[arg(long, hide = true)]
     while_heard: bool,
     #[command(subcommand)]
@@ -44,10 +47,10 @@ enum Action {
 }
 
 impl Backup {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target or the cluster says.
+    /// Repository and cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         if self.while_heard {
             std::thread::spawn(end_when_unheard);
@@ -66,10 +69,10 @@ impl Backup {
     }
 }
 
-/// Ends this process when the pipe that standard error is has no reader any more. What it has not finished is as after any interruption.
+/// Exits the process when the pipe on standard error loses its reader. The effect is that of any other interruption.
 fn end_when_unheard() {
     let stderr = std::io::stderr();
-    // That a pipe has no reader is told in any case.
+    // poll(2) reports a closed pipe even when no events are requested.
     let mut pipe = [PollFd::new(&stderr, PollFlags::empty())];
     loop {
         match poll(&mut pipe, None) {

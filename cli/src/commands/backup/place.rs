@@ -1,13 +1,13 @@
-//! Where backups are, as people type it, and the password that opens them.
+//! Parses backup targets, opens their repositories, and finds their passwords.
 
 use super::prompt::ask;
 use crate::context::{Context, connect, interruptible};
 use crate::error::UsageError;
 use crate::parse::path::escaped;
 use anyhow::{Context as _, Result, anyhow};
-use quarry_backup::format::ids::{BackupId, is_beginning};
+use quarry_backup::format::ids::{BackupId, is_id_prefix};
 use quarry_backup::format::manifest::Manifest;
-use quarry_backup::repository::{Listed, Repository};
+use quarry_backup::repository::{ListedBackup, Repository};
 #[cfg(feature = "cloud")]
 use quarry_backup::store::cloud::Cloud;
 use quarry_backup::store::{Store, cluster::Cluster, directory::Directory};
@@ -35,8 +35,8 @@ const PASSWORDS_VARIABLE: &str = "QUARRY_BACKUP_PASSWORDS";
 /// The password of a target.
 #[derive(Debug, clap::Args)]
 pub struct Password {
-    /// File whose first line is the password or key of an encrypted target [default: what the TOML file $QUARRY_BACKUP_PASSWORDS has for
-    /// the target ("TARGET" = "PASSWORD"), or $QUARRY_BACKUP_PASSWORD, else it is asked for]
+    /// File whose first line is the password or key of an encrypted repository [default: the entry "TARGET" =
+    /// "PASSWORD" in the TOML file $QUARRY_BACKUP_PASSWORDS, then $QUARRY_BACKUP_PASSWORD, then a prompt]
     #[arg(long, value_name = "FILE")]
     password_file: Option<PathBuf>,
 }
@@ -60,10 +60,10 @@ impl Password {
     /// The password that is given for a target, so that nobody has to be asked.
     ///
     /// # Errors
-    /// A file can not be read.
+    /// A file cannot be read.
     pub fn given(&self, target: &Target) -> quarry_common::Result<Option<Vec<u8>>> {
         let unread = |path: &Path, error: &dyn std::fmt::Display| {
-            refuse(format!("{}: can not be read: {error}", path.display()))
+            refuse(format!("cannot read {}: {error}", path.display()))
         };
         if let Some(path) = &self.password_file {
             let text = std::fs::read(path).map_err(|error| unread(path, &error))?;
@@ -76,7 +76,7 @@ impl Password {
                 // What is wrong may be a password: it is not shown.
                 let before = error.span().map_or("", |span| &text[..span.start]);
                 let line = before.matches('\n').count() + 1;
-                let wanted = format!("line {line} is not \"TARGET\" = \"PASSWORD\"");
+                let wanted = format!("line {line} is not of the form \"TARGET\" = \"PASSWORD\"");
                 unread(&path, &wanted)
             })?;
             let wanted = absolute(Path::new(&target.place));
@@ -92,27 +92,28 @@ impl Password {
     /// The password of a target; `new` asks for it twice.
     ///
     /// # Errors
-    /// A file can not be read, or nobody is there to be asked.
+    /// A file cannot be read, or nobody is there to be asked.
     pub fn get(&self, target: &Target, new: bool) -> quarry_common::Result<Vec<u8>> {
         let password = match self.given(target)? {
             Some(password) => password,
             None if std::io::stdin().is_terminal() => {
-                let password = ask("Password of the backups: ")?;
-                if new && ask("Once more: ")? != password {
+                let password = ask("Repository password: ")?;
+                if new && ask("Repeat the password: ")? != password {
                     return Err(refuse(
-                        "these were two different passwords: nothing was made".into(),
+                        "the passwords do not match: no repository was created".into(),
                     ));
                 }
                 password
             }
             None => {
                 return Err(refuse(format!(
-                    "a password is needed: give it in {PASSWORD_VARIABLE}, in the file {PASSWORDS_VARIABLE} or with --password-file"
+                    "a password is needed: set {PASSWORD_VARIABLE}, add it to the file named by {PASSWORDS_VARIABLE}, \
+                     or use --password-file"
                 )));
             }
         };
         match password.is_empty() {
-            true => Err(refuse("an empty password protects nothing".into())),
+            true => Err(refuse("the password cannot be empty".into())),
             false => Ok(password),
         }
     }
@@ -132,7 +133,7 @@ impl Target {
         let colon = bytes.iter().rposition(|byte| *byte == b':');
         let named = colon.and_then(|colon| {
             let id = std::str::from_utf8(&bytes[colon + 1..]).ok()?;
-            is_beginning(id).then(|| (OsStr::from_bytes(&bytes[..colon]), id.to_owned()))
+            is_id_prefix(id).then(|| (OsStr::from_bytes(&bytes[..colon]), id.to_owned()))
         });
         match named {
             Some((place, id)) => Target {
@@ -158,7 +159,7 @@ impl Target {
     pub fn backup(&self) -> Result<&str> {
         self.backup.as_deref().ok_or_else(|| {
             let text = format!(
-                "{0}: which backup? {0}:ID names one, 'quarry backup list' shows them",
+                "{0}: no backup selected: use {0}:ID (see 'quarry backup list')",
                 self.shown()
             );
             UsageError::new(text).into()
@@ -173,7 +174,7 @@ impl Target {
         match &self.backup {
             None => Ok(self),
             Some(id) => Err(UsageError::new(format!(
-                "{}: names the backup {id}, and this is done to all of them",
+                "{}: this command works on the whole repository: remove ':{id}'",
                 self.shown()
             ))
             .into()),
@@ -188,7 +189,7 @@ impl Target {
     async fn store(&self, context: &Context) -> Result<(Arc<dyn Store>, Option<Client>)> {
         let bytes = self.place.as_bytes();
         if bytes.is_empty() {
-            return Err(UsageError::new("an empty name is no target for backups").into());
+            return Err(UsageError::new("the backup target cannot be empty").into());
         }
         if self.is_cloud() {
             return cloud(&self.shown()).map(|store| (store, None));
@@ -233,11 +234,13 @@ impl Target {
         self.with_store(context, async |store| {
             let opened = Repository::open(store, || password.get(self, false)).await;
             let opened = opened.with_context(|| self.shown())?;
-            // Else whoever can write there could have everything sent to him in the clear.
-            if !opened.keys.are_there() && password.given(self)?.is_some() {
+            // Otherwise an attacker who can write to the store could replace the configuration and receive backups in
+            // plaintext.
+            if !opened.keys.is_encrypted() && password.given(self)?.is_some() {
                 return Err(anyhow!(
-                    "{}: is not encrypted, though a password is given: if it never was, leave out {PASSWORD_VARIABLE}, \
-                     --password-file and its line in {PASSWORDS_VARIABLE}; else somebody has replaced its repository.toml",
+                    "{}: the repository is not encrypted, but a password was given: if it never was encrypted, remove \
+                     {PASSWORD_VARIABLE}, --password-file and its entry in {PASSWORDS_VARIABLE}; otherwise its \
+                     repository.toml has been replaced",
                     self.shown()
                 ));
             }
@@ -249,12 +252,12 @@ impl Target {
     /// The backup that is named, else the newest: of the latest snapshot of the one directory of which there are backups.
     ///
     /// # Errors
-    /// There is none, or it can not be read; a [`UsageError`] if none is named and there are backups of several directories.
+    /// There is none, or it cannot be read; a [`UsageError`] if none is named and there are backups of several directories.
     pub async fn find(&self, repository: &Arc<Repository>) -> Result<(BackupId, Manifest)> {
         let chosen = self.find_any(repository).await?;
         if chosen.directories.len() > 1 {
             let text = format!(
-                "{}: has backups of several directories ({}): name one with :ID, 'quarry backup list' shows them",
+                "{}: has backups of several directories ({}): select one with :ID (see 'quarry backup list')",
                 self.shown(),
                 chosen.directories.join(", ")
             );
@@ -266,7 +269,7 @@ impl Target {
     /// The backup that is named, else the newest, whatever directory it is of.
     ///
     /// # Errors
-    /// There is none, or it can not be read.
+    /// There is none, or it cannot be read.
     pub async fn find_any(&self, repository: &Arc<Repository>) -> Result<Chosen> {
         if let Some(text) = &self.backup {
             let id = BackupId::find(text, repository.ids().await?.iter())?;
@@ -308,7 +311,7 @@ impl Target {
         };
         if is_inside {
             let text = format!(
-                "{}: is in {} itself, so that each backup would have all those before it: choose a place outside",
+                "{}: is inside {}, so each backup would contain all earlier ones: choose a target outside it",
                 self.shown(),
                 escaped(dir)
             );
@@ -353,12 +356,12 @@ pub struct Chosen {
 }
 
 /// The backup of the latest snapshot.
-fn newest(all: Vec<Listed>) -> Result<Chosen> {
+fn newest(all: Vec<ListedBackup>) -> Result<Chosen> {
     let (mut newest, mut dirs): (Option<(BackupId, Manifest)>, BTreeMap<_, _>) = Default::default();
-    for Listed { id, manifest } in all {
+    for ListedBackup { id, manifest } in all {
         // Which one it is nobody knows: it may be the newest.
-        let manifest =
-            manifest.with_context(|| format!("backup {id}: name another one with :ID"))?;
+        let manifest = manifest
+            .with_context(|| format!("cannot read backup {id} (select another with :ID)"))?;
         dirs.insert(
             (manifest.cluster, manifest.root.inode),
             escaped(&manifest.path),
@@ -371,8 +374,8 @@ fn newest(all: Vec<Listed>) -> Result<Chosen> {
             newest = Some((id, manifest));
         }
     }
-    let (id, manifest) = newest
-        .ok_or_else(|| anyhow!("there are no backups yet: 'quarry backup create' makes one"))?;
+    let (id, manifest) =
+        newest.ok_or_else(|| anyhow!("no backups yet: create one with 'quarry backup create'"))?;
     Ok(Chosen {
         id,
         manifest,
@@ -388,7 +391,7 @@ fn cloud(url: &str) -> Result<Arc<dyn Store>> {
 #[cfg(not(feature = "cloud"))]
 fn cloud(url: &str) -> Result<Arc<dyn Store>> {
     Err(UsageError::new(format!(
-        "{url}: this quarry was built without object stores"
+        "{url}: this quarry was built without object store support"
     ))
     .into())
 }
@@ -399,8 +402,8 @@ fn check_is_path(typed: &OsStr) -> Result<()> {
     let scheme = bytes.iter().position(|byte| !byte.is_ascii_alphanumeric());
     if scheme.is_some_and(|at| at > 0 && bytes[at..].starts_with(b":/")) {
         let text = format!(
-            "{0}: is no place that quarry knows: a local directory, s3://, gs://, az:// or quarry://CLUSTER/DIR would be (./{0} for a \
-             directory of that name)",
+            "unsupported location '{0}': expected a local directory, s3://, gs://, az:// or quarry://CLUSTER/DIR (use \
+             ./{0} for a local directory of that name)",
             escaped(bytes)
         );
         return Err(UsageError::new(text).into());
@@ -411,7 +414,7 @@ fn check_is_path(typed: &OsStr) -> Result<()> {
 /// The cluster and the path that `quarry://CLUSTER/PATH` names; `None` for anything else.
 ///
 /// # Errors
-/// There is no such client file, or the cluster can not be reached.
+/// There is no such client file, or the cluster cannot be reached.
 pub async fn other_cluster(context: &Context, typed: &OsStr) -> Result<Option<(Client, Vec<u8>)>> {
     let Some((file, path)) = cluster_of(context, typed)? else {
         return Ok(None);
@@ -430,7 +433,7 @@ fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>
     };
     let slash = rest.iter().position(|byte| *byte == b'/').ok_or_else(|| {
         let shown = escaped(typed.as_bytes());
-        UsageError::new(format!("{shown}: names no directory: {shown}/DIR would"))
+        UsageError::new(format!("{shown}: missing directory: expected {shown}/DIR"))
     })?;
     let (name, path) = rest.split_at(slash);
     let found = match name {

@@ -1,4 +1,4 @@
-//! Asking a person for a password.
+//! Prompts for a password on the terminal, with echo turned off.
 
 use crate::error::Interrupted;
 use quarry_common::{Code, Error, Result};
@@ -38,7 +38,7 @@ pub fn ask(prompt: &str) -> Result<Vec<u8>> {
 }
 
 fn eprint_now(text: &str) {
-    // Who can not be asked is not heard either.
+    // Who cannot be asked is not heard either.
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 

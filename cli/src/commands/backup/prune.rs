@@ -1,4 +1,4 @@
-//! `quarry backup forget` and `prune`.
+//! `quarry backup forget` and `quarry backup prune`: drop backups and reclaim their space.
 
 use super::place::{Password, Target};
 use crate::context::Context;
@@ -7,7 +7,7 @@ use crate::parse::path::RemotePath;
 use anyhow::Result;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;
-use quarry_backup::repository::collect::{Directory, Keep, prune};
+use quarry_backup::repository::gc::{Directory, PrunePolicy, prune};
 use quarry_client::ClientFile;
 use quarry_common::retention::Retention;
 use serde_json::json;
@@ -16,25 +16,25 @@ use std::sync::Arc;
 
 /// Forget a backup
 ///
-/// It is listed no more. 'quarry backup prune' gives the room back that only it needs.
+/// The backup is no longer listed. Run 'quarry backup prune' to reclaim the space that only this backup uses.
 #[derive(Debug, clap::Args)]
 pub struct Forget {
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept, with the :ID of the backup
+    /// The backup, as TARGET:ID
     target: OsString,
 }
 
 impl Forget {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// There is no such backup; what the target says.
+    /// The backup does not exist, or the repository fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let backup = target.backup()?;
         let forget = async |repository: Arc<Repository>| {
-            // Also one that can not be read.
+            // Also one that cannot be read.
             let id = BackupId::find(backup, repository.ids().await?.iter())?;
             repository.forget(vec![id.clone()]).await?;
             Ok(id)
@@ -47,32 +47,34 @@ impl Forget {
     }
 }
 
-/// Remove what no backup needs
+/// Delete data that no backup needs
 ///
-/// What is found to be needed no more is removed by the first prune a day later. Backups may be made and restored meanwhile.
+/// A prune marks unneeded data, and the first prune at least a day later deletes it. Backups and restores can run at
+/// the same time.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
-    /// Forget backups of which more than enough are there: 24h,7d,4w,12m,3y keeps the newest of each of the last 24 hours, 7 days, 4
-    /// weeks, 12 months and 3 years that have one, for each directory
+    /// Forget the backups that this retention rule does not keep. For each directory, 24h,7d,4w,12m,3y keeps the newest
+    /// backup in each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years that have one
     #[arg(long, value_name = "PERIODS")]
     keep: Option<Retention>,
-    /// Forget only backups of this directory of the cluster, whose client file is needed: of the one that was last backed up from there
+    /// Forget only backups of the directory that was last backed up from this path (needs the cluster's client file)
     #[arg(long, value_name = "DIR", requires = "keep")]
     directory: Option<OsString>,
-    /// Remove it at once, for a target that is full; a restore of a backup that was just forgotten may then fail
+    /// Delete unneeded data immediately, for example when the target is full; a running restore of a just-forgotten
+    /// backup may fail
     #[arg(long)]
     now: bool,
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept
+    /// Backup repository
     target: OsString,
 }
 
 impl Prune {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target says.
+    /// Repository errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let only = match &self.directory {
@@ -82,7 +84,7 @@ impl Prune {
             }),
             None => None,
         };
-        let keep = self.keep.map(|retention| Keep { retention, only });
+        let keep = self.keep.map(|retention| PrunePolicy { retention, only });
         let work = async |repository| Ok(prune(&repository, keep.as_ref(), self.now).await?);
         let collected = target.whole()?.open(context, &self.password, work).await?;
         if context.json {

@@ -1,4 +1,4 @@
-//! `quarry backup restore`.
+//! `quarry backup restore`: restores a backup to the local disk or into a cluster.
 
 use super::place::{Password, Target, other_cluster};
 use crate::context::Context;
@@ -16,37 +16,42 @@ use quarry_client::Progress;
 use std::ffi::{OsStr, OsString};
 use std::sync::Arc;
 
-/// Bring back what a backup has
+/// Restore files from a backup
 ///
-/// Modes, times, links, extended attributes, pipes and devices come along; owners and access control lists if root does it, or in a
-/// cluster an admin. Nothing that is there is replaced, and DEST keeps its mode and owner if it has other things. A name, a length or an
-/// attribute that DEST does not take is named, and all else comes back. After an interruption run it again: what is there already, by its
-/// length and time, is taken as good. The cluster that the backup is of is not needed.
+/// Restores modes, times, links, extended attributes, pipes and devices. Owners and access control lists are restored
+/// when run as root or, into a cluster, as an admin. The source cluster is not needed.
+///
+/// Existing files are never overwritten, and DEST keeps its mode and owner if it contains other entries. If DEST
+/// rejects a name, a file size or an attribute, the error is reported and the restore continues.
+///
+/// To resume after an interruption, run the command again. Files that already have the right size and modification time
+/// are assumed to be complete.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "quarry backup restore [OPTIONS] <TARGET> [PATH] <DEST>")]
 pub struct Restore {
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept, with :ID for another one than the newest
+    /// Backup repository; append :ID to select a backup [default: the newest]
     target: OsString,
-    /// What is brought back, as 'quarry backup show TARGET /' lists it [default: all of it], and what it becomes: DEST is then
-    /// what PATH was. A local path, or quarry://CLUSTER/PATH (quarry:///PATH is in the cluster of --cluster)
+    /// PATH is the file or directory to restore, as listed by 'quarry backup show TARGET /' [default: the whole
+    /// backup]. DEST is the path it is restored as: a local path or quarry://CLUSTER/PATH (quarry:///PATH uses the
+    /// cluster of --cluster)
     // Not two arguments: clap would take a PATH with a flag after it for DEST.
     #[arg(required = true, num_args = 1..=2, value_name = "[PATH] DEST")]
     words: Vec<OsString>,
 }
 
 impl Restore {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target or the destination says; [`Reported`] if something could not be brought back.
+    /// Repository and destination errors; [`Reported`] if something could not be restored.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let (path, destination) = match &self.words[..] {
             [destination] => (b"/".to_vec(), destination),
             [path, destination] => (RemotePath::parse(path)?.trimmed().to_vec(), destination),
-            _ => return Err(UsageError::new("say where it is to go").into()),
+            _ => return Err(UsageError::new("missing destination: expected [PATH] DEST").into()),
         };
         local(destination)?;
         let progress = Arc::new(Progress::default());

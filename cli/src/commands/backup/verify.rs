@@ -1,4 +1,4 @@
-//! `quarry backup verify`.
+//! `quarry backup verify`: checks a repository for damage.
 
 use super::place::{Password, Target};
 use crate::context::Context;
@@ -7,15 +7,16 @@ use crate::output::format::{counted, human};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
-use quarry_backup::verify::{Verified, verify};
+use quarry_backup::verify::{VerifyReport, verify};
 use quarry_client::Progress;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::sync::Arc;
 
-/// Look whether all backups can be restored
+/// Check that all backups can be restored
 ///
-/// Everything that they need must be there, in its length. What is damaged is named, with what it costs: the files of which backups.
+/// Checks that every object the backups need exists and has the right size. Lists damaged objects and the files that
+/// each backup has lost.
 #[derive(Debug, clap::Args)]
 pub struct Verify {
     /// Read and check every byte
@@ -23,15 +24,15 @@ pub struct Verify {
     deep: bool,
     #[command(flatten)]
     password: Password,
-    /// Where backups are kept
+    /// Backup repository
     target: OsString,
 }
 
 impl Verify {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the target says; [`Reported`] if anything is damaged.
+    /// Repository errors; [`Reported`] if anything is damaged.
     pub async fn run(self, context: &Context) -> Result<()> {
         let target = Target::parse(&self.target);
         let progress = Arc::new(Progress::default());
@@ -51,7 +52,7 @@ impl Verify {
     }
 }
 
-fn text(verified: &Verified) -> String {
+fn text(verified: &VerifyReport) -> String {
     let mut text = String::new();
     for (name, why) in &verified.damaged {
         text.push_str(&format!("damaged: {name}: {why}\n"));
@@ -59,7 +60,7 @@ fn text(verified: &Verified) -> String {
     for (id, lost) in &verified.lost {
         let files = counted(lost.files, "file", "files");
         let folders = counted(lost.folders, "directory", "directories");
-        text.push_str(&format!("backup {id} lacks {files} and {folders}:\n"));
+        text.push_str(&format!("backup {id} has lost {files} and {folders}:\n"));
         for path in &lost.paths {
             text.push_str(&format!("  /{}\n", escaped(path)));
         }
@@ -70,8 +71,8 @@ fn text(verified: &Verified) -> String {
     }
     let (backups, packs) = (verified.backups as u64, verified.packs as u64);
     let end = match verified.is_clean() {
-        true => "all is well",
-        false => "the rest is well",
+        true => "no damage found",
+        false => "no other damage found",
     };
     text.push_str(&format!(
         "{} in {} ({}): {end}\n",
@@ -82,7 +83,7 @@ fn text(verified: &Verified) -> String {
     text
 }
 
-fn json(verified: &Verified) -> Value {
+fn json(verified: &VerifyReport) -> Value {
     let lost = verified.lost.iter().map(|(id, lost)| {
         let paths = lost.paths.iter().map(|path| {
             let path = [b"/", &path[..]].concat();

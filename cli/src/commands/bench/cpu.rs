@@ -1,4 +1,4 @@
-//! CPU time of this process and of the cluster's servers on this machine.
+//! Measures the CPU time of this process and of the cluster's servers on this machine.
 
 use quarry_common::wire::meta::Status;
 use std::collections::{BTreeMap, BTreeSet};

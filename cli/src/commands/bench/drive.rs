@@ -1,4 +1,4 @@
-//! Many callers at a time, and how long each operation took.
+//! Runs a benchmark operation from many concurrent callers and records its latencies.
 
 use super::Bed;
 use super::report::{Figure, Work};
@@ -19,7 +19,7 @@ impl Latencies {
     pub fn new() -> Latencies {
         // Fixed bounds, about 200 KiB: what takes longer than an hour is shown as an hour.
         let bounds = Histogram::new_with_bounds(1, HOUR_MICROS, 3);
-        Latencies(bounds.expect("a histogram of three digits"))
+        Latencies(bounds.expect("the histogram bounds are valid"))
     }
 
     /// Adds one.
@@ -32,12 +32,12 @@ impl Latencies {
         self.0.add(&other.0).expect("both have the same bounds");
     }
 
-    /// Half were no slower, in microseconds.
+    /// Median latency in microseconds.
     pub fn p50(&self) -> u64 {
         self.0.value_at_quantile(0.5)
     }
 
-    /// All but one in a hundred were no slower, in microseconds.
+    /// 99th percentile latency in microseconds.
     pub fn p99(&self) -> u64 {
         self.0.value_at_quantile(0.99)
     }

@@ -1,5 +1,5 @@
-//! What this machine could do at best: no cluster can be faster than its disk, its memory, its syncs,
-//! its ciphers, its wake-ups.
+//! Measures the hardware limits of this machine, which bound the cluster's performance: disk and memory bandwidth, sync
+//! rate, encryption speed and loopback round trips.
 
 use super::report::Limit;
 use anyhow::{Context as _, Result, bail};
@@ -29,7 +29,7 @@ const SYNCS_FOR: Duration = Duration::from_secs(1);
 /// How long encryption, and round trips, are measured.
 const SHORT: Duration = Duration::from_millis(300);
 
-/// What this machine could do at best.
+/// The measured hardware limits of this machine.
 #[derive(Clone, Debug)]
 pub struct Limits {
     /// Sequential write with fdatasync at the end, bytes a second.
@@ -67,7 +67,7 @@ impl Scratch {
         };
         let cached = open(0).with_context(|| {
             format!(
-                "{}: can not be made: name another place with --scratch",
+                "cannot create {} (choose another directory with --scratch)",
                 path.display()
             )
         })?;
@@ -92,15 +92,16 @@ impl Limits {
     /// Measures in a directory, with a file of `len` bytes. Blocks for seconds.
     ///
     /// # Errors
-    /// The directory can not be written, or has too little space.
+    /// The directory cannot be written, or has too little space.
     pub fn measure(dir: &Path, len: u64) -> Result<Limits> {
         let shown = dir.display();
-        let space =
-            rustix::fs::statvfs(dir).with_context(|| format!("{shown}: can not be measured"))?;
+        let space = rustix::fs::statvfs(dir)
+            .with_context(|| format!("cannot get the free space of {shown}"))?;
         let free = space.f_bavail.saturating_mul(space.f_frsize);
         if free < len.saturating_add(1 << 30) {
             bail!(
-                "{shown}: has {free} bytes free, a measurement with {len} bytes needs 1 GiB more than those: name another place with --scratch, or a smaller --size"
+                "{shown}: only {free} bytes free, but the measurement needs {len} bytes plus 1 GiB: choose another \
+                 directory with --scratch, or a smaller --size"
             );
         }
         let mut scratch = Scratch::make(dir)?;
@@ -256,7 +257,8 @@ fn encryption() -> Result<f64> {
 /// Nothing is lost on loopback as long as one datagram is on its way; a second without one is an error.
 fn round_trips() -> Result<f64> {
     let socket = || -> Result<UdpSocket> {
-        let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).context("a socket on loopback")?;
+        let socket =
+            UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).context("cannot bind a loopback socket")?;
         socket.set_read_timeout(Some(Duration::from_secs(1)))?;
         Ok(socket)
     };
@@ -280,7 +282,7 @@ fn round_trips() -> Result<f64> {
     while started.elapsed() < SHORT {
         here.send(&datagram)?;
         here.recv(&mut datagram)
-            .context("datagrams over loopback")?;
+            .context("cannot receive a datagram over loopback")?;
         count += 1;
     }
     let rate = rate(count, started);

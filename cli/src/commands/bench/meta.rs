@@ -1,4 +1,4 @@
-//! Operations without data: `bench meta`.
+//! `quarry bench meta`: measures metadata operations on empty files.
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, Callers, Clients};
@@ -9,17 +9,16 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Op, RenameMode};
 use std::sync::Arc;
 
-/// How many, by how many at a time.
+/// Options of `bench meta`.
 #[derive(Debug, clap::Args)]
 pub struct Meta {
-    /// Clients, each with a connection and a session of its own; several numbers are measured one after
-    /// the other
+    /// Number of clients, each with its own connection and session; a comma-separated list runs one round per number
     #[arg(long, value_delimiter = ',', default_value = "1,32,128", value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: Vec<u32>,
-    /// Operations that each client has under way at a time, over its one connection
+    /// Concurrent operations per client, over its single connection
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     callers: u32,
-    /// Files, for each number of clients; one client with one operation at a time gets a tenth
+    /// Files per round; a round with one client and one caller uses a tenth of this
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     count: u64,
 }
@@ -32,10 +31,10 @@ struct Round {
 }
 
 impl Meta {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// Cluster and local disk errors.
     pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(64 << 20).await?;
         let mut figures = Vec::new();

@@ -1,4 +1,4 @@
-//! `quarry bench`.
+//! `quarry bench`: measures the cluster and compares the results with this machine's hardware limits.
 
 mod cpu;
 mod drive;
@@ -22,25 +22,27 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Measure the cluster, and next to it what this machine could do at best
+/// Benchmark the cluster and compare it with this machine's hardware limits
 ///
-/// Works in a directory of its own, /bench-..., which is removed at the end. CPU seconds are those of
-/// this process and of all servers that run on this machine.
+/// The benchmark runs in its own directory, /bench-..., and removes it at the end. CPU time covers this process and all
+/// servers that run on this machine.
 #[derive(Debug, clap::Args)]
 pub struct Bench {
     #[command(subcommand)]
     what: What,
-    /// Where the local disk is measured [default: beside a disk of the cluster that is on this machine]
+    /// Directory for measuring the local disk [default: next to one of the cluster's disks on this machine]
     #[arg(long, global = true, value_name = "DIR")]
     scratch: Option<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 enum What {
-    /// Write large files, every copy synced
+    /// Write large files, syncing every replica
     Write(stream::Stream),
-    /// Read large files over QUIC, the first time and once more when they are in the servers' page cache,
-    /// and past the network where a dataserver is on this machine
+    /// Read large files
+    ///
+    /// Reads over QUIC twice: a first time, then from the servers' page cache. If a dataserver runs on this machine,
+    /// also measures same-host reads, which bypass the network.
     Read(stream::Stream),
     /// Write and read small files
     Small(small::Small),
@@ -48,7 +50,7 @@ enum What {
     Meta(meta::Meta),
 }
 
-/// What a measurement needs.
+/// The environment that a benchmark runs in.
 pub struct Bed<'a> {
     /// The cluster.
     pub client: &'a Client,
@@ -63,10 +65,10 @@ pub struct Bed<'a> {
 }
 
 impl Bench {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// Cluster and local disk errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let client = context.connect().await?;
         let dir = format!("/bench-{:08x}", rand::random::<u32>()).into_bytes();
@@ -81,7 +83,12 @@ impl Bench {
         .await;
         let closed = client.close().await;
         let report = measured?;
-        removed.with_context(|| format!("{} is left", crate::parse::path::escaped(&dir)))?;
+        removed.with_context(|| {
+            format!(
+                "cannot remove the benchmark directory {}",
+                crate::parse::path::escaped(&dir)
+            )
+        })?;
         closed?;
         match context.json {
             true => context.print_json(&report.json()),
@@ -92,7 +99,7 @@ impl Bench {
     async fn measure(&self, client: &Client, dir: Vec<u8>) -> Result<Report> {
         let status = client.status().await?;
         let Some((_, pool, _)) = status.pools.first() else {
-            bail!("the cluster has no pool: 'quarry status' says what is wrong");
+            bail!("the cluster has no pool: check 'quarry status'");
         };
         let scratch = self.scratch.clone().unwrap_or_else(|| local_disk(&status));
         client.mkdir(&dir, 0o700).await?;
@@ -112,7 +119,7 @@ impl Bench {
     }
 }
 
-/// Who asks, in all benchmarks of many small operations.
+/// The concurrency of a benchmark of many small operations.
 #[derive(Clone, Copy, Debug)]
 pub struct Callers {
     /// Clients, each with connections and a session of its own.
@@ -163,7 +170,7 @@ impl Bed<'_> {
     /// Connects so many clients.
     ///
     /// # Errors
-    /// A client can not connect.
+    /// A client cannot connect.
     pub async fn clients(&self, count: u32) -> Result<Clients> {
         /// Handshakes at a time: a server lets no more wait than a few dozen.
         const CONNECTING_MAX: usize = 16;
@@ -186,7 +193,7 @@ impl Bed<'_> {
     /// What this machine could do at best, with a file of so many bytes.
     ///
     /// # Errors
-    /// The local disk can not be written.
+    /// The local disk cannot be written.
     pub async fn limits(&self, len: u64) -> Result<Limits> {
         let scratch = self.scratch.clone();
         eprintln!("measuring this machine in {}", scratch.display());
@@ -215,7 +222,7 @@ fn local_disk(status: &Status) -> PathBuf {
 /// A number of bytes, at least one.
 fn parse_positive(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
-        0 => Err("nothing to measure: at least 1 byte".into()),
+        0 => Err("the size must be at least 1 byte".into()),
         size => Ok(size),
     }
 }

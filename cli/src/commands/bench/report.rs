@@ -1,4 +1,4 @@
-//! What a benchmark prints.
+//! Benchmark results, formatted as text or JSON.
 
 use super::cpu::Spent;
 use super::drive::Latencies;
@@ -100,9 +100,9 @@ impl Report {
     pub fn text(&self) -> String {
         let head = [
             "",
-            "reached",
+            "measured",
             "best here",
-            "of it",
+            "of best",
             "CPU",
             "p50",
             "p99",

@@ -1,4 +1,4 @@
-//! Small files: `bench small`.
+//! `quarry bench small`: measures writes and reads of small files.
 
 use super::report::{Report, Work};
 use super::{Bed, Callers, parse_positive};
@@ -8,28 +8,28 @@ use anyhow::{Result, ensure};
 use quarry_client::PublishOptions;
 use std::sync::Arc;
 
-/// How many, how large, by how many at a time.
+/// Options of `bench small`.
 #[derive(Debug, clap::Args)]
 pub struct Small {
-    /// Files
+    /// Number of files
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     files: u64,
-    /// Bytes of each
+    /// Size of each file
     #[arg(long, default_value = "4K", value_parser = parse_positive)]
     size: u64,
-    /// Clients, each with connections and a session of its own
+    /// Number of clients, each with its own connections and session
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=1024))]
     clients: u32,
-    /// Files that each client has under way at a time
+    /// Concurrent files per client
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=1024))]
     callers: u32,
 }
 
 impl Small {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// Cluster and local disk errors.
     pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(64 << 20).await?;
         let callers = Callers {
@@ -77,7 +77,7 @@ impl Small {
                 let len = client
                     .read_to(&path, &mut tokio::io::sink(), None, None)
                     .await?;
-                ensure!(len == size, "{len} of {size} bytes were read");
+                ensure!(len == size, "short read: got {len} of {size} bytes");
                 Ok(())
             }
         };

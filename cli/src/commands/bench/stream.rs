@@ -1,4 +1,4 @@
-//! Large files: `bench write` and `bench read`.
+//! `quarry bench write` and `quarry bench read`: measure throughput with large files.
 
 use super::report::{Figure, Report, Work};
 use super::{Bed, parse_positive};
@@ -16,16 +16,16 @@ use tokio::io::{AsyncRead, ReadBuf};
 /// what reading a user's data costs.
 const PATTERN_LEN: usize = 32 << 20;
 
-/// How much, in how many files, by how many at a time.
+/// Options of `bench write` and `bench read`.
 #[derive(Debug, clap::Args)]
 pub struct Stream {
-    /// Bytes in all: 512M, 4G
+    /// Total size, such as 512M or 4G
     #[arg(long, default_value = "1G", value_parser = parse_positive)]
     size: u64,
-    /// Files that they are in [default: one for each writer]
+    /// Number of files to divide the total size among [default: one per writer]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     files: Option<u32>,
-    /// Files under way at a time
+    /// Number of files transferred concurrently
     #[arg(long, visible_alias = "readers", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     writers: u32,
 }
@@ -34,7 +34,7 @@ impl Stream {
     /// `bench write`.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// Cluster and local disk errors.
     pub async fn write(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(self.size).await?;
         let best = limits.write / bed.replicas as f64;
@@ -55,7 +55,7 @@ impl Stream {
     /// `bench read`.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// Cluster and local disk errors.
     pub async fn read(&self, bed: &Bed<'_>) -> Result<Report> {
         let limits = bed.limits(self.size).await?;
         self.write_files(bed, None).await?;
@@ -148,7 +148,7 @@ impl Stream {
                     .await?;
                 ensure!(
                     attr.size == len,
-                    "a file of {len} bytes was stored with {}",
+                    "wrote {len} bytes, but the stored file has {}",
                     attr.size
                 );
                 Ok(())
@@ -180,7 +180,7 @@ impl Stream {
                 let read = client
                     .read_to(&path, &mut tokio::io::sink(), None, None)
                     .await?;
-                ensure!(read == len, "{read} of {len} bytes were read");
+                ensure!(read == len, "short read: got {read} of {len} bytes");
                 Ok(())
             }
         };

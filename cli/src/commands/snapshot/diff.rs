@@ -1,4 +1,4 @@
-//! `quarry snapshot diff`.
+//! `quarry snapshot diff`: lists the changes between two snapshots.
 
 use crate::commands::ls::{JsonList, attr_json};
 use crate::context::Context;
@@ -12,25 +12,26 @@ use serde_json::{Value, json};
 use std::ffi::OsString;
 use std::io::Write;
 
-/// Show what differs between two snapshots of a directory, or one and the present
+/// Show the changes between two snapshots, or since a snapshot
 ///
-/// A line for each thing: + created, - deleted, M modified, R renamed; its kind as in 'ls -l'; its size before and after; its path in the
-/// directory. It takes as long as there are changes, however much is there.
+/// Each line shows the change (+ created, - deleted, M modified, R renamed), the file type as in 'ls -l', the size
+/// before and after, and the path relative to the directory. The run time depends on the number of changes, not on the
+/// size of the directory.
 #[derive(Debug, clap::Args)]
 pub struct Diff {
-    /// A directory of the cluster
+    /// Directory in the cluster
     dir: OsString,
-    /// The older snapshot: a name or a time
+    /// Older snapshot, by name or time
     older: OsString,
-    /// The newer one [default: the directory as it is]
+    /// Newer snapshot [default: the current state of the directory]
     newer: Option<OsString>,
 }
 
 impl Diff {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let dir = RemotePath::parse(&self.dir)?;
         let older = wanted(&self.older)?;

@@ -1,4 +1,4 @@
-//! `quarry snapshot`.
+//! `quarry snapshot`: commands that manage directory snapshots.
 
 mod diff;
 mod restore;
@@ -19,13 +19,14 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
-/// Snapshots of directories: take, list, compare, restore
+/// Create, list, compare and restore snapshots of directories
 ///
-/// A snapshot shows a directory with all that is below it exactly as it was between two operations. Taking one takes the same time
-/// for a directory of any size; it needs room only for what is changed afterwards. It is read under DIR/.snapshot/NAME, by every command and mount,
-/// or with --at NAME.
+/// A snapshot is an atomic, point-in-time view of a directory tree. Creating one takes constant time, and it uses space
+/// only for data that changes afterwards. Read it under DIR/.snapshot/NAME from any command or mount, or with --at
+/// NAME.
 ///
-/// A directory that is renamed or moved keeps its snapshots. One that has snapshots is removed only with them: 'quarry rm -r --snapshots'.
+/// A directory keeps its snapshots when it is renamed or moved. To remove a directory that has snapshots, use 'quarry
+/// rm -r --snapshots', which deletes them too.
 #[derive(Debug, clap::Args)]
 pub struct Snapshot {
     #[command(subcommand)]
@@ -36,55 +37,56 @@ pub struct Snapshot {
 enum Action {
     /// Take a snapshot of a directory
     Create {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// Its name [default: the time, as in 2026-11-20T10-00-05]
+        /// Snapshot name [default: the current time, such as 2026-11-20T10-00-05]
         name: Option<OsString>,
     },
-    /// List the snapshots of a directory, the oldest first
+    /// List the snapshots of a directory, oldest first
     List {
-        /// A directory of the cluster
+        /// Directory in the cluster
         dir: OsString,
     },
-    /// Delete snapshots; what only they show is gone then
+    /// Delete snapshots and the data that only they reference
     Delete {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// Their names
+        /// Snapshot names
         #[arg(required = true)]
         names: Vec<OsString>,
     },
-    /// Give a snapshot another name
+    /// Rename a snapshot
     Rename {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// The name that it has
+        /// Current name
         name: OsString,
-        /// The one that it gets
+        /// New name
         new: OsString,
     },
-    /// Keep a snapshot from being deleted until whoever holds it lets it go
+    /// Protect a snapshot from deletion until the hold is released
     Hold {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// The name of the snapshot
+        /// Snapshot name
         name: OsString,
-        /// Who holds it, or why
+        /// Label of the hold, such as its owner or reason
         #[arg(default_value = "user")]
         word: String,
-        /// Let it go
+        /// Release the hold
         #[arg(long)]
         release: bool,
     },
-    /// Keep a snapshot from being deleted before a time, by anybody; that is never taken back
+    /// Protect a snapshot from deletion until a given time
     ///
-    /// Who is no admin can lock it for 30 days from now at most, and again later.
+    /// A lock applies to all users and cannot be removed or shortened. Users who are not admins can lock a snapshot for
+    /// at most 30 days from now, and can extend the lock later.
     Lock {
-        /// A directory of the cluster that you own
+        /// Directory in the cluster that you own
         dir: OsString,
-        /// The name of the snapshot
+        /// Snapshot name
         name: OsString,
-        /// 2027-01-01, 2027-01-01T10:00, or 30d from now on
+        /// End of the lock: a time such as 2027-01-01 or 2027-01-01T10:00, or a duration from now such as 30d
         #[arg(long, value_name = "TIME")]
         until: String,
     },
@@ -93,10 +95,10 @@ enum Action {
 }
 
 impl Snapshot {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Create { dir, name } => create(context, &dir, name).await,
@@ -154,7 +156,7 @@ async fn change_one(
 
 /// Changes the snapshot of exactly that name: a time never means one here.
 async fn change(client: &Client, dir: &RemotePath, name: &[u8], to: SnapshotChange) -> Result<()> {
-    let named = quarry_client::SnapshotWanted::named(name);
+    let named = quarry_client::SnapshotSelector::named(name);
     let snapshot = client.snapshot(dir.bytes(), &named).await?;
     Ok(client.change_snapshot(&snapshot, to).await?)
 }
@@ -204,7 +206,7 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
     }
     if all.is_empty() {
         eprintln!(
-            "{0}: has no snapshots: 'quarry snapshot create {0}' takes one",
+            "{0}: has no snapshots: take one with 'quarry snapshot create {0}'",
             dir.shown()
         );
         return Ok(());
@@ -234,7 +236,7 @@ fn notes(one: &Taken) -> String {
     notes.join("; ")
 }
 
-/// A snapshot for programs.
+/// The JSON form of a snapshot.
 pub fn value(one: &Taken) -> Value {
     let locked = (one.locked_until > Nanos(0)).then(|| rfc3339(one.locked_until));
     let fields = json!({

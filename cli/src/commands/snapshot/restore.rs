@@ -1,4 +1,4 @@
-//! `quarry snapshot restore`.
+//! `quarry snapshot restore`: restores files and directories from a snapshot.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -10,34 +10,39 @@ use quarry_client::{Client, Replaced, TreeOptions};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-/// Bring back files and trees from a snapshot of a directory
+/// Restore files or directories from a snapshot
 ///
-/// They come back as they were, owners and all, in one step, and share what is stored with the snapshot: it takes neither long nor room.
-/// (The whole of a directory that has snapshots comes back in several steps if more than 5,000 things directly in it come, go or have
-/// changed, or fewer with long names, hundreds of snapshots or in deep directories; directories always count, as one each.)
+/// Files are restored atomically with their owners and attributes. They share their data with the snapshot, so a
+/// restore is fast and needs no extra space.
 ///
-/// What has their place now is replaced: 'quarry undelete' has it back; directories of who is no admin by another name, which is told. An
-/// interrupted restore can leave a directory .quarry-restore-* in the place or beside it, with what was to come back; of who is no admin also
-/// with directories that were replaced.
+/// Restoring the whole of a directory that has snapshots takes several steps if more than 5,000 of its direct entries
+/// are added, removed or changed. Each subdirectory always counts as one entry. The limit is lower with long names,
+/// hundreds of snapshots or deeply nested directories.
+///
+/// Existing files are replaced, and 'quarry undelete' can recover them. If you are not an admin, replaced directories
+/// are recovered under a different name, which the command prints.
+///
+/// An interrupted restore can leave a .quarry-restore-* directory in or next to the destination. It holds the entries
+/// that were being restored and, if you are not an admin, the replaced directories.
 #[derive(Debug, clap::Args)]
 pub struct Restore {
-    /// A directory of the cluster that has snapshots
+    /// Directory in the cluster that has snapshots
     dir: OsString,
-    /// The snapshot: a name or a time
+    /// Snapshot to restore from, by name or time
     #[arg(long, value_name = "NAME|TIME")]
     at: OsString,
-    /// What is to come back, a path in the directory [default: all of it]
+    /// Path to restore, inside the directory [default: the whole directory]
     path: Option<OsString>,
-    /// Put it into this directory, which is made if it is not there, and leave what is now as it is
+    /// Restore into this directory, creating it if needed, and leave the current files unchanged
     #[arg(long, value_name = "DIR")]
     to: Option<OsString>,
 }
 
 impl Restore {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         let dir = RemotePath::parse(&self.dir)?;
         let from = match &self.path {
@@ -68,7 +73,7 @@ impl Restore {
                         .is_some()
                     {
                         return Err(anyhow!(
-                            "{}: is there already: it is left as it is",
+                            "{}: already exists and was left unchanged",
                             to.shown()
                         ));
                     }
@@ -91,13 +96,15 @@ impl Restore {
         let replaced = found.and_then(|(_, replaced)| replaced);
         if let Some(Replaced::Kept(path)) = &replaced {
             eprintln!(
-                "quarry: snapshot: {}: what was replaced is kept here, since it has snapshots of its own: 'quarry rm -r --snapshots' removes it",
+                "quarry: snapshot: {}: the replaced directory is kept here because it has snapshots of its own: \
+                 remove it with 'quarry rm -r --snapshots'",
                 escaped(path)
             );
         }
         if let Some(Replaced::Removed(path)) = &replaced {
             eprintln!(
-                "quarry: snapshot: {}: directories that were replaced had this name at last: 'quarry undelete' has them back by it, with --to PATH",
+                "quarry: snapshot: {}: the replaced directories were deleted under this name: to recover them, pass \
+                 it to 'quarry undelete' with --to PATH",
                 escaped(path)
             );
         }
@@ -117,7 +124,10 @@ fn inside(dir: &RemotePath, typed: &OsString) -> Result<RemotePath> {
     // In the snapshot it would end at the directory, and now it leads out of it.
     let mut names = rest.unwrap_or_default().split(|byte| *byte == b'/');
     if is_inside && names.any(|name| name == b"..") {
-        let text = format!("{}: a path in a snapshot has no '..'", escaped(bytes));
+        let text = format!(
+            "{}: a path in a snapshot cannot contain '..'",
+            escaped(bytes)
+        );
         return Err(UsageError::new(text).into());
     }
     match is_inside && path.trimmed() != dir.trimmed() {
