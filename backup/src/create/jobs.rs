@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 const LONG_FILE_LEN: u64 = 4 << 20;
 const LONG_FILES_MAX: usize = 3;
 
-/// More things than this that can not be read are no accident.
+/// More things than this that cannot be read are no accident.
 const UNREAD_MAX: usize = 1_000;
 
 /// A name in a directory of the snapshot.
@@ -92,7 +92,7 @@ impl Jobs {
         unread
     }
 
-    /// What was read of the cluster; `None` if it can not be, and that is a matter of this one thing: then it is noted and left out.
+    /// What was read of the cluster; `None` if it cannot be, and that is a matter of this one thing: then it is noted and left out.
     fn or_leave_out<T>(&self, path: &[u8], read: Result<T>) -> Result<Option<T>> {
         let error = match read {
             Ok(read) => return Ok(Some(read)),
@@ -169,7 +169,7 @@ impl Jobs {
         Ok(Some(Listed { xattrs, entries }))
     }
 
-    /// Stores what has a name, but for directories in which something changed. Of what can not be read it is as it was in the last backup;
+    /// Stores what has a name, but for directories in which something changed. Of what cannot be read it is as it was in the last backup;
     /// `None` if that does not have it.
     ///
     /// # Errors

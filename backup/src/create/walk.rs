@@ -145,7 +145,7 @@ impl Walk {
         }
     }
 
-    /// A directory that can not be read is in the backup as it was in the last one, or empty.
+    /// A directory that cannot be read is in the backup as it was in the last one, or empty.
     fn handle_unread(&mut self, number: usize) {
         let folder = self.folders.get_mut(&number);
         let old = folder.and_then(|folder| folder.found.old.take());

@@ -74,7 +74,7 @@ impl Configuration {
     /// Of a new repository.
     ///
     /// # Errors
-    /// `Bug`: the secret can not be sealed.
+    /// `Bug`: the secret cannot be sealed.
     pub fn new(password: Option<&[u8]>) -> Result<(Configuration, Keys)> {
         let mut configuration = Configuration {
             format: FORMAT,

@@ -182,7 +182,7 @@ impl PackBuilder {
     /// Ends it.
     ///
     /// # Errors
-    /// `Bug`: its list can not be written.
+    /// `Bug`: its list cannot be written.
     pub fn finish(mut self, keys: &Keys) -> Result<FinishedPack> {
         let list = record::write(keys, LIST, LIST_VERSION, &self.slots)?;
         let len = (list.len() as u32).to_le_bytes();

@@ -181,14 +181,14 @@ impl Blobs {
         if let Some((next, window)) = next {
             let repository = self.repository.clone();
             tokio::spawn(async move {
-                // Whoever wants it asks again, and hears why it can not be had. There may be no more.
+                // Whoever wants it asks again, and hears why it cannot be had. There may be no more.
                 let fetched = window.get_or_try_init(|| fetch(&repository, pack, whole(next)));
                 fetched.await.map(drop).ok();
             });
         }
         let fetched = window.get_or_try_init(|| fetch(&self.repository, pack, whole(first)));
         let bytes = match fetched.await {
-            // Something beside it can not be read.
+            // Something beside it cannot be read.
             Err(error) if is_damage(&error) => return fetch(&self.repository, pack, range).await,
             fetched => fetched?,
         };

@@ -65,7 +65,7 @@ pub struct Pack {
 pub struct Damage {
     /// In words.
     pub why: String,
-    /// Its blobs that can not be read.
+    /// Its blobs that cannot be read.
     pub bad: HashSet<BlobId>,
 }
 
@@ -116,7 +116,7 @@ pub struct Catalogue {
     pub lost: Vec<BlobId>,
     /// All indexes that can be read.
     pub indexes: Vec<String>,
-    /// Those that can not. They cost nothing but time.
+    /// Those that cannot. They cost nothing but time.
     pub damaged_indexes: Vec<(String, Error)>,
 }
 
@@ -221,7 +221,7 @@ impl Catalogue {
     }
 }
 
-/// Reads all of a pack, and notes which blobs can not be read: backups do not rely on them any more, and a prune replaces the pack.
+/// Reads all of a pack, and notes which blobs cannot be read: backups do not rely on them any more, and a prune replaces the pack.
 /// What could not be read before and can be now is as good as ever. Returns what is known of it now.
 ///
 /// # Errors
@@ -265,7 +265,7 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
     checked.await.map_err(failed_task)
 }
 
-/// Of what a disk can not read as a whole it may read most.
+/// Of what a disk cannot read as a whole it may read most.
 async fn check_blobs(repository: &Repository, pack: &Pack) -> Result<Damage> {
     let name = format!("{PACKS}/{}", pack.id);
     let (mut bad, mut at) = (HashSet::new(), HEAD_LEN);

@@ -123,7 +123,7 @@ pub struct PruneReport {
 /// period.
 ///
 /// # Errors
-/// Those of the store; `ChecksumMismatch` if a backup can not be read that may need anything: then nothing is removed. `NotFound` if
+/// Those of the store; `ChecksumMismatch` if a backup cannot be read that may need anything: then nothing is removed. `NotFound` if
 /// there are no backups of the one directory that is meant.
 pub async fn prune(
     repository: &Arc<Repository>,

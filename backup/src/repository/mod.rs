@@ -79,7 +79,7 @@ pub struct Repository {
 pub struct ListedBackup {
     /// Its id.
     pub id: BackupId,
-    /// What it is, or why that can not be read.
+    /// What it is, or why that cannot be read.
     pub manifest: Result<Manifest>,
 }
 
@@ -273,7 +273,7 @@ impl Repository {
     }
 }
 
-/// Whether an error of reading says that what was stored is damaged, and not that it can not be had now.
+/// Whether an error of reading says that what was stored is damaged, and not that it cannot be had now.
 pub fn is_damage(error: &Error) -> bool {
     matches!(
         error.code,

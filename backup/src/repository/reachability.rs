@@ -18,9 +18,9 @@ const PATHS_MAX: usize = 1_000;
 pub struct Lost {
     /// Files of which bytes are lost.
     pub files: u64,
-    /// Directories that can not be read: nobody knows what was in them.
+    /// Directories that cannot be read: nobody knows what was in them.
     pub folders: u64,
-    /// Those of both of which nobody knows what they need: directories, and long files whose list of parts can not be read.
+    /// Those of both of which nobody knows what they need: directories, and long files whose list of parts cannot be read.
     pub unknown: u64,
     /// Some of them.
     pub paths: Vec<Vec<u8>>,
@@ -80,7 +80,7 @@ enum Noted {
     Whole,
     /// Some are lost.
     Damaged,
-    /// Its list of parts can not be read, so that only some were noted.
+    /// Its list of parts cannot be read, so that only some were noted.
     Unknown,
 }
 

@@ -182,7 +182,7 @@ pub async fn restore_one<D: Destination>(
 /// then it is more than this directory, as `/tmp` is.
 ///
 /// # Errors
-/// What ends all of it: the repository can not be reached, the destination is full.
+/// What ends all of it: the repository cannot be reached, the destination is full.
 pub async fn restore<D: Destination>(
     blobs: &Arc<Blobs>,
     root: &Entry,

@@ -185,7 +185,7 @@ impl Cloud {
         };
         let created = self.remote().put_opts(&path, bytes.clone().into(), options);
         match self.wait(created).await {
-            // A store that can not refuse. Two who create one name at once are then both told that they did: that is a run that
+            // A store that cannot refuse. Two who create one name at once are then both told that they did: that is a run that
             // wakes up after a day in the moment in which a prune ends it.
             Err(object_store::Error::NotImplemented { .. }) => {
                 match self.wait(self.remote().head(&path)).await {

@@ -120,7 +120,7 @@ fn store(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Resul
     };
     let stored = name(&temporary, path, pieces, replace);
     if stored.is_err() {
-        // What can not be removed either is found by the next prune.
+        // What cannot be removed either is found by the next prune.
         let _ = fs::remove_file(&temporary);
     }
     stored

@@ -22,7 +22,7 @@ struct State {
     calls_left: Option<u32>,
     /// Capacity in bytes.
     capacity: Option<usize>,
-    /// Bytes of an object that can not be read.
+    /// Bytes of an object that cannot be read.
     unreadable: Option<(String, Range<u64>)>,
     /// They can be again after the first try.
     once: bool,
@@ -83,7 +83,7 @@ impl Memory {
         self.0.lock().unwrap().capacity = Some(len + left);
     }
 
-    /// Some bytes of an object can not be read; `None`: all can be again.
+    /// Some bytes of an object cannot be read; `None`: all can be again.
     pub fn spoil(&self, bytes: Option<(String, Range<u64>)>) {
         let mut state = self.0.lock().unwrap();
         (state.unreadable, state.once) = (bytes, false);

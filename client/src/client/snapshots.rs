@@ -1,7 +1,7 @@
-//! Snapshots of directories: taking and changing them, seeing what they show, comparing them, and bringing it back.
+//! Snapshot operations of [`Client`]: taking, listing and changing snapshots, and reading through snapshot views.
 //!
-//! A client that sees a snapshot ([`Client::for_path`], [`Client::at`], [`Client::in_snapshot`]) reads the directory as it was, by the
-//! paths and inodes that it had, and changes nothing.
+//! A snapshot view ([`Client::for_path`], [`Client::at`], [`Client::in_snapshot`]) is a read-only client that sees a
+//! directory as it was in the snapshot, with the paths and inodes it had then.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -14,20 +14,20 @@ use quarry_common::wire::meta::{
     Op, OpReply, Read, ReadReply, Settled, Snapshot, SnapshotChange, SnapshotUsage, View,
 };
 
-/// The name under which a directory has its snapshots.
+/// Name of the virtual directory under which a directory's snapshots appear.
 pub const FOLDER: &[u8] = b".snapshot";
 
-/// How people say which snapshot they mean.
+/// Selects a snapshot by name or by time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotSelector {
-    /// Its name.
+    /// The snapshot's name.
     pub name: Vec<u8>,
-    /// If none has that name: the newest that is not newer.
+    /// If no snapshot has that name, selects the newest one taken at or before this time.
     pub not_after: Option<Nanos>,
 }
 
 impl SnapshotSelector {
-    /// The one of a name.
+    /// Selects the snapshot with exactly this name.
     pub fn named(name: impl Into<Vec<u8>>) -> SnapshotSelector {
         SnapshotSelector {
             name: name.into(),
@@ -39,12 +39,14 @@ impl SnapshotSelector {
     fn shown(&self) -> String {
         let name = shown(&self.name);
         match self.not_after {
-            Some(_) => format!("of the name {name}, nor one that is as old as that"),
-            None => format!("{name} (a time would be 2026-11-20T10:00, or 3h)"),
+            Some(_) => format!("named {name} or taken at or before that time"),
+            None => {
+                format!("{name} (to select by time, use a form such as 2026-11-20T10:00 or 3h)")
+            }
         }
     }
 
-    /// The one that is meant among those of a directory, the oldest of which is the first.
+    /// Returns the selected snapshot from a directory's snapshots, which must be ordered oldest first.
     pub fn find<'a>(&self, all: &'a [Snapshot]) -> Option<&'a Snapshot> {
         let named = all.iter().find(|snapshot| snapshot.name == self.name);
         named.or_else(|| {
@@ -112,7 +114,7 @@ fn above(path: &[u8]) -> Option<&[u8]> {
 fn check_has_no_way_up(path: &[u8], part: &[u8]) -> Result<()> {
     match part.split(|byte| *byte == b'/').any(|name| name == b"..") {
         true => {
-            let text = format!("{}: a path in a snapshot has no '..'", shown(path));
+            let text = format!("{}: a path in a snapshot cannot contain '..'", shown(path));
             Err(Error::new(Code::Invalid, text))
         }
         false => Ok(()),
@@ -120,17 +122,17 @@ fn check_has_no_way_up(path: &[u8], part: &[u8]) -> Result<()> {
 }
 
 impl Client {
-    /// What this client reads from.
+    /// Returns the view that this client reads: the live file system or a snapshot.
     pub fn view(&self) -> View {
         self.context.view()
     }
 
-    /// The same client, which sees everything as it is.
+    /// Returns a handle to the same client that reads the live file system.
     pub fn live(&self) -> Client {
         self.with_context(self.context.with_view(None))
     }
 
-    /// The same client, which sees the directory of a snapshot as it was; `path` leads to it from now on.
+    /// Returns a read-only view of `snapshot`, in which `path` refers to the snapshotted directory.
     pub fn in_snapshot(&self, snapshot: &Snapshot, path: &[u8]) -> Client {
         let snapshot_view = SnapshotView {
             dir: snapshot.dir,
@@ -145,7 +147,7 @@ impl Client {
         match self.context.snapshot_view.as_deref() {
             None if folder_end(path).is_some() => {
                 let text = format!(
-                    "{}: snapshots are never changed, and have no snapshots or settings of their own",
+                    "{}: snapshots are read-only and have no snapshots or settings of their own",
                     shown(path)
                 );
                 Err(Error::new(Code::ReadOnly, text))
@@ -154,18 +156,18 @@ impl Client {
             Some(snapshot_view) => match below(&snapshot_view.path, path) {
                 Some(rest) => Ok((snapshot_view.dir, rest)),
                 None => {
-                    let text = format!("{}: is not in the snapshot", shown(path));
+                    let text = format!("{}: not in the snapshot", shown(path));
                     Err(Error::new(Code::NotFound, text))
                 }
             },
         }
     }
 
-    /// The client that sees what a path names, for reading: the snapshot, if the path leads through `.snapshot`, else what this one
-    /// sees.
+    /// Returns the client to read `path` with: a snapshot view if the path goes through `.snapshot`, otherwise a clone
+    /// of this client.
     ///
     /// # Errors
-    /// `NotFound`: there is no such directory or snapshot; `IsDirectory` for `.snapshot` itself.
+    /// `NotFound` if the directory or snapshot does not exist; `IsDirectory` for `.snapshot` itself.
     pub async fn for_path(&self, path: &[u8]) -> Result<Client> {
         let end = folder_end(path).filter(|_| self.context.snapshot_view.is_none());
         let Some(end) = end else {
@@ -175,7 +177,7 @@ impl Client {
         let begin = rest.iter().position(|byte| *byte != b'/');
         let Some(begin) = begin else {
             let text = format!(
-                "{}: has all snapshots of its directory: name one of them",
+                "{}: is the directory of snapshots: append a snapshot name",
                 shown(path)
             );
             return Err(Error::new(Code::IsDirectory, text));
@@ -191,7 +193,7 @@ impl Client {
             Some(snapshot) => Ok(self.in_snapshot(snapshot, path)),
             None => {
                 let text = format!(
-                    "{}: there is no such snapshot: 'quarry snapshot list {}' shows them",
+                    "{}: no such snapshot (see 'quarry snapshot list {}')",
                     shown(path),
                     shown(dir)
                 );
@@ -200,11 +202,11 @@ impl Client {
         }
     }
 
-    /// The client that sees what a path named at the time of a snapshot: of the directory itself, or of one above it. A name means the
-    /// nearest that has it, a time the newest of all.
+    /// Returns a view of `path` in a snapshot of that directory or of one of its ancestors. A name selects the nearest
+    /// directory that has a snapshot of that name. A time selects the newest matching snapshot among all of them.
     ///
     /// # Errors
-    /// `NotFound`: none has; `Invalid` for a path with `..`.
+    /// `NotFound` if no snapshot matches; `Invalid` if the path contains `..`.
     pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
         check_has_no_way_up(path, path)?;
         let (mut levels, mut dir) = (Vec::new(), Some(path));
@@ -224,14 +226,14 @@ impl Client {
             return Ok(self.in_snapshot(snapshot, dir));
         }
         let text = format!(
-            "{}: neither it nor a directory above it has a snapshot {}: 'quarry snapshot list' shows those of a directory",
+            "{}: neither this path nor any parent directory has a snapshot {}: see 'quarry snapshot list'",
             shown(path),
             wanted.shown()
         );
         Err(Error::new(Code::NotFound, text))
     }
 
-    /// All snapshots of the directory at a path, the oldest first.
+    /// Lists the snapshots of the directory at `path`, oldest first.
     ///
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
@@ -241,7 +243,7 @@ impl Client {
         all.map_err(|error| error.context(shown(path)))
     }
 
-    /// The same by inode.
+    /// Lists the snapshots of the directory with inode `dir`, oldest first.
     ///
     /// # Errors
     /// `Stale`, `NotDirectory`, `AccessDenied`.
@@ -257,15 +259,15 @@ impl Client {
         }
     }
 
-    /// The snapshot of the directory at a path that is meant.
+    /// Returns the selected snapshot of the directory at `path`.
     ///
     /// # Errors
-    /// `NotFound`; as [`Client::snapshots`].
+    /// `NotFound` if no snapshot matches; otherwise as for [`Client::snapshots`].
     pub async fn snapshot(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Snapshot> {
         let all = self.snapshots(path).await?;
         wanted.find(&all).cloned().ok_or_else(|| {
             let text = format!(
-                "{}: has no snapshot {}: 'quarry snapshot list {0}' shows those that it has",
+                "{}: has no snapshot {}: see 'quarry snapshot list {0}'",
                 shown(path),
                 wanted.shown()
             );
@@ -281,10 +283,10 @@ impl Client {
         }
     }
 
-    /// Takes a snapshot of the directory at a path.
+    /// Takes a snapshot of the directory at `path`.
     ///
     /// # Errors
-    /// `Exists` for a name that another one has; `NotPermitted` for who does not own the directory.
+    /// `Exists` if the name is in use; `NotPermitted` if the caller does not own the directory.
     pub async fn take_snapshot(&self, path: &[u8], name: &[u8]) -> Result<Snapshot> {
         let dir = self.directory(path).await?;
         let name = name.to_vec();
@@ -295,10 +297,11 @@ impl Client {
         }
     }
 
-    /// Changes a snapshot, or deletes it.
+    /// Renames, holds, releases, locks or deletes a snapshot.
     ///
     /// # Errors
-    /// `NotFound`; `Busy` if it is held and `NotPermitted` if it is locked; as [`Client::take_snapshot`].
+    /// `NotFound` if the snapshot does not exist, `Busy` if it is held, `NotPermitted` if it is locked; otherwise as
+    /// for [`Client::take_snapshot`].
     pub async fn change_snapshot(&self, snapshot: &Snapshot, change: SnapshotChange) -> Result<()> {
         let op = Op::ChangeSnapshot {
             dir: snapshot.dir,
@@ -308,7 +311,7 @@ impl Client {
         self.mutate(op).await.map(drop)
     }
 
-    /// Bytes that are kept for the snapshots of the directory at a path alone.
+    /// Returns the space that only the snapshots of the directory at `path` use.
     ///
     /// # Errors
     /// As [`Client::snapshots`].
@@ -316,7 +319,7 @@ impl Client {
         let dir = self.directory(path).await?;
         match self.read(Read::SnapshotUsage { dir }).await {
             Ok(ReadReply::SnapshotUsage(usage)) => Ok(usage),
-            Ok(_) => Err(unexpected("the usage of snapshots")),
+            Ok(_) => Err(unexpected("snapshot usage")),
             Err(error) => Err(error.context(shown(path))),
         }
     }

@@ -1,7 +1,9 @@
-//! What differs between two snapshots of a directory, or one and the present: in time that follows from how much that is.
+//! Compares two snapshots of a directory, or a snapshot and the live directory, in time proportional to the number of
+//! changes.
 //!
-//! The metaserver names what may differ ([`Touched`]). Names that lead elsewhere, or to nothing, are paired by their inodes: what lost
-//! one name and has another was renamed. What is in directories that came or went is found by walking those.
+//! The metaserver lists the inodes and names that may have changed ([`Touched`]). Changed names are paired by inode: an
+//! inode that lost one name and gained another was renamed. Created and deleted directories are walked to find their
+//! contents.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -20,31 +22,31 @@ const AT_ONCE: usize = 64;
 /// Inodes in one request: as many as the metaserver tells the paths of.
 const PATHS_AT_ONCE: usize = 256;
 
-/// What happened to something.
+/// The kind of a [`Difference`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Change {
-    /// It was not there.
+    /// The entry exists only in the newer state.
     Created,
-    /// It is not there any more.
+    /// The entry exists only in the older state.
     Deleted,
-    /// Its contents or attributes are others, or it is another file of that name; of a directory its attributes.
+    /// The contents or attributes changed, or another file replaced the entry. For a directory, only attributes count.
     Modified,
-    /// It has another name, or is in another directory.
+    /// The entry was renamed or moved to another directory.
     Renamed,
 }
 
-/// One thing that differs. Paths begin below the directory.
+/// One change found by [`Client::diff`]. Paths are relative to the snapshotted directory.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Difference {
-    /// Where it is; if it was deleted, where it was.
+    /// The entry's path in the newer state, or its old path if it was deleted.
     pub path: Vec<u8>,
-    /// What happened to it.
+    /// The kind of change.
     pub change: Change,
-    /// Where it was, if it was renamed.
+    /// The old path of a renamed entry.
     pub from: Option<Vec<u8>>,
-    /// As it was.
+    /// The attributes in the older state, unless the entry was created.
     pub old: Option<Attr>,
-    /// As it is.
+    /// The attributes in the newer state, unless the entry was deleted.
     pub new: Option<Attr>,
 }
 
@@ -173,7 +175,7 @@ where
         match running.join_next().await {
             Some(Ok(result)) => done.push(result?),
             Some(Err(failed)) => {
-                return Err(Error::bug("a comparison's task failed").with_source(failed));
+                return Err(Error::bug("a snapshot diff task failed").with_source(failed));
             }
             None => return Ok(done),
         }
@@ -283,10 +285,11 @@ impl Client {
         }
     }
 
-    /// One page of what may differ between two snapshots of a directory, or one and the present, and where the next page begins.
+    /// Returns one page of the inodes and names that may differ between `older` and `newer` (the live directory if
+    /// `None`), and the cursor to pass as `after` for the next page.
     ///
     /// # Errors
-    /// `Stale`: one of them is gone.
+    /// `Stale` if either snapshot was deleted.
     pub async fn touched(
         &self,
         older: &Snapshot,
@@ -301,15 +304,15 @@ impl Client {
         };
         match self.read(read).await? {
             ReadReply::Touched { touched, next } => Ok((touched, next)),
-            _ => Err(unexpected("what differs")),
+            _ => Err(unexpected("a list of changes")),
         }
     }
 
-    /// What differs between two snapshots of a directory, or one and the present, in the order of the paths. A file of several names
-    /// that was modified is told by its first one.
+    /// Returns the changes between `older` and `newer` (the live directory if `None`), sorted by path. A modified file
+    /// with several hard links is reported under its first name.
     ///
     /// # Errors
-    /// `Stale`: one of them is gone; `Invalid` if `newer` is older.
+    /// `Stale` if either snapshot was deleted; `Invalid` if `newer` is older than `older`.
     pub async fn diff(
         &self,
         older: &Snapshot,

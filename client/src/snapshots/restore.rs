@@ -1,4 +1,5 @@
-//! Bringing back what a snapshot shows: copies that share its chunks are made beside the place, and take it in one step.
+//! Restores from a snapshot. The client builds copies that share the snapshot's chunks under a temporary name, then
+//! swaps them into place atomically.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -43,7 +44,7 @@ struct Swap {
 }
 
 impl Swap {
-    /// What is there is removed, so that it can be had back by its name; trees that can not be are moved to the place of the copy.
+    /// What is there is removed, so that it can be had back by its name; trees that cannot be are moved to the place of the copy.
     fn ops(&self, removes_trees: bool) -> Vec<Op> {
         let (parent, name) = self.place.clone();
         let rename = |from: &(InodeId, Vec<u8>), to: &(InodeId, Vec<u8>), mode| Op::Rename {
@@ -75,12 +76,13 @@ impl Swap {
     }
 }
 
-/// Where directories are that were replaced, if they have not gone by their own names.
+/// Where the directories that [`Client::restore`] replaced went, if they were not deleted under their own names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Replaced {
-    /// They are kept in this path, since something in it has snapshots.
+    /// They remain under this path, because one of them has snapshots.
     Kept(Vec<u8>),
-    /// They were removed with this path, of one who may not remove trees as a whole: `undelete` has them back by it.
+    /// They were deleted under this path, because the caller may not remove a whole tree in one operation. Undelete
+    /// this path to recover them.
     Removed(Vec<u8>),
 }
 
@@ -122,7 +124,10 @@ fn next(swaps: &[Swap], most: usize) -> usize {
 /// Says that a restore has done nothing.
 fn undone(error: Error, to: &[u8]) -> Error {
     match error.code {
-        Code::Changed => error.context(format!("{}: nothing was changed, run it again", shown(to))),
+        Code::Changed => error.context(format!(
+            "{}: nothing was changed, run the restore again",
+            shown(to)
+        )),
         _ => error.context(shown(to)),
     }
 }
@@ -138,13 +143,17 @@ fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
 }
 
 impl Client {
-    /// Brings back what has a path in the snapshot that this client sees, as it was, to the path `to`. A file or a tree that is
-    /// there is replaced in one step. Directories that have snapshots, schedules or a policy stay, as do those that lead to them, and get the
-    /// contents and attributes that they had: in one step as well, unless more than 5,000 things directly in them come, go or have
-    /// changed, as all directories are taken to have; or fewer, with long names, many snapshots or in deep directories. Returns where directories are that were there, if not to be had back by their names.
+    /// Restores `path` from this client's snapshot view to `to` in the live file system.
+    ///
+    /// An existing file or tree at `to` is replaced atomically. Directories that have snapshots, schedules or a policy
+    /// stay in place, as do the directories that lead to them, and get their old contents and attributes back. That is
+    /// also atomic, unless more than 5,000 of their direct entries are added, removed or changed; every subdirectory
+    /// counts as changed. The limit is lower with long names, many snapshots or deeply nested directories.
+    ///
+    /// Returns the location of the replaced directories if they cannot be undeleted under their own names.
     ///
     /// # Errors
-    /// `NotFound`: it is not in the snapshot. If something can not be copied nothing was changed.
+    /// `NotFound` if `path` is not in the snapshot. If any entry cannot be copied, nothing is changed.
     pub async fn restore(
         &self,
         path: &[u8],
@@ -208,7 +217,7 @@ impl Client {
         }
         self.live().remove_tree(aside).await?;
         let text = format!(
-            "{}: {failed} things in it could not be copied, so that nothing was changed",
+            "{}: {failed} of its entries could not be copied, so nothing was changed",
             shown(path)
         );
         Err(Error::new(Code::Io, text))
@@ -305,8 +314,8 @@ impl Client {
             }
             // Something of what was there may be in it by now.
             let text = format!(
-                "{}: may have come back in part. {} has what did not, and may have what was replaced: take out of it what you need, \
-                 remove it, and run this again",
+                "{}: may be partly restored. {} holds the entries that were not restored and may hold replaced ones: \
+                 move out any that you need, remove it, and run the restore again",
                 shown(to),
                 shown(aside)
             );

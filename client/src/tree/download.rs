@@ -1,4 +1,4 @@
-//! Downloading files and trees.
+//! Downloads files and directory trees to the local file system.
 
 use super::local_write::{self, NewFile, Onto, local_name};
 use super::xattrs;
@@ -28,13 +28,17 @@ const LONG_FILES_MAX: usize = 4;
 /// A file that is written to while it is fetched is fetched so often. What the last time brings is kept: a log never rests.
 const FETCHES_MAX: u32 = 3;
 
-/// Downloads the file at the path `remote` to `local`, with mode and times. The file appears whole
-/// or not at all. A symbolic link is followed; a device or a pipe that is there gets the bytes. Returns
-/// its length.
+/// Downloads the file at `remote` to `local`, with its mode and times, and returns its length.
+///
+/// The local file appears atomically. A symbolic link at `local` is followed, and an existing device or pipe receives
+/// the data.
 ///
 /// # Errors
-/// `IsDirectory`; `Exists` with `replace: false`; `Io` when no replica of a part can be read; `Busy` if it was written to all the
-/// time: what was read is there; of the local file, naming it.
+/// - `IsDirectory` if either path is a directory.
+/// - `Exists` if `local` exists and [`TreeOptions::replace`](crate::TreeOptions::replace) is false.
+/// - `Io` if some of the data has no readable replica.
+/// - `Busy` if the file kept changing. The data that was read is kept.
+/// - Local file system errors, which name the file.
 pub async fn get_file(
     client: &Client,
     remote: &[u8],
@@ -53,7 +57,7 @@ async fn get_one(client: &Client, remote: &[u8], local: &Path, transfer: &Transf
     Progress::add(&progress.bytes_total, attr.size);
     progress.walk_done.store(true, Ordering::Relaxed);
     if !options.replace && local.symlink_metadata().is_ok() {
-        let text = format!("{}: exists already", local.display());
+        let text = format!("{}: already exists", local.display());
         return Err(Error::new(Code::Exists, text));
     }
     let name = shown(remote).into_owned();
@@ -114,7 +118,7 @@ async fn stat_file(client: &Client, remote: &[u8]) -> Result<Attr> {
 /// Of what was read nobody knows whether the file ever was that.
 fn changed(name: &str) -> Error {
     let text = format!(
-        "{name}: changed while it was read; what was read is there: get it again when nobody writes to it, or from a snapshot"
+        "{name}: changed while it was read; the data read was kept: get it again when it is not being written, or from a snapshot"
     );
     Error::new(Code::Busy, text)
 }
@@ -156,7 +160,7 @@ async fn fetch(
     if !is_good() {
         let progress = &transfer.progress.bytes;
         progress.fetch_sub(read, Ordering::Relaxed);
-        let text = format!("{name}: was written to meanwhile");
+        let text = format!("{name}: was modified during the download");
         return Err(Error::new(Code::Stale, text));
     }
     let (owners, replace) = (transfer.options.owners, transfer.options.replace);
@@ -172,12 +176,13 @@ async fn fetch(
     }
 }
 
-/// Copies what is at the path `remote` to `local`: a directory is made or merged into, single
-/// files are replaced. Other things that are in the way below `local` stay, and are never followed.
-/// What fails is reported, the rest goes on.
+/// Recursively downloads `remote` to `local`. Directories are created or merged, and regular files are replaced. Other
+/// conflicting entries below `local` are left in place and never followed.
+///
+/// Entries that fail are listed in the report and do not stop the download.
 ///
 /// # Errors
-/// Only when nothing can be begun: `remote` does not exist, `local` can not be made.
+/// Only if the download cannot start: `remote` does not exist, or `local` cannot be created.
 pub async fn get_tree(
     client: &Client,
     remote: &[u8],
@@ -343,7 +348,7 @@ impl Download {
         match self.running.join_next().await {
             Some(Ok((entry, outcome))) => self.handle(entry, outcome),
             Some(Err(error)) => {
-                let error = Error::bug("a download's task failed").with_source(error);
+                let error = Error::bug("a download task failed").with_source(error);
                 self.fail(PathBuf::new(), error);
             }
             None => {}
@@ -476,9 +481,10 @@ impl Context {
             FileKind::Fifo | FileKind::CharDevice | FileKind::BlockDevice => {
                 local_write::make_node(local, attr, owners, replace)
             }
-            FileKind::Socket => Ok(Copied::Skipped("a socket belongs to its program".into())),
+            FileKind::Socket => Ok(Copied::Skipped("sockets are not downloaded".into())),
             FileKind::Directory => {
-                let text = format!("{name}: became a directory meanwhile: get the tree again");
+                let text =
+                    format!("{name}: became a directory during the download: get the tree again");
                 Err(Error::new(Code::IsDirectory, text))
             }
         }

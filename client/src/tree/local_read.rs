@@ -1,4 +1,4 @@
-//! Reading local files for an upload, holes left out.
+//! Reads local files for upload, skipping holes.
 
 use super::local_error;
 use super::xattrs::{self, Xattrs};
@@ -88,7 +88,7 @@ impl Cursor {
         let (len, was) = (now.len(), self.meta.len());
         if self.at < was && len < was {
             return Err(io::Error::other(format!(
-                "it shrank from {was} to {len} bytes meanwhile: put it again when nobody writes to it"
+                "it shrank from {was} to {len} bytes during the upload: put it again when it is not being written"
             )));
         }
         let written_at = |meta: &Metadata| (meta.mtime(), meta.mtime_nsec());
@@ -179,7 +179,7 @@ impl LocalFile {
                     .open(&path)?;
                 let meta = file.metadata()?;
                 if !meta.is_file() {
-                    return Err(io::Error::other("it is not a regular file"));
+                    return Err(io::Error::other("not a regular file"));
                 }
                 let xattrs = xattrs::read(&file, owners)?;
                 let mut cursor = Cursor {
@@ -197,8 +197,8 @@ impl LocalFile {
             .await
         };
         let (cursor, first, meta, xattrs) = opened
-            .map_err(|error| Error::bug("a file's reader failed").with_source(error))?
-            .map_err(|error| local_error(&path, "be read", error))?;
+            .map_err(|error| Error::bug("a file read task failed").with_source(error))?
+            .map_err(|error| local_error(&path, "read", error))?;
         let mut file = LocalFile {
             path,
             pieces: VecDeque::new(),
@@ -239,7 +239,7 @@ impl LocalFile {
             return Ok(());
         }
         let text = format!(
-            "{}: changed while it was read; what was read is stored: put it again when nobody writes to it",
+            "{}: changed while it was read; the data read was stored: put it again when it is not being written",
             self.path.display()
         );
         Err(Error::new(Code::Busy, text))
@@ -273,8 +273,8 @@ impl Source for &mut LocalFile {
             };
             let (cursor, step) = next
                 .await
-                .map_err(|error| Error::bug("a file's reader failed").with_source(error))?;
-            let step = step.map_err(|error| local_error(&self.path, "be read", error))?;
+                .map_err(|error| Error::bug("a file read task failed").with_source(error))?;
+            let step = step.map_err(|error| local_error(&self.path, "read", error))?;
             self.handle(cursor, step);
         }
     }
@@ -379,7 +379,7 @@ mod tests {
             assert!(
                 error
                     .text
-                    .contains("file: can not be read: it shrank from 9437184 to 3 bytes"),
+                    .contains("file: cannot read: it shrank from 9437184 to 3 bytes"),
                 "{error}"
             );
         }

@@ -1,4 +1,4 @@
-//! Writing local files of a download: under a temporary name until they are whole.
+//! Writes downloaded files to the local file system. A file has a temporary name until it is complete.
 
 use super::xattrs::{self, Xattrs};
 use super::{Copied, local_error};
@@ -50,7 +50,7 @@ pub enum Onto {
 pub fn onto(local: &Path) -> Result<Onto> {
     let found = match local.metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-        found => Some(found.map_err(|error| local_error(local, "be looked at", error))?),
+        found => Some(found.map_err(|error| local_error(local, "stat", error))?),
     };
     match found {
         Some(meta) if meta.is_dir() => {
@@ -60,7 +60,7 @@ pub fn onto(local: &Path) -> Result<Onto> {
         Some(meta) if !meta.is_file() => Ok(Onto::Stream),
         Some(_) | None => led_to(local)
             .map(Onto::Name)
-            .map_err(|error| local_error(local, "be followed", error)),
+            .map_err(|error| local_error(local, "follow the symbolic link", error)),
     }
 }
 
@@ -86,7 +86,7 @@ fn led_to(path: &Path) -> io::Result<PathBuf> {
 /// # Errors
 /// As open(2), naming the file.
 pub async fn open_stream(path: &Path) -> Result<Box<dyn AsyncWrite + Send + Unpin>> {
-    let failed = |error| local_error(path, "be written", error);
+    let failed = |error| local_error(path, "write", error);
     let is_pipe = path.metadata().map_err(failed)?.file_type().is_fifo();
     if !is_pipe {
         let file = tokio::fs::File::options().write(true).open(path).await;
@@ -112,10 +112,10 @@ pub async fn open_stream(path: &Path) -> Result<Box<dyn AsyncWrite + Send + Unpi
 pub fn make_way(path: &Path, kind: FileKind, replace: bool) -> Result<()> {
     let there = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        there => there.map_err(|error| local_error(path, "be looked at", error))?,
+        there => there.map_err(|error| local_error(path, "stat", error))?,
     };
     if !replace {
-        let text = format!("{}: exists already", path.display());
+        let text = format!("{}: already exists", path.display());
         return Err(Error::new(Code::Exists, text));
     }
     let (same, what) = kind_of(&there);
@@ -125,7 +125,7 @@ pub fn make_way(path: &Path, kind: FileKind, replace: bool) -> Result<()> {
     }
 }
 
-/// What something is, also in words.
+/// Returns the kind of a local file and a description for messages, such as "a directory".
 pub fn kind_of(meta: &Metadata) -> (FileKind, &'static str) {
     let kind = meta.file_type();
     if kind.is_file() {
@@ -147,7 +147,7 @@ pub fn kind_of(meta: &Metadata) -> (FileKind, &'static str) {
 
 fn in_the_way(path: &Path, what: &str) -> Error {
     let text = format!(
-        "{}: is {what}, which a tree neither follows nor replaces: remove it and get the tree again",
+        "{}: is {what}, which a recursive download neither follows nor replaces: remove it and get the tree again",
         path.display()
     );
     Error::new(Code::Exists, text)
@@ -163,7 +163,8 @@ fn is_unfinished(name: &[u8]) -> bool {
     number.is_some_and(|number| number.len() == 8 && number.iter().all(u8::is_ascii_hexdigit))
 }
 
-/// Removes the files from a directory that killed processes have left unfinished. Who writes one has it locked.
+/// Removes the temporary files that killed processes left in `folder`. Files that are still being written are locked
+/// and are skipped.
 ///
 /// # Errors
 /// As readdir(3) and unlink(2).
@@ -225,7 +226,8 @@ fn close_twin(file: &File) -> io::Result<()> {
     }
 }
 
-/// A file that is being written. Dropping it removes what is there.
+/// A local file that is being written under a temporary name. Dropping it before [`NewFile::finish`] removes the
+/// temporary file.
 pub struct NewFile {
     target: PathBuf,
     temporary: PathBuf,
@@ -245,25 +247,25 @@ pub struct NewFile {
     close_twin: fn(&File) -> io::Result<()>,
 }
 
-/// What became of a new file.
+/// The result of [`NewFile::finish`].
 pub struct Named {
-    /// Its length.
+    /// The file's length in bytes.
     pub len: u64,
-    /// Whether the file system took no extended attributes.
+    /// Whether extended attributes were skipped because the file system does not support them.
     pub without_xattrs: bool,
 }
 
 impl Drop for NewFile {
     fn drop(&mut self) {
         if !self.named && self.file.is_some() {
-            // Nothing more can be done about a file that can not be removed either.
+            // Nothing more can be done about a file that cannot be removed either.
             let _ = std::fs::remove_file(&self.temporary);
         }
     }
 }
 
 impl NewFile {
-    /// A file that will be at `target`. Nothing is touched before the first bytes are written.
+    /// Prepares a file that will be named `target`. Nothing is created until the first write.
     pub fn new(target: &Path) -> NewFile {
         let name = format!("{UNFINISHED}{:08x}.part", rand::random::<u32>());
         NewFile {
@@ -282,13 +284,14 @@ impl NewFile {
         }
     }
 
-    /// A short one is written by the caller's thread: for callers whose connections need not be kept alive meanwhile.
+    /// Writes a small file on the caller's thread instead of the blocking pool. Use this only if the caller has no
+    /// connections to keep alive in the meantime.
     pub fn by_caller(mut self) -> NewFile {
         self.by_caller = true;
         self
     }
 
-    /// Writes the next piece.
+    /// Appends data or a hole.
     ///
     /// # Errors
     /// As write(2), naming the file.
@@ -314,11 +317,12 @@ impl NewFile {
         Ok(new)
     }
 
-    /// Writes the rest, sets extended attributes, mode, times and owner, and gives the file its name.
+    /// Flushes buffered data, sets the extended attributes, mode, times and (with `owners`) the owner, and renames the
+    /// file to its target.
     ///
     /// # Errors
-    /// As the system calls, naming the file; `Exists` if it may not replace another; `NoAttribute` if it is there, and without an
-    /// extended attribute that was not taken.
+    /// System call errors, which name the file. `Exists` if the target exists and `replace` is false. `NoAttribute` if
+    /// the file was created but the file system rejected one of its extended attributes.
     pub async fn finish(
         self,
         attr: Attr,
@@ -350,7 +354,7 @@ impl NewFile {
             let mut new = self;
             match work(&mut new) {
                 Ok(()) => Ok(new),
-                Err(error) => Err(local_error(&new.target, "be written", error)),
+                Err(error) => Err(local_error(&new.target, "write", error)),
             }
         };
         if by_caller {
@@ -358,7 +362,7 @@ impl NewFile {
         }
         let done = tokio::task::spawn_blocking(work);
         done.await
-            .map_err(|error| Error::bug("a file's writer failed").with_source(error))?
+            .map_err(|error| Error::bug("a file write task failed").with_source(error))?
     }
 
     fn open(&mut self) -> io::Result<&mut File> {
@@ -416,7 +420,7 @@ impl NewFile {
     }
 }
 
-/// Writes pieces one after the other.
+/// Writes all `pieces` in order, using vectored writes.
 ///
 /// # Errors
 /// As writev(2).
@@ -451,8 +455,8 @@ fn times(attr: &Attr) -> rustix::fs::Timestamps {
     }
 }
 
-/// The mode of a copy: it acts for another user or group only if it belongs to whom the original does, as
-/// with `cp`.
+/// Returns the mode for a local copy of `attr`. As with `cp`, set-user-ID is kept only if the copy has the original's
+/// owner, and set-group-ID only if it also has the original's group.
 pub fn permissions(attr: &Attr, copy: &Metadata) -> Permissions {
     let mut mode = u32::from(attr.mode);
     let same_owner = copy.uid() == attr.uid.0;
@@ -465,8 +469,8 @@ pub fn permissions(attr: &Attr, copy: &Metadata) -> Permissions {
     Permissions::from_mode(mode)
 }
 
-/// Gives a directory after everything in it is there, or a file, its extended attributes, owner, mode and times; false if the file system took
-/// no extended attributes.
+/// Sets the extended attributes, mode, times and (with `owners`) the owner of a file, or of a directory whose contents
+/// are complete. Returns false if the file system does not support extended attributes.
 pub fn finish(path: &Path, attr: &Attr, xattrs: &Xattrs, owners: bool) -> Result<bool> {
     let took = match xattrs.is_empty() {
         true => Ok(true),
@@ -479,7 +483,7 @@ pub fn finish(path: &Path, attr: &Attr, xattrs: &Xattrs, owners: bool) -> Result
 
 /// That something is there and lacks an extended attribute.
 fn without_some(path: &Path, error: io::Error) -> Error {
-    let mut error = local_error(path, "be given all of its extended attributes", error);
+    let mut error = local_error(path, "set all extended attributes", error);
     error.code = Code::NoAttribute;
     error
 }
@@ -499,10 +503,10 @@ pub fn finish_node(path: &Path, attr: &Attr, owners: bool) -> Result<()> {
         )?;
         Ok(())
     };
-    set().map_err(|error| local_error(path, "be given its mode and times", error))
+    set().map_err(|error| local_error(path, "set the mode and times", error))
 }
 
-/// Makes a symbolic link with its times.
+/// Creates a symbolic link with the times of `attr` and, with `owners`, its owner.
 pub fn symlink(target: &[u8], path: &Path, attr: &Attr, owners: bool, replace: bool) -> Result<()> {
     let target = std::ffi::OsStr::from_bytes(target);
     let make = || -> io::Result<()> {
@@ -524,10 +528,10 @@ pub fn symlink(target: &[u8], path: &Path, attr: &Attr, owners: bool, replace: b
         )?;
         Ok(())
     };
-    make().map_err(|error| local_error(path, "be made a symbolic link", error))
+    make().map_err(|error| local_error(path, "create the symbolic link", error))
 }
 
-/// Gives a file a second name.
+/// Creates `new` as a hard link to `existing`.
 pub fn link(existing: &Path, new: &Path, replace: bool) -> Result<()> {
     let make = || match std::fs::hard_link(existing, new) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && replace => {
@@ -536,15 +540,14 @@ pub fn link(existing: &Path, new: &Path, replace: bool) -> Result<()> {
         }
         other => other,
     };
-    make().map_err(|error| local_error(new, "be linked", error))
+    make().map_err(|error| local_error(new, "create the hard link", error))
 }
 
-/// Makes the directory at the top of a tree, or takes the one that is there or that a symbolic link
-/// leads to.
+/// Creates the root directory of a tree with mode 0700. Accepts an existing directory or a symbolic link to one.
 pub fn make_top(path: &Path) -> Result<()> {
     match create_private(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
-        other => other.map_err(|error| local_error(path, "be made", error)),
+        other => other.map_err(|error| local_error(path, "create", error)),
     }
 }
 
@@ -553,38 +556,38 @@ fn create_private(path: &Path) -> io::Result<()> {
     DirBuilder::new().mode(0o700).create(path)
 }
 
-/// Makes a directory within a tree, or takes the one that is there; a link to one is in the way.
+/// Creates a directory inside a tree with mode 0700. Accepts an existing directory, but not a symbolic link to one.
 pub fn make_directory(path: &Path) -> Result<()> {
     match create_private(path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             let there = path.symlink_metadata();
-            let there = there.map_err(|error| local_error(path, "be looked at", error))?;
+            let there = there.map_err(|error| local_error(path, "stat", error))?;
             match there.is_dir() {
                 true => Ok(()),
                 false => Err(in_the_way(path, kind_of(&there).1)),
             }
         }
-        other => other.map_err(|error| local_error(path, "be made", error)),
+        other => other.map_err(|error| local_error(path, "create", error)),
     }
 }
 
-/// A name from the cluster as a local one.
+/// Converts a file name from the cluster to a local file name.
 ///
 /// # Errors
-/// `Invalid` for one that would lead elsewhere.
+/// `Invalid` if the name is empty, `.` or `..`, or contains `/` or a NUL byte.
 pub fn local_name(name: &[u8]) -> Result<&std::ffi::OsStr> {
     let leads_away = name.is_empty()
         || name == b"."
         || name == b".."
         || name.iter().any(|byte| matches!(byte, b'/' | 0));
     if leads_away {
-        let text = format!("'{}' is no name of a file", name.escape_ascii());
+        let text = format!("invalid file name '{}'", name.escape_ascii());
         return Err(Error::new(Code::Invalid, text));
     }
     Ok(std::ffi::OsStr::from_bytes(name))
 }
 
-/// Makes a pipe, a socket or a device; skipped where only root may.
+/// Creates a pipe, socket or device. Returns [`Copied::Skipped`] if the caller lacks the permission.
 pub fn make_node(path: &Path, attr: &Attr, owners: bool, replace: bool) -> Result<Copied> {
     use rustix::fs::FileType;
     let (kind, what) = match attr.kind {
@@ -604,9 +607,9 @@ pub fn make_node(path: &Path, attr: &Attr, owners: bool, replace: bool) -> Resul
     match made {
         Ok(()) => finish_node(path, attr, owners).map(|()| Copied::File(0)),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            Ok(Copied::Skipped(format!("{what} is only made by root")))
+            Ok(Copied::Skipped(format!("only root can create {what}")))
         }
-        Err(error) => Err(local_error(path, "be made", error)),
+        Err(error) => Err(local_error(path, "create", error)),
     }
 }
 

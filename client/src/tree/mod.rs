@@ -1,4 +1,4 @@
-//! Whole files and trees between the local file system and the cluster, and within it.
+//! Transfers whole files and directory trees: uploads, downloads, copies within the cluster, and recursive removal.
 
 mod copy;
 mod download;
@@ -18,7 +18,7 @@ pub use upload::{put_file, put_tree};
 use quarry_common::error::{Code, Error};
 use std::path::{Path, PathBuf};
 
-/// Making files of the local disk, with all that POSIX has.
+/// Creates local files of every POSIX type, with their attributes.
 pub mod local {
     pub use super::Copied;
     pub use super::local_write::{
@@ -28,14 +28,14 @@ pub mod local {
     pub use super::xattrs::{Xattrs, is_kept, read as read_xattrs};
 }
 
-/// How a tree is copied.
+/// Options for uploading, downloading and copying files and trees.
 #[derive(Clone, Debug)]
 pub struct TreeOptions {
-    /// Files on their way at a time.
+    /// Number of files transferred concurrently. The default is 32.
     pub jobs: usize,
-    /// Whether owners and groups are kept; for superusers.
+    /// Whether to preserve owners and groups, which requires a superuser. The default is false.
     pub owners: bool,
-    /// Whether existing files are replaced. Directories are merged in any case.
+    /// Whether to replace existing files. Directories are always merged. The default is true.
     pub replace: bool,
 }
 
@@ -49,30 +49,30 @@ impl Default for TreeOptions {
     }
 }
 
-/// What became of a tree. Paths are those of the source.
+/// The result of transferring a tree. Paths refer to the source.
 #[derive(Debug, Default)]
 pub struct TreeReport {
-    /// Regular files copied.
+    /// Number of files copied.
     pub files: u64,
-    /// Directories made or merged.
+    /// Number of directories created or merged.
     pub directories: u64,
-    /// Symbolic links and second names.
+    /// Number of symbolic links and additional hard links created.
     pub links: u64,
-    /// Bytes of files.
+    /// Total size of the copied files in bytes.
     pub bytes: u64,
-    /// What can not be copied, and why.
+    /// Entries of a type that cannot be copied, each with the reason.
     pub skipped: Vec<(PathBuf, String)>,
-    /// What failed; everything else was copied.
+    /// Entries that failed, each with its error.
     pub failed: Vec<(PathBuf, Error)>,
 }
 
-/// What became of one thing in a tree.
+/// The outcome of copying one entry of a tree.
 pub enum Copied {
-    /// It was copied, with so many bytes.
+    /// A file of this many bytes was copied.
     File(u64),
-    /// It is a link, or another name.
+    /// A symbolic link or an additional hard link was created.
     Link,
-    /// It can not be copied, and why.
+    /// The entry was skipped for this reason.
     Skipped(String),
 }
 
@@ -87,6 +87,6 @@ fn local_error(path: &Path, doing: &str, error: std::io::Error) -> Error {
         ErrorKind::NotADirectory => Code::NotDirectory,
         _ => Code::Io,
     };
-    let text = format!("{}: can not {doing}: {error}", path.display());
+    let text = format!("{}: cannot {doing}: {error}", path.display());
     Error::new(code, text).with_source(error)
 }

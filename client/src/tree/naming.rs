@@ -1,4 +1,5 @@
-//! Names in a tree of the cluster: what is in the way goes first, and what is there already stays.
+//! Creates names in the cluster during a transfer. A conflicting entry is removed first if the options allow it, and a
+//! hard link that already exists is kept.
 
 use super::transfer::Transfer;
 use crate::client::Client;

@@ -1,4 +1,4 @@
-//! Removes trees.
+//! Removes directory trees from the cluster.
 
 use crate::client::Client;
 use crate::client::namespace::{not_found, shown};
@@ -24,7 +24,7 @@ fn path_of(dir: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 /// A directory that is being removed.
-struct Doomed {
+struct PendingDir {
     inode: InodeId,
     path: Vec<u8>,
     parent: InodeId,
@@ -36,11 +36,11 @@ struct Doomed {
 }
 
 impl Client {
-    /// Removes whatever is at a path with all that is below; returns how many names it removed one
-    /// by one. A superuser's tree goes in one step and counts as one.
+    /// Recursively removes `path` and returns the number of entries removed. A superuser removes a whole tree in one
+    /// operation, which counts as one entry.
     ///
     /// # Errors
-    /// The first failure; what could be removed is removed.
+    /// The first failure. All entries that can be removed are still removed.
     pub async fn remove_tree(&self, path: &[u8]) -> Result<u64> {
         let mut first = None;
         let failed = |error: Error| {
@@ -50,11 +50,12 @@ impl Client {
         first.map_or(Ok(removed), Err)
     }
 
-    /// The same; what can not be removed goes to `failed`, and stays with the directories that it is in. With `snapshots` those of the
-    /// directories go as well.
+    /// Like [`Client::remove_tree`], but passes each failure to `failed`. An entry that cannot be removed stays, along
+    /// with its parent directories. With `snapshots`, the snapshots of the removed directories are deleted too.
     ///
     /// # Errors
-    /// There is nothing at the path, or the cluster can not be reached.
+    /// `NotFound` if `path` does not exist; `NotEmpty` if the tree has snapshots and `snapshots` is false; errors
+    /// reaching the cluster.
     pub async fn remove_tree_with(
         &self,
         path: &[u8],
@@ -82,7 +83,7 @@ impl Client {
                 ) => {}
             Err(error) => return Err(error.context(shown(path))),
         }
-        let top = Doomed {
+        let top = PendingDir {
             inode: attr.inode,
             path: path.to_vec(),
             parent,
@@ -93,7 +94,7 @@ impl Client {
         if !snapshots && self.has_snapshots(attr.inode).await? {
             // Else all that is in it would go before this is said.
             let text = format!(
-                "{}: has snapshots, or a directory in it has: remove it with them (quarry rm -r --snapshots), or delete them first",
+                "{}: this directory or a subdirectory has snapshots: delete them first, or use 'quarry rm -r --snapshots'",
                 shown(path)
             );
             return Err(Error::new(Code::NotEmpty, text));
@@ -105,7 +106,7 @@ impl Client {
     /// Removes a directory and everything in it, names in lists, deepest first.
     async fn remove_all(
         &self,
-        top: Doomed,
+        top: PendingDir,
         snapshots: bool,
         mut failed: impl FnMut(Error),
     ) -> Result<u64> {
@@ -162,8 +163,8 @@ impl Client {
     /// more.
     async fn empty(
         &self,
-        dir: &mut Doomed,
-        below: &mut Vec<Doomed>,
+        dir: &mut PendingDir,
+        below: &mut Vec<PendingDir>,
         failed: &mut impl FnMut(Error),
     ) -> Result<(u64, bool)> {
         let (mut removed, mut all, mut names) = (0, true, Vec::new());
@@ -178,7 +179,7 @@ impl Client {
             };
             let is_last = entry.is_none();
             match entry {
-                Some(entry) if entry.kind == FileKind::Directory => below.push(Doomed {
+                Some(entry) if entry.kind == FileKind::Directory => below.push(PendingDir {
                     inode: entry.inode,
                     path: path_of(&dir.path, &entry.name),
                     parent: dir.inode,

@@ -1,4 +1,5 @@
-//! What the files and trees of one command have in common.
+//! State shared by all files and trees of one transfer: options, progress, the upload memory budget, and the decision
+//! to give up early.
 
 use super::{Copied, TreeOptions, TreeReport};
 use crate::file::progress::Progress;
@@ -22,21 +23,21 @@ const HELD_UNIT: u64 = 64 << 10;
 
 const _: () = assert!(UPLOAD_LEN_MAX * 4 <= HELD_LEN_MAX && HELD_LEN_MAX / HELD_UNIT <= 1 << 16);
 
-/// What is told of a tree at once. Paths are those of the source, but for warnings.
+/// A problem in a tree transfer, reported as soon as it occurs. Paths refer to the source, except in warnings.
 #[derive(Debug)]
 pub enum TransferEvent<'a> {
-    /// It was not copied.
+    /// Copying the entry failed.
     Failed(&'a Path, &'a Error),
-    /// It can not be copied, and why.
+    /// The entry was skipped for this reason.
     Skipped(&'a Path, &'a str),
-    /// It was copied, but not quite.
+    /// The entry was copied, but some of its attributes were not.
     Warning(&'a Path, &'a str),
 }
 
-/// Hears what is told.
+/// A callback for transfer events.
 type Listener = Box<dyn Fn(TransferEvent<'_>) + Send + Sync>;
 
-/// One command that copies any number of files and trees.
+/// The shared state of one operation that uploads, downloads or copies any number of files and trees.
 pub struct Transfer {
     pub(super) options: TreeOptions,
     pub(super) progress: Arc<Progress>,
@@ -61,7 +62,7 @@ fn source_of(view: View, file: InodeId) -> Source {
 }
 
 impl Transfer {
-    /// Nothing is copied yet.
+    /// Creates a transfer that records its progress in `progress`.
     pub fn new(options: TreeOptions, progress: Arc<Progress>) -> Transfer {
         Transfer {
             options,
@@ -75,7 +76,7 @@ impl Transfer {
         }
     }
 
-    /// The same; `listener` is told at once of what does not go as it should in trees.
+    /// Sets a callback that receives each failure, skipped entry and warning of a tree as it occurs.
     pub fn with_listener(
         mut self,
         listener: impl Fn(TransferEvent<'_>) + Send + Sync + 'static,
@@ -84,7 +85,7 @@ impl Transfer {
         self
     }
 
-    /// How far it is.
+    /// Returns the progress counters.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
     }
@@ -93,7 +94,7 @@ impl Transfer {
     pub(super) async fn hold(&self, len: u64) -> Result<SemaphorePermit<'_>> {
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(HELD_UNIT).max(1);
         let held = self.held.acquire_many(units as u32).await;
-        held.map_err(|error| Error::bug("uploads may hold nothing any more").with_source(error))
+        held.map_err(|error| Error::bug("the upload memory budget is closed").with_source(error))
     }
 
     /// The copy of a file of several names, as a view shows it, if it was made in this command.
@@ -111,7 +112,7 @@ impl Transfer {
     /// Extended attributes could not be kept at a path; it is told of the first.
     pub(super) fn handle_without_xattrs(&self, path: &Path) {
         if !self.without_xattrs.swap(true, Ordering::Relaxed) {
-            let text = "the file system takes no extended attributes: they are left out";
+            let text = "the file system does not support extended attributes; skipping them";
             self.notify(TransferEvent::Warning(path, text));
         }
     }
@@ -122,17 +123,19 @@ impl Transfer {
         }
     }
 
-    /// Why going on is of no use: the cluster is full, or nobody has answered as often in a row as files are
-    /// under way at a time. (Not after one: its session may have been lost while this machine slept.)
+    /// Returns the reason to stop the transfer, if any: the cluster is full, or as many consecutive files got no reply
+    /// as there are concurrent jobs (at least two). One failure is not enough, because the session may have expired
+    /// while this machine was suspended.
     pub fn given_up(&self) -> Option<Error> {
         if self.is_full.load(Ordering::Relaxed) {
-            let text = "the cluster is full: the rest was not tried";
+            let text = "the cluster is full: the remaining files were not tried";
             return Some(Error::new(Code::ClusterFull, text));
         }
         let unanswered = self.unanswered.load(Ordering::Relaxed);
         (unanswered >= self.options.jobs.max(2)).then(|| {
             let text = format!(
-                "nobody answered {unanswered} times in a row: the rest was not tried; do it again when 'quarry status' shows that the cluster is well"
+                "no reply from the cluster {unanswered} times in a row: the remaining files were not tried; try again \
+                 when 'quarry status' shows a healthy cluster"
             );
             Error::new(Code::Unreachable, text)
         })

@@ -1,4 +1,4 @@
-//! Uploading files and trees.
+//! Uploads local files and directory trees to the cluster.
 
 use super::local_read::{LocalFile, Opened};
 use super::naming::set_xattrs;
@@ -24,12 +24,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 
-/// Uploads one regular file to the path `remote`, or to where a symbolic link there leads, with its mode, times and
-/// user attributes.
+/// Uploads the regular file `local` to `remote`, with its mode, times and `user.` extended attributes. A symbolic link
+/// at `remote` is followed.
 ///
 /// # Errors
-/// As [`Client::publish`]; of the local file, naming it: also if it was written to meanwhile. (If it became
-/// shorter nothing was stored, else what was read.)
+/// As for [`Client::publish`], and local file system errors, which name the file. It is also an error if the file
+/// changes during the upload: if it shrank, nothing is stored; otherwise the data that was read is stored.
 pub async fn put_file(
     client: &Client,
     local: &Path,
@@ -49,7 +49,7 @@ async fn put_one(
 ) -> Result<Attr> {
     let progress = &transfer.progress;
     let place = client.resolve_through(remote).await?;
-    // One that can not be looked at can not be opened either, which is told then.
+    // One that cannot be looked at cannot be opened either, which is told then.
     let len = tokio::fs::metadata(local)
         .await
         .map_or(0, |meta| meta.len());
@@ -99,7 +99,7 @@ async fn publish_local(
                 return finished.map(|()| (attr, key_of(&meta)));
             }
             Err(error) if is_upload_retryable(&error) && repeats < RETRIES_MAX => {
-                tracing::info!(path = %local.display(), %error, "the upload is begun again");
+                tracing::info!(path = %local.display(), %error, "retrying the upload");
                 repeats += 1;
             }
             Err(error) => return Err(error),
@@ -125,18 +125,19 @@ fn owners_of(meta: &Metadata) -> SetAttr {
     }
 }
 
-/// Copies the tree at `local` to the path `remote`: a directory is made or merged into, single
-/// files are replaced. What fails is reported, the rest goes on.
+/// Recursively uploads `local` to `remote`. Directories are created or merged, and files are replaced.
+///
+/// Entries that fail are listed in the report and do not stop the upload.
 ///
 /// # Errors
-/// Only when nothing can be begun: `local` can not be read, `remote` can not be made.
+/// Only if the upload cannot start: `local` cannot be read, or `remote` cannot be created.
 pub async fn put_tree(
     client: &Client,
     local: &Path,
     remote: &[u8],
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    let meta = std::fs::metadata(local).map_err(|error| local_error(local, "be read", error))?;
+    let meta = std::fs::metadata(local).map_err(|error| local_error(local, "read", error))?;
     if !meta.is_dir() {
         let attr = put_file(client, local, remote, transfer).await?;
         return Ok(TreeReport {
@@ -149,7 +150,7 @@ pub async fn put_tree(
         let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
         tokio::task::spawn_blocking(move || count(&local, &progress))
     };
-    // Looked at first: the root of the cluster, or what ends in '.', can not be made.
+    // Looked at first: the root of the cluster, or what ends in '.', cannot be made.
     let root = match client.stat(remote).await {
         Err(error) if error.code == Code::NotFound => {
             match client.mkdir(remote, writable(&meta)).await {
@@ -178,7 +179,7 @@ pub async fn put_tree(
     let unfinished = upload.finish().await;
     transfer.end(&mut upload.report, local, given_up.or(unfinished));
     if let Err(error) = counting.await {
-        tracing::warn!(%error, "the tree could not be counted");
+        tracing::warn!(%error, "cannot compute the size of the tree");
     }
     Ok(upload.report)
 }
@@ -260,12 +261,12 @@ impl Upload {
             } = match listed {
                 Ok(Ok(listed)) => listed,
                 Ok(Err(error)) => {
-                    let error = local_error(&path, "be listed", error);
+                    let error = local_error(&path, "list", error);
                     self.fail(path, error);
                     continue;
                 }
                 Err(error) => {
-                    let error = Error::bug("listing failed").with_source(error);
+                    let error = Error::bug("a directory listing task failed").with_source(error);
                     self.fail(path, error);
                     continue;
                 }
@@ -371,7 +372,10 @@ impl Upload {
         match attr.kind {
             FileKind::Directory => Ok(attr.inode),
             _ => {
-                let text = format!("{}: exists there and is not a directory", path.display());
+                let text = format!(
+                    "{}: the destination exists and is not a directory",
+                    path.display()
+                );
                 Err(Error::new(Code::NotDirectory, text))
             }
         }
@@ -410,7 +414,7 @@ impl Upload {
                 transfer.handle(&mut self.report, path, outcome);
             }
             Some(Err(error)) => {
-                let error = Error::bug("an upload's task failed").with_source(error);
+                let error = Error::bug("an upload task failed").with_source(error);
                 self.fail(PathBuf::new(), error);
             }
             None => {}
@@ -515,7 +519,7 @@ impl Context {
         let place = (parent, &entry.name[..]);
         if kind.is_symlink() {
             let target = std::fs::read_link(&entry.path)
-                .map_err(|error| local_error(&entry.path, "be read", error))?;
+                .map_err(|error| local_error(&entry.path, "read", error))?;
             let op = Op::Symlink {
                 parent,
                 name,
@@ -551,7 +555,7 @@ impl Context {
                 Ok((Copied::File(0), None))
             }
             Err(error) if matches!(error.code, Code::NotPermitted | Code::NotSupported) => {
-                let why = format!("{what} is only copied by a superuser");
+                let why = format!("only a superuser can upload {what}");
                 Ok((Copied::Skipped(why), None))
             }
             Err(error) => Err(error),
@@ -579,7 +583,7 @@ fn name_of(path: &Path) -> Vec<u8> {
 struct Listed {
     /// In the order of their names.
     entries: Vec<(PathBuf, Metadata)>,
-    /// Those that can not be read.
+    /// Those that cannot be read.
     failed: Vec<(PathBuf, Error)>,
     /// Its own extended attributes.
     xattrs: Xattrs,
@@ -595,7 +599,7 @@ fn read_directory(path: &Path, owners: bool) -> std::io::Result<Listed> {
             Ok(meta) => entries.push((entry.path(), meta)),
             Err(error) => {
                 let path = entry.path();
-                let error = local_error(&path, "be read", error);
+                let error = local_error(&path, "read", error);
                 failed.push((path, error));
             }
         }

@@ -1,5 +1,6 @@
-//! Extended attributes of local files and directories: those of the `user.` kind, and access control lists where owners are kept,
-//! since these name users and groups. Others mean something only to the machine that they are on.
+//! Reads and writes the extended attributes of local files. Transfers preserve the `user.` namespace, and also access
+//! control lists when they preserve owners, because those lists name users and groups. Other attributes are meaningful
+//! only on their own machine.
 
 use crate::client::escape::escaped;
 use quarry_common::acl::{ACCESS, DEFAULT};
@@ -17,7 +18,8 @@ fn is_list(name: &[u8]) -> bool {
     name == ACCESS || name == DEFAULT
 }
 
-/// Whether an attribute is kept.
+/// Whether transfers preserve the attribute `name`: always for `user.` attributes, and with `owners` for access control
+/// lists.
 pub fn is_kept(name: &[u8], owners: bool) -> bool {
     name.starts_with(USER) || owners && is_list(name)
 }
@@ -27,10 +29,11 @@ pub fn without_lists(xattrs: Xattrs) -> (Xattrs, Xattrs) {
     xattrs.into_iter().partition(|(name, _)| is_list(name))
 }
 
-/// Names and values.
+/// Extended attributes as pairs of name and value.
 pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 
-/// Those of an open file or directory; none where the file system knows of none.
+/// Reads the preserved extended attributes of an open file or directory. Returns none if the file system does not
+/// support them.
 ///
 /// # Errors
 /// As flistxattr(2) and fgetxattr(2).

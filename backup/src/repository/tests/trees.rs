@@ -27,7 +27,7 @@ const TOP: InodeId = InodeId(1);
 /// The files of directories.
 pub type Tree = BTreeMap<String, BTreeMap<String, Vec<u8>>>;
 
-/// Directories of files that can not be compressed.
+/// Directories of files that cannot be compressed.
 pub fn tree(seed: u64, folders: usize, len: usize) -> Tree {
     let mut random = SmallRng::seed_from_u64(seed);
     let mut file = || {

@@ -1,4 +1,4 @@
-//! Files with several names in one directory, compared over a metaserver in memory.
+//! Tests snapshot diffs of hard-linked files in one directory, against an in-memory metaserver.
 
 use super::*;
 use crate::config::client_file::{ClientFile, MetaAddress};
@@ -110,7 +110,7 @@ impl Fake {
                 let value = value.ok_or_else(|| Error::new(Code::NoAttribute, "it has none"))?;
                 ReadReply::Bytes(value.into())
             }
-            other => return Err(Error::bug(format!("nobody asks for {other:?}"))),
+            other => return Err(Error::bug(format!("unexpected request {other:?}"))),
         })
     }
 }
@@ -128,7 +128,7 @@ impl Transport for Fake {
                 Ok(MetaReply::Map(map.update_since(since, from)))
             }
             MetaBody::Read(read) => self.read(read).map(MetaReply::Read),
-            other => Err(Error::bug(format!("nobody asks for {other:?}"))),
+            other => Err(Error::bug(format!("unexpected request {other:?}"))),
         };
         let answer = MetaAnswer {
             version: Version(1),

@@ -1,4 +1,4 @@
-//! What a copy is made of: directories, files that share chunks, and everything else.
+//! Creates the entries of a copy: directories, files that share their source's chunks, links and special files.
 
 use super::super::naming::set_xattrs;
 use super::super::transfer::is_silence;
@@ -329,12 +329,12 @@ impl Context {
                 Some(Error::new(Code::Invalid, text))
             }
             Some(there) if there.kind == FileKind::Directory => {
-                let text = "is a directory, which a file can not replace";
+                let text = "cannot replace a directory with a file";
                 Some(Error::new(Code::IsDirectory, text).context(to))
             }
-            // What is made for it and can not have its name would be held as long as the session lives.
+            // What is made for it and cannot have its name would be held as long as the session lives.
             Some(_) if !self.transfer.options.replace => {
-                Some(Error::new(Code::Exists, "is there already").context(to))
+                Some(Error::new(Code::Exists, "already exists").context(to))
             }
             _ => None,
         };
@@ -431,8 +431,7 @@ impl Context {
             match self.share_all(file, copy).await {
                 Err(error) if error.code == Code::Changed && tries < TRIES_MAX => tries += 1,
                 Err(error) if error.code == Code::Changed => {
-                    let text =
-                        "is written to all the time: take a snapshot, and copy it from there";
+                    let text = "keeps changing during the copy: take a snapshot and copy from that";
                     return Err(Error::new(Code::Busy, text).with_source(error));
                 }
                 shared => break shared?,

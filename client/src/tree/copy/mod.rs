@@ -1,4 +1,4 @@
-//! Copying within the cluster: copies share the chunks of what they were made from, so that no data moves.
+//! Copies files and trees within the cluster. A copy shares the chunks of its source, so no data moves.
 
 mod making;
 mod steps;
@@ -25,24 +25,26 @@ use tokio::task::JoinSet;
 /// Entries of a tree that are copied together: files in two requests.
 const ENTRIES_AT_ONCE: usize = 16;
 
-/// What a copy keeps beside its contents.
+/// The attributes that a copy preserves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Permissions, but for those of the mask.
+    /// Only the permission bits, reduced by a umask.
     Permissions {
-        /// The mask.
+        /// The permission bits to clear.
         mask: u16,
     },
-    /// Mode, times and extended attributes, and the owner as far as it may be set.
+    /// The mode, times and extended attributes, and the owner if the caller may set it.
     All,
 }
 
-/// Copies anything but a directory from the path `from` to the path `to`; a file goes where a symbolic link at `to` leads.
-/// A client that sees a snapshot copies from there.
-/// With `keep_names` another name of a file that was copied before becomes one more name of that copy.
+/// Copies the non-directory entry at `from`, whose attributes are `attr`, to `to`. For a regular file, a symbolic link
+/// at `to` is followed. If `client` is a snapshot view, the source is read from the snapshot.
+///
+/// With `keep_names`, a hard link to a file that this transfer has already copied becomes a hard link to that copy.
 ///
 /// # Errors
-/// `Exists` with `replace: false`; `Invalid` if both are one file; what the cluster says. They name the path they are of.
+/// `Exists` if `to` exists and [`TreeOptions::replace`](crate::TreeOptions::replace) is false; `Invalid` if both paths
+/// are the same file; cluster errors. Each error names the path that it concerns.
 pub async fn copy_file(
     client: &Client,
     from: &[u8],
@@ -96,11 +98,14 @@ pub async fn copy_file(
     copied
 }
 
-/// Copies the directory at the path `from`, with all that is in it, to the path `to`: a directory is made or merged into,
-/// files are replaced. A client that sees a snapshot copies from there. Names of one file are names of one file in the copy. What fails is reported, the rest goes on.
+/// Recursively copies the directory at `from`, whose attributes are `attr`, to `to`. Directories are created or merged,
+/// files are replaced, and hard links are preserved. If `client` is a snapshot view, the source is read from the
+/// snapshot.
+///
+/// Entries that fail are listed in the report and do not stop the copy.
 ///
 /// # Errors
-/// Only when nothing can be begun: `to` can not be made, or is `from`.
+/// Only if the copy cannot start: `to` cannot be created, or is `from` or inside it.
 pub async fn copy_tree(
     client: &Client,
     from: &[u8],
@@ -166,7 +171,7 @@ fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
 }
 
 fn into_itself(to: &[u8]) -> Error {
-    let text = format!("can not be copied into itself, {}", shown(to));
+    let text = format!("cannot be copied into itself ({})", shown(to));
     Error::new(Code::Invalid, text)
 }
 
@@ -261,7 +266,7 @@ impl Copy {
                 None => return given_up,
                 Some(Ok(done)) => self.handle(done),
                 Some(Err(error)) => {
-                    let error = Error::bug("a copy's task failed").with_source(error);
+                    let error = Error::bug("a copy task failed").with_source(error);
                     self.fail(&[], error);
                 }
             }

@@ -1,4 +1,4 @@
-//! In which steps a file shares the chunks of another.
+//! Splits the cloning of a file into ranges that each fit in one metadata operation.
 
 use quarry_common::error::{Code, Result};
 use quarry_common::limits::CHUNK_LEN_MAX;
