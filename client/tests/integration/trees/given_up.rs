@@ -53,7 +53,10 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
     assert_eq!(heard.lock().unwrap().len(), count, "each was told");
     let (path, last) = report.failed.last().unwrap();
     assert_eq!((path, last.code), (&from, Code::Unreachable));
-    assert!(last.text.contains("the rest was not tried"), "{last}");
+    assert!(
+        last.text.contains("the remaining files were not tried"),
+        "{last}"
+    );
     assert!(begun.elapsed() < Duration::from_secs(60));
     assert!(transfer.given_up().is_some());
 
@@ -73,7 +76,10 @@ async fn a_tree_is_given_up_when_nobody_answers_any_more() {
     let report = fetching.await.unwrap();
     assert!((10..100).contains(&report.files), "{report:?}");
     let last = &report.failed.last().unwrap().1;
-    assert!(last.text.contains("the rest was not tried"), "{last}");
+    assert!(
+        last.text.contains("the remaining files were not tried"),
+        "{last}"
+    );
     assert_eq!(heard.lock().unwrap().len(), report.failed.len());
     // What was made has its mode nevertheless.
     assert_eq!(
@@ -98,7 +104,10 @@ async fn files_that_nobody_would_answer_for_are_not_begun_with() {
     assert!((5..=5 + 8).contains(&report.failed.len()), "{report:?}");
     assert_eq!(heard.lock().unwrap().len(), report.failed.len());
     let last = &report.failed.last().unwrap().1;
-    assert!(last.text.contains("the rest was not tried"), "{last}");
+    assert!(
+        last.text.contains("the remaining files were not tried"),
+        "{last}"
+    );
 }
 
 #[tokio::test]
@@ -133,7 +142,10 @@ async fn a_tree_is_given_up_when_the_cluster_is_full_and_what_is_there_gets_its_
     assert_eq!(heard.lock().unwrap().len(), report.failed.len());
     let (path, last) = report.failed.last().unwrap();
     assert_eq!((path, last.code), (&from, Code::ClusterFull));
-    assert!(last.text.contains("the rest was not tried"), "{last}");
+    assert!(
+        last.text.contains("the remaining files were not tried"),
+        "{last}"
+    );
     assert_eq!(client.stat(b"/tree").await.unwrap().mode, 0o555);
 }
 
