@@ -1,8 +1,6 @@
 //! What the leader does when dataservers die, leave and come back, and the law of publishing (DESIGN §4.1, §4.2.7).
 
-mod fake;
-
-use fake::{Cluster, Confirms, Dataserver, POOL, introduce, receipt};
+use crate::fake::{Cluster, Confirms, Dataserver, POOL, introduce, receipt};
 use quarry_common::Code;
 use quarry_common::ids::{DiskId, FileOffset, InodeId, PgId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState};

@@ -1,8 +1,6 @@
 //! What the leader does when disks are full.
 
-mod fake;
-
-use fake::{Cluster, DISK_LEN, Dataserver};
+use crate::fake::{Cluster, DISK_LEN, Dataserver};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{

@@ -1,8 +1,6 @@
 //! What clients may ask of the leader, and how much of it.
 
-mod fake;
-
-use fake::{Cluster, Link};
+use crate::fake::{Cluster, Link};
 use quarry_common::Code;
 use quarry_common::ids::{InodeId, SessionId, Version};
 use quarry_common::limits::{OPEN_INODES_MAX, SESSIONS_PER_CERTIFICATE_MAX};

@@ -1,8 +1,6 @@
 //! Backups that the leader has made.
 
-mod fake;
-
-use fake::Cluster;
+use crate::fake::Cluster;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{
     MetaBody, MetaReply, Op, OpReply, Plan, Read, ReadReply, ScheduleChange, When,
