@@ -6,6 +6,7 @@
 
 pub mod config;
 pub mod controller;
+mod deprecated;
 pub mod kv;
 pub mod raft;
 pub mod serve;

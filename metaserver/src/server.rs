@@ -4,7 +4,9 @@ use crate::config::{ClusterSeed, MetaserverConfig};
 use crate::controller::DiskTimeouts;
 use crate::kv::{Kv, Rocks, RocksOptions, warning};
 use crate::raft::{Consensus, Network, Raft, RaftOptions};
-use crate::serve::{Founding, Lead, Serving, Settings, Watching, accept_loop, lead};
+use crate::serve::{
+    BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, lead,
+};
 use crate::state::apply::Machine;
 use crate::state::map_state;
 use quarry_common::identity::{Authority, Identity, Role};
@@ -26,10 +28,10 @@ const LEADING_WITHIN: Duration = Duration::from_secs(120);
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
 /// How often the room on the disk is looked at: a disk fills in minutes.
-const LOOK_AT_ROOM_EVERY: Duration = Duration::from_secs(5);
+const CHECK_SPACE_EVERY: Duration = Duration::from_secs(5);
 
 /// How often it is said that there is little room, or that this metaserver was removed.
-const SAY_AGAIN_AFTER: Duration = Duration::from_secs(60);
+const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// A running metaserver.
 pub struct Metaserver {
@@ -85,8 +87,8 @@ impl Metaserver {
             ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
         };
         let told_of = options.told_of.len();
-        let watching = Arc::new(Watching::default());
-        let machine = Arc::new(Machine::heard_by(Arc::clone(&watching) as Arc<_>));
+        let invalidations = Arc::new(Invalidations::default());
+        let machine = Arc::new(Machine::heard_by(Arc::clone(&invalidations) as Arc<_>));
         let raft = Arc::new(Raft::start(options, Arc::clone(&kv), machine).await?);
         let settings = Settings {
             dataservers_wanted: seed.as_ref().map_or(0, |seed| seed.dataservers as usize),
@@ -109,28 +111,28 @@ impl Metaserver {
         }
 
         let consensus: Arc<dyn Consensus> = Arc::clone(&raft) as Arc<dyn Consensus>;
-        let serving = Arc::new(Serving::new(
+        let service = Arc::new(Service::new(
             Arc::clone(&consensus),
             kv,
             identity,
             authority,
             endpoint.clone(),
             settings,
-            watching,
+            invalidations,
         ));
         let stop = Stop::new();
-        let (leads, mut led) = watch::channel(Lead::No);
-        let founding = Founding {
+        let (leads, mut led) = watch::channel(LeaderStatus::No);
+        let bootstrap_options = BootstrapOptions {
             seed,
             address: address.clone(),
         };
         stop.spawn(
             "leading",
-            lead(Arc::clone(&serving), founding, leads, stop.clone()),
+            lead(Arc::clone(&service), bootstrap_options, leads, stop.clone()),
         );
         stop.spawn_cancellable("announcing", announce(Arc::clone(&consensus), address));
-        stop.spawn_cancellable("room", watch_room(config.dir));
-        let accepting = accept_loop(serving, Arc::clone(&raft), endpoint.clone(), stop.clone());
+        stop.spawn_cancellable("room", monitor_disk_space(config.dir));
+        let accepting = accept_loop(service, Arc::clone(&raft), endpoint.clone(), stop.clone());
         stop.spawn_cancellable("accept", accepting);
         let metaserver = Metaserver {
             endpoint,
@@ -159,12 +161,12 @@ impl Metaserver {
     }
 }
 
-async fn wait_until_leading(led: &mut watch::Receiver<Lead>) -> Result<()> {
-    let settled = led.wait_for(|lead| *lead != Lead::No);
+async fn wait_until_leading(led: &mut watch::Receiver<LeaderStatus>) -> Result<()> {
+    let settled = led.wait_for(|lead| *lead != LeaderStatus::No);
     match tokio::time::timeout(LEADING_WITHIN, settled).await {
         Ok(Ok(lead)) => match &*lead {
-            Lead::Failed(error) => Err(error.clone()),
-            Lead::No | Lead::Yes => Ok(()),
+            LeaderStatus::Failed(error) => Err(error.clone()),
+            LeaderStatus::No | LeaderStatus::Yes => Ok(()),
         },
         Ok(Err(_)) | Err(_) => Err(Error::new(
             Code::Unreachable,
@@ -195,14 +197,14 @@ async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed)
 }
 
 /// Says that the disk of the directory is nearly full, again and again.
-async fn watch_room(dir: PathBuf) {
+async fn monitor_disk_space(dir: PathBuf) {
     loop {
         match warning(&dir) {
             Some(words) => {
                 tracing::warn!("{words}");
-                tokio::time::sleep(SAY_AGAIN_AFTER).await;
+                tokio::time::sleep(WARN_AGAIN_AFTER).await;
             }
-            None => tokio::time::sleep(LOOK_AT_ROOM_EVERY).await,
+            None => tokio::time::sleep(CHECK_SPACE_EVERY).await,
         }
     }
 }
@@ -214,7 +216,7 @@ async fn announce(consensus: Arc<dyn Consensus>, address: String) {
             Ok(()) => tokio::time::sleep(10 * ANNOUNCE_EVERY).await,
             Err(error) if error.code == Code::WrongRole => {
                 tracing::warn!("{error}");
-                tokio::time::sleep(SAY_AGAIN_AFTER).await;
+                tokio::time::sleep(WARN_AGAIN_AFTER).await;
             }
             Err(error) => {
                 tracing::info!(%error, "the other metaservers do not know this one's address yet");

@@ -1,6 +1,6 @@
 //! Which dataservers the leader has heard of lately, what they said, and what follows for their disks: soft state.
 
-use super::life::{Event, Life};
+use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::limits::kept_from_clients;
 use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
@@ -43,8 +43,8 @@ pub struct Health {
     /// When this leader began: silence counts from here at the earliest.
     began_at: Instant,
     timeouts: DiskTimeouts,
-    heard: HashMap<ServerId, Heard>,
-    lives: HashMap<DiskId, Lived>,
+    heard: HashMap<ServerId, LastHeartbeat>,
+    lives: HashMap<DiskId, DiskHistory>,
     /// How long disks were down under earlier leaders, until they are heard.
     down_before: HashMap<DiskId, Duration>,
     /// What stands about that in the state.
@@ -60,15 +60,15 @@ pub struct Health {
 }
 
 #[derive(Debug)]
-struct Heard {
+struct LastHeartbeat {
     at: Instant,
     disks: Vec<DiskReport>,
     /// Bytes a second that repair copies to each of them.
     copying: HashMap<DiskId, u64>,
 }
 
-impl Heard {
-    fn now(before: Option<&Heard>, disks: Vec<DiskReport>, at: Instant) -> Heard {
+impl LastHeartbeat {
+    fn now(before: Option<&LastHeartbeat>, disks: Vec<DiskReport>, at: Instant) -> LastHeartbeat {
         let rate = |report: &DiskReport| {
             let (disk, before) = (report.disk?, before?);
             let mut reports = before.disks.iter();
@@ -86,13 +86,13 @@ impl Heard {
             Some((disk, mean))
         };
         let copying = disks.iter().filter_map(rate).collect();
-        Heard { at, disks, copying }
+        LastHeartbeat { at, disks, copying }
     }
 }
 
 #[derive(Debug)]
-struct Lived {
-    life: Life,
+struct DiskHistory {
+    liveness: DiskLiveness,
     /// Since when it is so.
     since: Instant,
     /// How often it went down lately, and when last.
@@ -100,10 +100,10 @@ struct Lived {
     down_at: Option<Instant>,
 }
 
-impl Lived {
-    fn new(since: Instant) -> Lived {
-        Lived {
-            life: Life::Unheard,
+impl DiskHistory {
+    fn new(since: Instant) -> DiskHistory {
+        DiskHistory {
+            liveness: DiskLiveness::Unheard,
             since,
             downs: 0,
             down_at: None,
@@ -120,12 +120,12 @@ impl Lived {
 
     /// Whether its life changed.
     fn handle(&mut self, event: Event, flap_wait: Duration, now: Instant) -> bool {
-        let before = self.life;
+        let before = self.liveness;
         let after = before.after(event);
         if after == before {
             return false;
         }
-        if after == Life::Down {
+        if after == DiskLiveness::Down {
             let lately = |at: Instant| now.saturating_duration_since(at) < FLAPS_FORGOTTEN_AFTER;
             let again = self.down_at.is_some_and(lately);
             self.downs = if again {
@@ -135,8 +135,8 @@ impl Lived {
             };
             self.down_at = Some(now);
         }
-        (self.life, self.since) = (after, now);
-        if after == Life::Returning && self.wait(flap_wait).is_zero() {
+        (self.liveness, self.since) = (after, now);
+        if after == DiskLiveness::Returning && self.wait(flap_wait).is_zero() {
             self.handle(Event::Steady, flap_wait, now);
         }
         true
@@ -209,7 +209,7 @@ impl Health {
                 self.handle(disk, event, now);
             }
         }
-        let heard = Heard::now(self.heard.get(&server), disks, now);
+        let heard = LastHeartbeat::now(self.heard.get(&server), disks, now);
         self.heard.insert(server, heard);
     }
 
@@ -279,11 +279,11 @@ impl Health {
                     .filter_map(|report| report.disk)
                     .any(|id| id == *disk)
             });
-            let lived = self.lives.get(disk);
-            let waited = lived.is_some_and(|lived| {
-                lived.life == Life::Returning
-                    && now.saturating_duration_since(lived.since)
-                        >= lived.wait(self.timeouts.flap_wait)
+            let history = self.lives.get(disk);
+            let waited = history.is_some_and(|history| {
+                history.liveness == DiskLiveness::Returning
+                    && now.saturating_duration_since(history.since)
+                        >= history.wait(self.timeouts.flap_wait)
             });
             if self.silence(in_map.server, now) >= self.timeouts.down_after {
                 self.handle(*disk, Event::Silent, now);
@@ -298,12 +298,12 @@ impl Health {
 
     fn handle(&mut self, disk: DiskId, event: Event, now: Instant) {
         let began_at = self.began_at;
-        let lived = self.lives.entry(disk);
-        let lived = lived.or_insert_with(|| Lived::new(began_at));
-        let before = lived.life;
-        if lived.handle(event, self.timeouts.flap_wait, now) {
-            tracing::info!("disk {disk} is {}, was {before}", lived.life);
-            if lived.life != Life::Down {
+        let history = self.lives.entry(disk);
+        let history = history.or_insert_with(|| DiskHistory::new(began_at));
+        let before = history.liveness;
+        if history.handle(event, self.timeouts.flap_wait, now) {
+            tracing::info!("disk {disk} is {}, was {before}", history.liveness);
+            if history.liveness != DiskLiveness::Down {
                 self.down_before.remove(&disk);
             }
             self.changed = true;
@@ -311,20 +311,20 @@ impl Health {
     }
 
     /// How a disk is.
-    pub fn life(&self, disk: DiskId) -> Life {
+    pub fn liveness(&self, disk: DiskId) -> DiskLiveness {
         self.lives
             .get(&disk)
-            .map_or(Life::Unheard, |lived| lived.life)
+            .map_or(DiskLiveness::Unheard, |history| history.liveness)
     }
 
     /// The disks that are to go out or to come back in, all at once.
     pub fn states(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, DiskState)> {
         let many = self.many_are_down(map);
         let state = |(id, disk): (&DiskId, &Disk)| {
-            let lived = self.lives.get(id)?;
+            let history = self.lives.get(id)?;
             let down_for = self.down_for(*id, now);
             let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
-            Some((*id, lived.life.state(disk.state, long && !many)?))
+            Some((*id, history.liveness.state(disk.state, long && !many)?))
         };
         map.topology.disks.iter().filter_map(state).collect()
     }
@@ -332,19 +332,19 @@ impl Health {
     /// Whether a disk serves. Of one that this leader has not heard of yet, what the leaders before it knew counts: that it was
     /// down, or out.
     pub fn serves(&self, id: DiskId, disk: &Disk) -> Serves {
-        match self.life(id) {
-            Life::Up => Serves::Up,
-            Life::Down | Life::Returning => Serves::Down,
-            Life::Unheard if disk.state == DiskState::Out => Serves::Down,
-            Life::Unheard if self.down_before.contains_key(&id) => Serves::Down,
-            Life::Unheard => Serves::Unknown,
+        match self.liveness(id) {
+            DiskLiveness::Up => Serves::Up,
+            DiskLiveness::Down | DiskLiveness::Returning => Serves::Down,
+            DiskLiveness::Unheard if disk.state == DiskState::Out => Serves::Down,
+            DiskLiveness::Unheard if self.down_before.contains_key(&id) => Serves::Down,
+            DiskLiveness::Unheard => Serves::Unknown,
         }
     }
 
     /// Whether chunks are read from a disk, as far as anything is known: who is not heard yet serves, and so does who waits to
     /// take part again.
     pub fn is_read(&self, id: DiskId, disk: &Disk) -> bool {
-        self.life(id) == Life::Returning || self.serves(id, disk) != Serves::Down
+        self.liveness(id) == DiskLiveness::Returning || self.serves(id, disk) != Serves::Down
     }
 
     /// Whether a server answers.
@@ -368,10 +368,10 @@ impl Health {
 
     /// How long a disk has been down while somebody led; `None` if it is not.
     fn down_for(&self, disk: DiskId, now: Instant) -> Option<Duration> {
-        let lived = self.lives.get(&disk)?;
+        let history = self.lives.get(&disk)?;
         let before = self.down_before.get(&disk).copied().unwrap_or_default();
-        (lived.life == Life::Down)
-            .then(|| before.saturating_add(now.saturating_duration_since(lived.since)))
+        (history.liveness == DiskLiveness::Down)
+            .then(|| before.saturating_add(now.saturating_duration_since(history.since)))
     }
 
     /// What is to be noted in the state for the next leader: how long disks have been down, or that one is not any more.
@@ -379,7 +379,10 @@ impl Health {
     pub fn notes(&self, map: &ClusterMap, now: Instant) -> Vec<(DiskId, Option<Duration>)> {
         let note = |(id, disk): (&DiskId, &Disk)| {
             let noted = self.noted.get(id);
-            let is_heard = matches!(self.life(*id), Life::Up | Life::Returning);
+            let is_heard = matches!(
+                self.liveness(*id),
+                DiskLiveness::Up | DiskLiveness::Returning
+            );
             match (self.down_for(*id, now), noted) {
                 (Some(down_for), noted) if disk.state == DiskState::In => {
                     let next =
@@ -420,7 +423,7 @@ impl Health {
             let (hosts, serves) = racks.entry(&server.rack).or_default();
             hosts.insert(&server.host);
             all += 1;
-            if self.life(*id) == Life::Down {
+            if self.liveness(*id) == DiskLiveness::Down {
                 down += 1;
                 hosts_down.insert(&server.host);
             } else {
@@ -447,7 +450,7 @@ impl Health {
         let chunk_len = chunk_len.unwrap_or(0);
         let reports = self.heard.values().flat_map(|heard| &heard.disks);
         // What a disk that is down said last stays true for ever.
-        let is_up = |disk: DiskId| self.life(disk) == Life::Up;
+        let is_up = |disk: DiskId| self.liveness(disk) == DiskLiveness::Up;
         let (mut all, mut missing) = (0, 0);
         for report in reports.filter(|report| report.disk.is_some_and(is_up)) {
             let DiskReport { total, free, .. } = *report;
@@ -521,21 +524,21 @@ impl Health {
     }
 
     fn out_in(&self, id: DiskId, disk: &Disk, now: Instant) -> Option<u64> {
-        let down_for = match self.life(id) {
-            Life::Down => self.down_for(id, now)?,
+        let down_for = match self.liveness(id) {
+            DiskLiveness::Down => self.down_for(id, now)?,
             // It counts on once this leader finds it silent too.
-            Life::Unheard => *self.down_before.get(&id)?,
-            Life::Up | Life::Returning => return None,
+            DiskLiveness::Unheard => *self.down_before.get(&id)?,
+            DiskLiveness::Up | DiskLiveness::Returning => return None,
         };
         let left = self.timeouts.out_after.saturating_sub(down_for).as_millis() as u64;
         (disk.state == DiskState::In).then_some(left)
     }
 
     fn returns_in(&self, disk: DiskId, now: Instant) -> Option<u64> {
-        let lived = self.lives.get(&disk)?;
-        let waited = now.saturating_duration_since(lived.since);
-        (lived.life == Life::Returning).then(|| {
-            lived
+        let history = self.lives.get(&disk)?;
+        let waited = now.saturating_duration_since(history.since);
+        (history.liveness == DiskLiveness::Returning).then(|| {
+            history
                 .wait(self.timeouts.flap_wait)
                 .saturating_sub(waited)
                 .as_millis() as u64

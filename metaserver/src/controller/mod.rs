@@ -2,14 +2,15 @@
 
 mod counts;
 mod health;
-mod life;
+mod liveness;
 mod plan;
-mod room;
+mod reclaim;
 #[cfg(test)]
 mod simulation;
 
+pub use crate::deprecated::controller::*;
 pub use counts::count;
 pub use health::{DiskTimeouts, Health};
-pub use life::Life;
+pub use liveness::DiskLiveness;
 pub use plan::{Placement, Planner};
-pub use room::Leaving;
+pub use reclaim::PendingReclaim;

@@ -1,6 +1,6 @@
 //! Which members the controller wants to change (DESIGN §4.1).
 
-use super::life::Life;
+use super::liveness::DiskLiveness;
 use crate::state::map_state::place::are_whole;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::placement::{target, target_among};
@@ -33,13 +33,17 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// What to change next, if anything; `life` says how a disk is. An answer that was carried out is asked for again until
+    /// What to change next, if anything; `liveness` says how a disk is. An answer that was carried out is asked for again until
     /// there is none.
     ///
     /// A disk that is down is replaced at once by the next of the rendezvous order, in its position; one that is back takes
     /// a position back. While a group would have fewer than `min_members` it keeps those that it has. A group that is
     /// clean and still has holders is named with the members that it has.
-    pub fn plan(&mut self, map: &ClusterMap, life: &dyn Fn(DiskId) -> Life) -> Option<Placement> {
+    pub fn plan(
+        &mut self,
+        map: &ClusterMap,
+        liveness: &dyn Fn(DiskId) -> DiskLiveness,
+    ) -> Option<Placement> {
         let topology = &map.topology;
         if self.computed_at != topology.changed_at {
             self.targets.clear();
@@ -50,7 +54,7 @@ impl Planner {
                 let groups = (0..pool.pg_count).map(PgId);
                 groups.map(|pg| target(topology, *id, pool, pg)).collect()
             });
-            let rows = plan_pool(map, (*id, pool), targets, life);
+            let rows = plan_pool(map, (*id, pool), targets, liveness);
             if !rows.is_empty() {
                 return Some(Placement {
                     epoch: map.epoch,
@@ -67,7 +71,7 @@ fn plan_pool(
     map: &ClusterMap,
     (id, pool): (PoolId, &Pool),
     targets: &[Vec<Option<DiskId>>],
-    life: &dyn Fn(DiskId) -> Life,
+    liveness: &dyn Fn(DiskId) -> DiskLiveness,
 ) -> Vec<(PgId, Vec<Option<DiskId>>)> {
     let table = map.rows.get(&id).map_or(&[][..], Vec::as_slice);
     let unplaced = Row::default();
@@ -84,9 +88,10 @@ fn plan_pool(
         let row = table.get(pg).unwrap_or(&unplaced);
         let pg = PgId(pg as u32);
         let now: Vec<Option<DiskId>> = row.members.iter().map(|m| m.map(|m| m.disk)).collect();
-        let wanted = wanted(&map.topology, (id, pool), pg, row, target, life);
+        let wanted = wanted(&map.topology, (id, pool), pg, row, target, liveness);
         if wanted != now {
-            let well = |disk: DiskId| matches!(life(disk), Life::Up | Life::Unheard);
+            let well =
+                |disk: DiskId| matches!(liveness(disk), DiskLiveness::Up | DiskLiveness::Unheard);
             let whole = row.present() == pool.redundancy.members() && row.chain().all(well);
             if pool.in_use && whole && !lacking(&row) {
                 if moving >= MOVING_MAX {
@@ -109,14 +114,14 @@ pub fn wanted(
     pg: PgId,
     row: &Row,
     target: &[Option<DiskId>],
-    life: &dyn Fn(DiskId) -> Life,
+    liveness: &dyn Fn(DiskId) -> DiskLiveness,
 ) -> Vec<Option<DiskId>> {
     let is_member = |disk: DiskId| row.chain().any(|member| member == disk);
     // Of whom a new leader has not heard yet it neither takes a position nor gives one.
-    let serves = |disk: DiskId| match life(disk) {
-        Life::Up => true,
-        Life::Unheard => is_member(disk),
-        Life::Down | Life::Returning => false,
+    let serves = |disk: DiskId| match liveness(disk) {
+        DiskLiveness::Up => true,
+        DiskLiveness::Unheard => is_member(disk),
+        DiskLiveness::Down | DiskLiveness::Returning => false,
     };
     let present = |members: &[Option<DiskId>]| members.iter().flatten().count();
     let mut members = target.to_vec();
@@ -124,7 +129,8 @@ pub fn wanted(
         members = target_among(topology, id, pool, pg, &serves);
         if present(&members) < pool.redundancy.members() {
             // Better one that was down a moment ago than none.
-            let returning = |disk: DiskId| serves(disk) || life(disk) == Life::Returning;
+            let returning =
+                |disk: DiskId| serves(disk) || liveness(disk) == DiskLiveness::Returning;
             members = target_among(topology, id, pool, pg, &returning);
         }
     }

@@ -8,6 +8,7 @@
 //! survives a crash only after [`Kv::flush`] (DESIGN §5.1).
 
 mod batch;
+mod disk_space;
 mod family;
 mod memory;
 #[cfg(test)]
@@ -15,16 +16,15 @@ mod model;
 mod overlay;
 mod recent;
 mod rocks;
-mod room;
 
 pub use batch::{Batch, Change};
+pub(crate) use disk_space::{DiskSpace, io_error, rocks_error, warning};
 pub use family::Family;
 pub use memory::Memory;
 pub use overlay::{Mark, Overlay};
 pub use recent::Recent;
 pub(crate) use rocks::copy_dir;
 pub use rocks::{Rocks, RocksOptions};
-pub(crate) use room::{Room, io_error, rocks_error, warning};
 
 use bytes::Bytes;
 use quarry_common::Result;

@@ -4,8 +4,8 @@
 //! agreed until then is applied. A read may use a barrier that begins after the read arrived,
 //! never one that is running: all that arrive meanwhile share the next one.
 
+use super::election::{not_leader, redirect};
 use super::group::failed;
-use super::leading::{leads_not, not_leader};
 use super::types::{NodeId, Pending, Types};
 use openraft::BasicNode;
 use openraft::error::{CheckIsLeaderError, RaftError};
@@ -74,7 +74,7 @@ pub(super) async fn pass_barrier(
     let own = inner.metrics().borrow().id;
     loop {
         if leading.borrow().is_none() {
-            return Err(leads_not(&inner));
+            return Err(redirect(&inner));
         }
         let passed = tokio::time::timeout(BARRIER_WITHIN, inner.ensure_linearizable()).await;
         let error = match passed {

@@ -2,15 +2,14 @@
 
 use super::barrier::{Barrier, pass_barrier};
 use super::batcher::{Batcher, Clock, Propose};
-use super::belief::Belief;
-use super::fitness::Fitness;
-use super::hearing::Vouched;
-use super::leading::{Watch, leads, leads_not, not_leader};
+use super::election::{
+    ElectionTimer, LeadershipMonitor, MembershipCache, TermRecovery, VoteEligibility,
+    is_serving_leader, not_leader, redirect,
+};
 use super::log::{Flushed, Growth, LogStore};
 use super::machine::Machine;
 use super::network::{Members, Network};
 use super::snapshot::Snapshots;
-use super::succession::Succession;
 use super::transfer::Arrivals;
 use super::types::{
     Fatal, LogId, NodeId, Pending, Types, blocking, end_process, node_id, server_id,
@@ -37,7 +36,7 @@ use tokio_util::sync::CancellationToken;
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
 /// How long one request for a vote may take, a sync or two; and how long openraft itself gives no vote after it has heard
-/// a leader. When votes are asked for is decided by [`Succession`].
+/// a leader. When votes are asked for is decided by [`ElectionTimer`].
 const VOTE_WAIT: Duration = Duration::from_millis(350);
 pub(crate) const OPENRAFT_LEASE: Duration = Duration::from_millis(400);
 
@@ -99,10 +98,10 @@ pub struct Raft {
     pub(super) network: Network,
     pub(super) shard: ShardId,
     pub(super) told_of: BTreeMap<ServerId, String>,
-    pub(super) fitness: Arc<Fitness>,
-    pub(super) vouched: Vouched,
-    pub(super) belief: Belief,
-    pub(super) succession: Arc<Succession>,
+    pub(super) eligibility: Arc<VoteEligibility>,
+    pub(super) membership_cache: MembershipCache,
+    pub(super) term_recovery: TermRecovery,
+    pub(super) timer: Arc<ElectionTimer>,
     pub(super) arrivals: Arrivals,
     /// The term in which this metaserver leads, while it does.
     leading: watch::Receiver<Option<u64>>,
@@ -158,7 +157,7 @@ impl Raft {
         check_ends(&log, &machine, &options.dir)?;
         let end_at_start = log.last();
         let is_empty = end_at_start.is_none() && machine.applied()?.is_none();
-        let fitness = Arc::new(Fitness::open(&options.dir, is_empty)?);
+        let eligibility = Arc::new(VoteEligibility::open(&options.dir, is_empty)?);
 
         let config = openraft::Config {
             cluster_name: format!("shard-{}", options.shard),
@@ -194,23 +193,24 @@ impl Raft {
         let (leads, leading) = watch::channel(None);
         // A new log is no reason to ask for votes either. But who begins a group may be restarted before the others were
         // there: its log then names the members, and only those whose log is as short vote for it.
-        let may_stand = !fitness.is_new() || end_at_start.is_some_and(|last| last.index == 0);
-        let succession = Arc::new(Succession {
+        let may_campaign =
+            !eligibility.is_new() || end_at_start.is_some_and(|last| last.index == 0);
+        let timer = Arc::new(ElectionTimer {
             inner: inner.clone(),
             network: options.network.clone(),
             shard: options.shard,
-            fitness: Arc::clone(&fitness),
+            eligibility: Arc::clone(&eligibility),
             end,
-            may_stand: AtomicBool::new(may_stand),
-            known: Mutex::default(),
+            may_campaign: AtomicBool::new(may_campaign),
+            contact: Mutex::default(),
         });
-        tokio::spawn(Arc::clone(&succession).run(stopped.clone()));
+        tokio::spawn(Arc::clone(&timer).run(stopped.clone()));
         tokio::spawn(
-            Watch {
+            LeadershipMonitor {
                 inner: inner.clone(),
                 growth: Arc::clone(&growth),
-                fitness: Arc::clone(&fitness),
-                succession: Arc::clone(&succession),
+                eligibility: Arc::clone(&eligibility),
+                timer: Arc::clone(&timer),
                 end_at_start,
                 leads,
                 fatal: options.fatal,
@@ -234,10 +234,10 @@ impl Raft {
             network: options.network,
             shard: options.shard,
             told_of: options.told_of,
-            fitness,
-            vouched: Vouched::default(),
-            belief: Belief::default(),
-            succession,
+            eligibility,
+            membership_cache: MembershipCache::default(),
+            term_recovery: TermRecovery::default(),
+            timer,
             arrivals: Arrivals::default(),
             leading,
             end_at_start,
@@ -270,7 +270,7 @@ impl Raft {
                 RaftError::Fatal(error) => failed(error),
             })?;
         // Who begins a group has nothing to catch up with.
-        self.succession.allow(true);
+        self.timer.allow(true);
         Ok(())
     }
 
@@ -409,7 +409,7 @@ impl Propose for Proposals {
         Box::pin(async move {
             let mut leading = self.leading.clone();
             let Some(term) = *leading.borrow_and_update() else {
-                return Err(leads_not(&self.inner));
+                return Err(redirect(&self.inner));
             };
             let own = self.inner.metrics().borrow().id;
             let answer = self.inner.client_write_ff(entry).await.map_err(failed)?;
@@ -491,7 +491,7 @@ impl Consensus for Raft {
         }
         let metrics = self.metrics_now();
         let id = metrics.current_leader?;
-        if id == metrics.id && !leads(&metrics, self.end_at_start) {
+        if id == metrics.id && !is_serving_leader(&metrics, self.end_at_start) {
             return None;
         }
         let node = metrics.membership_config.membership().get_node(&id)?;
@@ -530,7 +530,7 @@ impl Consensus for Raft {
     }
 
     fn standings(&self) -> Pending<'_, Vec<(ServerId, Standing)>> {
-        Box::pin(async { Ok(self.ask_standings().await) })
+        Box::pin(async { Ok(self.ask_progress().await) })
     }
 
     fn is_leader(&self) -> bool {
@@ -551,7 +551,7 @@ impl Consensus for Raft {
         Metrics {
             term: metrics.current_term,
             leader: metrics.current_leader.map(server_id),
-            is_leader: leads(&metrics, self.end_at_start),
+            is_leader: is_serving_leader(&metrics, self.end_at_start),
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),

@@ -3,8 +3,8 @@
 //! A change of those who vote goes through a joint configuration, in which both the old and the new majority are
 //! needed. If its leader dies in between, the next one finishes it ([`Raft::settle`]).
 
+use super::election::not_leader;
 use super::group::failed;
-use super::leading::not_leader;
 use super::types::{NodeId, node_id, server_id};
 use super::wire::{RaftCall, RaftReply};
 use super::{Consensus, GroupMember, Leader, Raft};
@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// How long a member has to say how far it is.
-const STANDING_WAIT: Duration = Duration::from_secs(1);
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a report of a new address has to be taken.
 const MOVED_WAIT: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ impl Raft {
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
-        let lacks_it = self.fitness.is_new() && membership.get_node(&metrics.id).is_none();
+        let lacks_it = self.eligibility.is_new() && membership.get_node(&metrics.id).is_none();
         !self.told_of.is_empty() && (membership.nodes().next().is_none() || lacks_it)
     }
 
@@ -99,7 +99,7 @@ impl Raft {
             return Vec::new();
         };
         let is_leaving = first.contains(&own) && !goal.contains(&own);
-        let is_gone = membership.get_node(&own).is_none() && !self.fitness.is_new();
+        let is_gone = membership.get_node(&own).is_none() && !self.eligibility.is_new();
         if !is_leaving && !is_gone {
             return Vec::new();
         }
@@ -132,31 +132,31 @@ impl Raft {
     }
 
     /// How far this member is.
-    pub(super) fn standing(&self) -> Standing {
+    pub(super) fn progress(&self) -> Standing {
         let metrics = self.metrics_now();
         Standing {
             term: metrics.current_term,
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),
-            is_new: self.fitness.is_new(),
+            is_new: self.eligibility.is_new(),
         }
     }
 
     /// Asks all members at once.
-    pub(super) async fn ask_standings(&self) -> Vec<(ServerId, Standing)> {
+    pub(super) async fn ask_progress(&self) -> Vec<(ServerId, Standing)> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
             let (network, shard) = (self.network.clone(), self.shard);
             asked.spawn(async move {
-                let call = network.call(shard, id, &address, RaftCall::Standing, STANDING_WAIT);
+                let call = network.call(shard, id, &address, RaftCall::Standing, PROGRESS_TIMEOUT);
                 match call.await {
                     Ok(RaftReply::Standing(standing)) => Some((id, standing)),
                     _ => None,
                 }
             });
         }
-        let mut standings = vec![(self.server, self.standing())];
+        let mut standings = vec![(self.server, self.progress())];
         standings.extend(asked.join_all().await.into_iter().flatten());
         standings.sort_by_key(|(id, _)| *id);
         standings
@@ -207,7 +207,7 @@ impl Raft {
         for (id, address) in self.others() {
             let (network, shard) = (self.network.clone(), self.shard);
             asked.spawn(async move {
-                let call = network.call(shard, id, &address, RaftCall::Members, STANDING_WAIT);
+                let call = network.call(shard, id, &address, RaftCall::Members, PROGRESS_TIMEOUT);
                 (id, call.await)
             });
         }
@@ -262,7 +262,7 @@ impl Raft {
             let text = "the last metaserver can not be removed: add another first";
             return Err(Error::new(Code::Busy, text));
         }
-        let running = self.ask_standings().await;
+        let running = self.ask_progress().await;
         let is_running = |id: &ServerId| {
             let standing = running.iter().find(|(running, _)| running == id);
             standing.is_some_and(|(_, standing)| !standing.is_new)

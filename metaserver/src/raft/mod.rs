@@ -6,27 +6,23 @@
 //! with its index), and comes back as its answer.
 //!
 //! Members reach each other through `network` and are heard by `hearing`; `transfer` carries snapshots, `members` changes
-//! who belongs to the group, `fitness` keeps a log that may have forgotten something from voting and `belief` from following
-//! a leader of the past, `succession` decides when to ask for votes, `leading` follows whether this metaserver leads.
+//! who belongs to the group, `eligibility` keeps a log that may have forgotten something from voting and `term_recovery` from following
+//! a leader of the past, `timer` decides when to ask for votes, `leading` follows whether this metaserver leads.
 
 mod apply;
 mod barrier;
 mod batcher;
-mod belief;
 mod consensus;
+mod election;
 pub mod entry;
-mod fitness;
 #[cfg(test)]
 mod golden;
 mod group;
-mod hearing;
-mod leading;
 mod log;
 mod machine;
 mod members;
 mod network;
 mod snapshot;
-mod succession;
 #[cfg(test)]
 mod tests;
 mod transfer;

@@ -6,7 +6,7 @@
 use super::snapshot::SnapshotCopy;
 use super::types::{NodeId, Types, blocking};
 use super::wire::{FileEnd, FileHead, SnapshotAnswer, SnapshotHead};
-use crate::kv::{Room, io_error};
+use crate::kv::{DiskSpace, io_error};
 use bytes::Bytes;
 use openraft::Vote;
 use quarry_common::checksum::Crc;
@@ -306,7 +306,7 @@ fn is_file_name(name: &str) -> bool {
 }
 
 fn check_space(dir: &Path, len: u64) -> Result<()> {
-    let room = Room::of(dir).map_err(|error| io_error(dir, "has no figures", error))?;
+    let room = DiskSpace::of(dir).map_err(|error| io_error(dir, "has no figures", error))?;
     let free = room.free;
     // Twice: the state is built beside the copy when files can not be linked.
     if len.saturating_mul(2).saturating_add(SPARE_LEN) <= free {

@@ -1,7 +1,7 @@
 //! The types with which openraft is used here, and how its failures become ours.
 
 use super::snapshot::SnapshotCopy;
-use crate::kv::Room;
+use crate::kv::DiskSpace;
 use bytes::Bytes;
 use openraft::StorageIOError;
 use quarry_common::ids::ServerId;
@@ -36,7 +36,7 @@ pub type Fatal = Arc<dyn Fn(&Error) + Send + Sync>;
 pub fn end_process(dir: &Path) -> Fatal {
     let dir = dir.to_owned();
     Arc::new(move |error| {
-        let words = last_words(&dir, error);
+        let words = exit_message(&dir, error);
         // Who has the log without errors is told all the same.
         match tracing::enabled!(tracing::Level::ERROR) {
             true => tracing::error!("{words}"),
@@ -47,11 +47,11 @@ pub fn end_process(dir: &Path) -> Fatal {
 }
 
 /// Why a metaserver ends, and what to do.
-fn last_words(dir: &Path, error: &Error) -> String {
+fn exit_message(dir: &Path, error: &Error) -> String {
     // The clone's text names the source.
     let why = format!("this metaserver can not go on: {}", error.clone());
-    match (error.code, Room::of(dir)) {
-        (Code::DiskFull, Ok(room)) => format!("{why} ({room}), and start this metaserver again"),
+    match (error.code, DiskSpace::of(dir)) {
+        (Code::DiskFull, Ok(space)) => format!("{why} ({space}), and start this metaserver again"),
         (Code::DiskFull, Err(_)) => format!("{why}, and start this metaserver again"),
         _ => why,
     }
@@ -104,12 +104,12 @@ mod tests {
     #[test]
     fn a_full_disk_ends_a_metaserver_with_what_is_free_and_what_to_do() {
         let error = Error::new(Code::DiskFull, "the Raft log /m/log can not be written");
-        let words = last_words(Path::new("/"), &error);
+        let words = exit_message(Path::new("/"), &error);
         for part in ["/m/log", "MiB are free", "start this metaserver again"] {
             assert!(words.contains(part), "{part} in {words}");
         }
         let broken = Error::new(Code::Io, "a disk").with_source(std::io::Error::other("is broken"));
-        let words = last_words(Path::new("/"), &broken);
+        let words = exit_message(Path::new("/"), &broken);
         assert_eq!(words, "this metaserver can not go on: a disk: is broken");
     }
 }

@@ -1,6 +1,6 @@
 //! Requests of admins, and status.
 
-use super::Serving;
+use super::Service;
 use super::caller::Peer;
 use crate::controller::count;
 use crate::kv;
@@ -18,7 +18,7 @@ use quarry_common::{Code, Error, Result};
 use std::collections::HashSet;
 use std::time::{Instant, SystemTime};
 
-impl Serving {
+impl Service {
     pub(super) async fn admin(&self, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
         peer.user()?;
         match op {

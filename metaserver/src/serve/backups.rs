@@ -1,6 +1,6 @@
 //! Scheduled backups on the leader's side: each is made by a process of its own, a few at a time.
 
-use super::Serving;
+use super::Service;
 use crate::state::history;
 use crate::state::map_state::users;
 use crate::state::schedules::ScheduleRecord;
@@ -71,14 +71,14 @@ impl Ended {
 #[derive(Default)]
 pub(super) struct Backups {
     running: JoinSet<(Key, Ended)>,
-    under_way: HashMap<Key, UnderWay>,
+    in_flight: HashMap<Key, InFlight>,
     failed: HashMap<Key, (Version, Instant)>,
     /// Whose was begun last: those that come after it are next.
     last: Option<Key>,
 }
 
 /// A backup that has not ended.
-struct UnderWay {
+struct InFlight {
     /// The snapshot.
     at: Version,
     target: String,
@@ -104,7 +104,7 @@ impl Backups {
         while let Some(ended) = self.running.try_join_next() {
             // A panic ends the process.
             let Ok((key, ended)) = ended else { continue };
-            let Some(UnderWay { at, .. }) = self.under_way.remove(&key) else {
+            let Some(InFlight { at, .. }) = self.in_flight.remove(&key) else {
                 continue;
             };
             let Ended { backed_up, flaws } = ended;
@@ -121,7 +121,7 @@ impl Backups {
                 news.push((key, Err(error)));
             }
         }
-        for (key, backup) in &mut self.under_way {
+        for (key, backup) in &mut self.in_flight {
             if !backup.is_told && now.saturating_duration_since(backup.begun) > LONG {
                 backup.is_told = true;
                 let text = format!(
@@ -137,36 +137,36 @@ impl Backups {
     /// A schedule has run. If it could not take a snapshot, that stands in the place of what people were told of its backup: they are told
     /// again.
     pub fn handle_ran(&mut self, key: Key) {
-        if let Some(backup) = self.under_way.get_mut(&key) {
+        if let Some(backup) = self.in_flight.get_mut(&key) {
             backup.is_told = false;
         }
     }
 
     /// Whether another backup may begin now.
     fn has_room(&self, target: &str, now: Instant) -> bool {
-        let count = |counts: &dyn Fn(&UnderWay) -> bool| {
-            let backups = self.under_way.values();
+        let count = |counts: &dyn Fn(&InFlight) -> bool| {
+            let backups = self.in_flight.values();
             backups.filter(|backup| counts(backup)).count()
         };
-        let is_new = |backup: &UnderWay| now.saturating_duration_since(backup.begun) <= WAITED_FOR;
-        let is_there = |backup: &UnderWay| store_of(&backup.target) == store_of(target);
-        self.under_way.len() < IN_ALL && count(&is_new) < AT_ONCE && count(&is_there) < AT_ONCE
+        let is_new = |backup: &InFlight| now.saturating_duration_since(backup.begun) <= WAITED_FOR;
+        let is_there = |backup: &InFlight| store_of(&backup.target) == store_of(target);
+        self.in_flight.len() < IN_ALL && count(&is_new) < AT_ONCE && count(&is_there) < AT_ONCE
     }
 
     /// Backs up the newest snapshot of a schedule, if that was not done and is not under way, nor too many others are.
     pub fn begin(
         &mut self,
-        serving: &Arc<Serving>,
+        service: &Arc<Service>,
         key: Key,
         schedule: &ScheduleRecord,
         target: &str,
     ) -> Result<()> {
         let now = Instant::now();
-        if self.under_way.contains_key(&key) || !self.has_room(target, now) {
+        if self.in_flight.contains_key(&key) || !self.has_room(target, now) {
             return Ok(());
         }
         let (dir, number) = key;
-        let all = history::list(&*serving.kv, dir, schedule.backed_up, usize::MAX)?;
+        let all = history::list(&*service.kv, dir, schedule.backed_up, usize::MAX)?;
         let mut own = all.into_iter();
         let newest = own.rfind(|(_, record)| record.schedule == Some(number));
         let Some((at, snapshot)) = newest else {
@@ -177,18 +177,18 @@ impl Backups {
         if self.failed.get(&key).is_some_and(is_too_soon) {
             return Ok(());
         }
-        let Some(program) = serving.settings.program.clone() else {
+        let Some(program) = service.settings.program.clone() else {
             return Ok(());
         };
         // An error is this schedule's alone: the others run.
-        let (file, path) = (serving.client_file(), serving.path_of(dir));
-        let backup = UnderWay {
+        let (file, path) = (service.client_file(), service.path_of(dir));
+        let backup = InFlight {
             at,
             target: target.to_owned(),
             begun: now,
             is_told: false,
         };
-        self.under_way.insert(key, backup);
+        self.in_flight.insert(key, backup);
         self.last = Some(key);
         let (target, keep) = (target.to_owned(), schedule.plan.keep_backups.clone());
         self.running.spawn(async move {
@@ -253,7 +253,7 @@ impl Job {
     }
 }
 
-impl Serving {
+impl Service {
     /// What lets a process speak for an admin: the text of a client file.
     fn client_file(&self) -> Result<String> {
         let admin = users::users(&*self.kv)?.into_iter().find(|user| user.admin);
@@ -321,14 +321,14 @@ mod tests {
     use super::*;
 
     fn begun(backups: &mut Backups, inode: u64, target: &str, begun: Instant) {
-        let backup = UnderWay {
+        let backup = InFlight {
             at: Version(inode),
             target: target.to_owned(),
             begun,
             is_told: false,
         };
         backups
-            .under_way
+            .in_flight
             .insert((InodeId(inode), Version(1)), backup);
     }
 

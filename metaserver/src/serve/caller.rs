@@ -1,7 +1,7 @@
 //! Who asks, and as whom permissions are checked (DESIGN §7).
 
-use super::Serving;
-use crate::session::WatchId;
+use super::Service;
+use crate::session::InvalidationStreamId;
 use crate::state::map_state::users;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::{InodeId, ServerId, Uid};
@@ -46,15 +46,15 @@ impl Peer {
     }
 
     /// The watch on the connection, which may have ended.
-    pub fn watch(&self) -> Option<WatchId> {
+    pub fn watch(&self) -> Option<InvalidationStreamId> {
         match self.watch.load(Ordering::Acquire) {
             0 => None,
-            watch => Some(WatchId(watch)),
+            watch => Some(InvalidationStreamId(watch)),
         }
     }
 
     /// There is a watch on the connection from now on.
-    pub fn set_watch(&self, watch: WatchId) {
+    pub fn set_watch(&self, watch: InvalidationStreamId) {
         self.watch.store(watch.0, Ordering::Release);
     }
 
@@ -83,7 +83,7 @@ pub(super) fn now_in_seconds() -> u64 {
     Nanos::now().parts().0.max(0).unsigned_abs()
 }
 
-impl Serving {
+impl Service {
     /// The user that a peer is.
     fn user<'a>(&self, peer: &'a Peer) -> Result<&'a User> {
         if let Some(user) = peer.known.get() {

@@ -1,7 +1,7 @@
 //! What dataservers tell: registration, heartbeats, goodbyes, reports; and what they ask.
 
 use super::caller::Peer;
-use super::{Serving, lookup};
+use super::{Service, lookup};
 use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
 use crate::state::map_state::keys::keys_of;
@@ -48,7 +48,7 @@ impl Drop for Introducing<'_> {
     }
 }
 
-impl Serving {
+impl Service {
     /// A dataserver starts. It is let in if it is the one that answers where it says, and no other process with its identity
     /// does where it was before. Why it is not is told to people as well.
     pub(super) async fn introduce(

@@ -2,7 +2,8 @@
 //! the state, in which everything is that earlier leaders answered, and nothing of it survives.
 
 use super::{
-    Serving, bury_clients, collect, keep_house, keep_members, keep_schedules, merge, place,
+    Service, collect_garbage, expire_dead_clients, merge, place, reconcile_members,
+    run_maintenance, run_schedules,
 };
 use crate::config::ClusterSeed;
 use crate::raft::{OPENRAFT_LEASE, blocking, not_leader};
@@ -28,19 +29,19 @@ const AGAIN_AFTER: Duration = Duration::from_millis(200);
 /// What a client does not believe any more it has dropped after this.
 const DROPPED_WITHIN: Duration = Duration::from_millis(100);
 
-/// Whether this metaserver serves as the leader.
+/// Whether this metaserver is serving as the leader.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Lead {
-    /// Another one leads, or nobody.
+pub enum LeaderStatus {
+    /// Another metaserver leads, or none does.
     No,
-    /// It should, and could not begin.
+    /// It was elected, but could not start serving.
     Failed(Error),
-    /// It does.
+    /// It is serving.
     Yes,
 }
 
-/// What a leader brings along.
-pub struct Founding {
+/// What a leader needs to bootstrap a new cluster.
+pub struct BootstrapOptions {
     /// What a new cluster begins with.
     pub seed: Option<ClusterSeed>,
     /// Where this metaserver is reached.
@@ -49,12 +50,12 @@ pub struct Founding {
 
 /// Serves as the leader whenever this metaserver leads, until all is to stop; `lead` follows.
 pub async fn lead(
-    serving: Arc<Serving>,
-    founding: Founding,
-    lead: watch::Sender<Lead>,
+    service: Arc<Service>,
+    bootstrap_options: BootstrapOptions,
+    lead: watch::Sender<LeaderStatus>,
     stop: Stop,
 ) {
-    let mut leading = serving.consensus.leading();
+    let mut leading = service.consensus.leading();
     while !stop.is_stopped() {
         let begun = tokio::select! {
             () = stop.stopped() => return,
@@ -63,32 +64,32 @@ pub async fn lead(
         // Raft has ended.
         let Ok(term) = begun else { return };
         let elected_at = Instant::now();
-        if let Err(error) = serving.begin_leading(&founding).await {
+        if let Err(error) = service.begin_leading(&bootstrap_options).await {
             tracing::warn!(%error, "this metaserver leads and can not serve yet");
-            serving.end_leading();
-            lead.send_replace(Lead::Failed(error));
+            service.end_leading();
+            lead.send_replace(LeaderStatus::Failed(error));
             if !stop.sleep(AGAIN_AFTER).await {
                 return;
             }
             continue;
         }
         tracing::info!(term, "this metaserver leads");
-        lead.send_replace(Lead::Yes);
+        lead.send_replace(LeaderStatus::Yes);
         let part = stop.part();
-        part.spawn_cancellable("housekeeping", keep_house(Arc::clone(&serving)));
-        part.spawn_cancellable("placement", place(Arc::clone(&serving)));
-        part.spawn_cancellable("collection", collect(Arc::clone(&serving)));
-        part.spawn_cancellable("clients", bury_clients(Arc::clone(&serving)));
-        part.spawn_cancellable("merging", merge(Arc::clone(&serving)));
-        part.spawn_cancellable("schedules", keep_schedules(Arc::clone(&serving)));
-        part.spawn_cancellable("members", keep_members(Arc::clone(&serving)));
-        part.spawn_cancellable("last leader", outlast(Arc::clone(&serving), elected_at));
+        part.spawn_cancellable("housekeeping", run_maintenance(Arc::clone(&service)));
+        part.spawn_cancellable("placement", place(Arc::clone(&service)));
+        part.spawn_cancellable("collection", collect_garbage(Arc::clone(&service)));
+        part.spawn_cancellable("clients", expire_dead_clients(Arc::clone(&service)));
+        part.spawn_cancellable("merging", merge(Arc::clone(&service)));
+        part.spawn_cancellable("schedules", run_schedules(Arc::clone(&service)));
+        part.spawn_cancellable("members", reconcile_members(Arc::clone(&service)));
+        part.spawn_cancellable("last leader", outlast(Arc::clone(&service), elected_at));
         tokio::select! {
             () = stop.stopped() => {}
             _ = leading.wait_for(|now| *now != term) => {}
         }
-        serving.end_leading();
-        lead.send_replace(Lead::No);
+        service.end_leading();
+        lead.send_replace(LeaderStatus::No);
         part.stop().await;
         tracing::info!(term, "this metaserver does not lead any more");
     }
@@ -97,26 +98,26 @@ pub async fn lead(
 /// Returns when no client believes any more what the last leader told it. That one has shown nobody that it leads since a
 /// majority gave its votes to this metaserver, which takes those who heard no leader for openraft's lease; or it was this
 /// metaserver before it was started again.
-async fn outlast(serving: Arc<Serving>, elected_at: Instant) {
-    let until = (elected_at + WATCH_LEASE - OPENRAFT_LEASE).max(serving.began_at + WATCH_LEASE);
+async fn outlast(service: Arc<Service>, elected_at: Instant) {
+    let until = (elected_at + WATCH_LEASE - OPENRAFT_LEASE).max(service.began_at + WATCH_LEASE);
     tokio::time::sleep_until((until + DROPPED_WITHIN).into()).await;
-    serving.watching.table().handle_last_leader_over();
+    service.invalidations.table().handle_last_leader_over();
 }
 
-impl Serving {
-    async fn begin_leading(&self, founding: &Founding) -> Result<()> {
+impl Service {
+    async fn begin_leading(&self, bootstrap_options: &BootstrapOptions) -> Result<()> {
         // Behind a barrier: the state holds what was agreed on.
         self.consensus.read_barrier().await?;
-        self.consensus.announce(&founding.address).await?;
+        self.consensus.announce(&bootstrap_options.address).await?;
         self.load_map()?;
         let members = self.voters();
-        match (self.map().topology.pools.len(), &founding.seed) {
+        match (self.map().topology.pools.len(), &bootstrap_options.seed) {
             // Nobody has led before.
             (0, Some(seed)) => {
                 let begin = Action::Bootstrap(bootstrap(seed, members));
                 self.change_map(begin).await?;
             }
-            _ => self.watching.table().handle_lead(),
+            _ => self.invalidations.table().handle_lead(),
         }
         self.follow_members().await?;
         self.load_map()?;
@@ -126,13 +127,13 @@ impl Serving {
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
         *self.leases() = Leases::new(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
-        self.serves(true);
+        self.set_serving(true);
         Ok(())
     }
 
     fn end_leading(&self) {
-        self.serves(false);
-        self.watching.table().end_all();
+        self.set_serving(false);
+        self.invalidations.table().end_all();
         let now = Instant::now();
         *self.leases() = Leases::new(self.settings.session_lease, [], now);
         self.forget_locks();

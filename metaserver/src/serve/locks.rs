@@ -2,10 +2,10 @@
 //!
 //! Who has which lock stands in the state, and is decided where the command is applied ([`crate::state::ops::lock`]).
 
-use super::Serving;
+use super::Service;
 use super::caller::Peer;
 use crate::raft::not_leader;
-use crate::session::{Line, Presence, Waiting, Wish};
+use crate::session::{ClientLiveness, LockQueueId, LockQueues, LockRequest};
 use crate::state::command::Action;
 use crate::state::locks::{blocker, has_any, held};
 use crate::state::ops::lock::refused;
@@ -26,16 +26,16 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const ASK_FOR: Duration = Duration::from_millis(1_500);
 
 /// What an operation does to locks if it is carried out: where, and which wish it fulfils.
-pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(Line, Option<Wish>)> {
+pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
     match op {
         Op::Lock { inode, lock, .. } => {
             let (inode, lock) = (*inode, *lock);
-            let wish = Wish {
+            let wanted = LockRequest {
                 session,
                 inode,
                 lock,
             };
-            vec![((inode, lock.kind), Some(wish))]
+            vec![((inode, lock.kind), Some(wanted))]
         }
         Op::Unlock { inode, kind, .. } => vec![((*inode, *kind), None)],
         Op::List { ops, .. } => ops.iter().flat_map(|op| changes(session, op)).collect(),
@@ -43,17 +43,19 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(Line, Option<Wish>)> 
     }
 }
 
-impl Serving {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
+impl Service {
+    fn waiting(&self) -> MutexGuard<'_, LockQueues> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn presence(&self) -> MutexGuard<'_, Presence<Connection>> {
-        self.presence.lock().unwrap_or_else(PoisonError::into_inner)
+    fn client_liveness(&self) -> MutexGuard<'_, ClientLiveness<Connection>> {
+        self.client_liveness
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Refuses a lock that can not be had now: programs that ask again and again shall not fill the log. The request is under way
-    /// ([`crate::session::Watches::begin`]).
+    /// ([`crate::session::InvalidationTable::begin`]).
     ///
     /// # Errors
     /// `Locked`.
@@ -66,7 +68,7 @@ impl Serving {
             return Ok(());
         };
         let (session, _) = request;
-        let wish = Wish {
+        let wanted = LockRequest {
             session,
             inode: *inode,
             lock: *lock,
@@ -76,7 +78,7 @@ impl Serving {
             if let Some(blocker) = blocker(&held, (session, lock.owner), &lock.held()) {
                 return Ok(Some(refused(*inode, blocker)));
             }
-            if !*waits || self.waiting().may_have(&wish, &held, Instant::now()) {
+            if !*waits || self.waiting().may_have(&wanted, &held, Instant::now()) {
                 return Ok(None);
             }
             let text = format!("inode {inode}: others have waited for a lock before");
@@ -90,7 +92,7 @@ impl Serving {
         let refused = look()?;
         // An earlier attempt of the same request may be on its way through the log, and get the lock when it is given back: then its
         // client, which hears this one alone, has it too.
-        if self.watching.table().is_asked_again(request) {
+        if self.invalidations.table().is_asked_again(request) {
             return Ok(());
         }
         refused.map_or(Ok(()), Err)
@@ -100,12 +102,12 @@ impl Serving {
     pub(super) fn handle_locks(
         &self,
         peer: &Peer,
-        changes: Vec<(Line, Option<Wish>)>,
+        changes: Vec<(LockQueueId, Option<LockRequest>)>,
     ) -> Result<()> {
         for (line, fulfilled) in changes {
-            if let Some(wish) = fulfilled {
-                self.waiting().handle_left(&wish);
-                self.handle_spoke(peer, wish.session);
+            if let Some(wanted) = fulfilled {
+                self.waiting().handle_left(&wanted);
+                self.handle_spoke(peer, wanted.session);
             }
             self.call(line)?;
         }
@@ -114,7 +116,7 @@ impl Serving {
 
     fn handle_spoke(&self, peer: &Peer, session: SessionId) {
         let connection = peer.connection.clone();
-        self.presence()
+        self.client_liveness()
             .handle_spoke(session, connection, Instant::now());
     }
 
@@ -126,7 +128,7 @@ impl Serving {
         Ok(())
     }
 
-    fn call(&self, line: Line) -> Result<()> {
+    fn call(&self, line: LockQueueId) -> Result<()> {
         if self.waiting().has_line(line) {
             let held = held(&*self.kv, line.0, line.1)?;
             self.waiting().call(line, &held, Instant::now());
@@ -137,7 +139,7 @@ impl Serving {
     /// A session has ended, and its locks with it.
     pub(super) fn handle_ended(&self, session: SessionId) -> Result<()> {
         self.leases().handle_ended(session);
-        self.presence().handle_left(session);
+        self.client_liveness().handle_left(session);
         self.waiting().handle_ended(session);
         let lines = self.waiting().lines();
         lines.into_iter().try_for_each(|line| self.call(line))
@@ -145,8 +147,8 @@ impl Serving {
 
     /// Nobody is known to wait, or to be there.
     pub(super) fn forget_locks(&self) {
-        *self.waiting() = Waiting::default();
-        *self.presence() = Presence::default();
+        *self.waiting() = LockQueues::default();
+        *self.client_liveness() = ClientLiveness::default();
     }
 
     /// Waits for the turn of somebody who wants a lock, for [`LOCK_WAIT`] at most.
@@ -160,7 +162,7 @@ impl Serving {
             lock,
             gives_up,
         } = wait;
-        let wish = Wish {
+        let wanted = LockRequest {
             session,
             inode,
             lock,
@@ -168,7 +170,7 @@ impl Serving {
         let line = (inode, lock.kind);
         self.check_session(peer, session)?;
         if gives_up {
-            self.waiting().handle_left(&wish);
+            self.waiting().handle_left(&wanted);
             self.call(line)?;
             return Ok(MetaReply::LockTurn(false));
         }
@@ -182,7 +184,7 @@ impl Serving {
             return Err(Error::new(Code::SessionLost, text));
         }
         let until = Instant::now() + LOCK_WAIT;
-        let called = self.waiting().handle_asked(wish, Instant::now());
+        let called = self.waiting().handle_asked(wanted, Instant::now());
         let Some(called) = called else {
             // It tries its luck every now and then.
             tokio::time::sleep_until(until.into()).await;
@@ -194,13 +196,13 @@ impl Serving {
             // Before the look, so that nothing is missed in between.
             call.as_mut().enable();
             let (all, now) = (held(&*self.kv, inode, lock.kind)?, Instant::now());
-            if self.waiting().may_have(&wish, &all, now) {
+            if self.waiting().may_have(&wanted, &all, now) {
                 return Ok(MetaReply::LockTurn(true));
             }
-            let read = |(inode, kind): Line| held(&*self.kv, inode, kind);
-            let is_deadlock = self.waiting().is_deadlock(&wish, now, read)?;
+            let read = |(inode, kind): LockQueueId| held(&*self.kv, inode, kind);
+            let is_deadlock = self.waiting().is_deadlock(&wanted, now, read)?;
             if is_deadlock {
-                self.waiting().handle_left(&wish);
+                self.waiting().handle_left(&wanted);
                 let text = format!(
                     "inode {inode}: whoever has the lock waits, itself or through others, for process {} of session {session}",
                     lock.pid
@@ -216,15 +218,15 @@ impl Serving {
 
 /// Ends the sessions of clients that had locks and died, for ever: those who are silent and on whose machine nothing listens
 /// any more where they were. Whoever is cut off or stands still has its lease.
-pub async fn bury_clients(serving: Arc<Serving>) {
+pub async fn expire_dead_clients(service: Arc<Service>) {
     loop {
         tokio::time::sleep(LOOK_EVERY).await;
         let now = Instant::now();
-        serving.waiting().forget_gone(now);
+        service.waiting().forget_gone(now);
         let all = {
-            let mut presence = serving.presence();
-            let silent = presence.silent(now);
-            [silent, presence.unknown()].concat()
+            let mut client_liveness = service.client_liveness();
+            let silent = client_liveness.silent(now);
+            [silent, client_liveness.unknown()].concat()
         };
         let mut asked = JoinSet::new();
         for (session, address) in all {
@@ -239,9 +241,11 @@ pub async fn bury_clients(serving: Arc<Serving>) {
                 continue;
             };
             let now = Instant::now();
-            let silent = serving.presence().silent(now);
+            let silent = service.client_liveness().silent(now);
             if !silent.iter().any(|(still, _)| *still == session) {
-                serving.presence().handle_refused(session, address, now);
+                service
+                    .client_liveness()
+                    .handle_refused(session, address, now);
                 continue;
             }
             tracing::info!(%session, "a client that had locks has died and is ended: {gone}");
@@ -249,8 +253,8 @@ pub async fn bury_clients(serving: Arc<Serving>) {
                 session,
                 lost: true,
             };
-            let ended = serving.propose(Default::default(), action).await;
-            if let Err(error) = ended.and_then(|_| serving.handle_ended(session)) {
+            let ended = service.propose(Default::default(), action).await;
+            if let Err(error) = ended.and_then(|_| service.handle_ended(session)) {
                 tracing::warn!(%session, %error, "a client that died could not be ended");
             }
         }

@@ -1,6 +1,6 @@
 //! What the leader does about metaservers: lets those vote who have caught up, and tells everybody where they are.
 
-use super::Serving;
+use super::Service;
 use crate::raft::GroupMember;
 use crate::state::command::{Action, Reply};
 use quarry_common::identity::{PeerName, SERVER_VALID};
@@ -13,13 +13,13 @@ use std::time::{Duration, SystemTime};
 /// How often it looks.
 const EVERY: Duration = Duration::from_millis(500);
 
-/// Looks after the members for ever.
-pub async fn keep_members(serving: Arc<Serving>) {
+/// Promotes learners that have caught up and keeps the map's metaservers in step with the voters, forever.
+pub async fn reconcile_members(service: Arc<Service>) {
     loop {
         tokio::time::sleep(EVERY).await;
         let settled = async {
-            serving.consensus.settle_members().await?;
-            serving.follow_members().await
+            service.consensus.settle_members().await?;
+            service.follow_members().await
         };
         if let Err(error) = settled.await {
             tracing::debug!(%error, "the members are looked after later");
@@ -27,7 +27,7 @@ pub async fn keep_members(serving: Arc<Serving>) {
     }
 }
 
-impl Serving {
+impl Service {
     /// Makes what a new metaserver needs, and invites it.
     pub(super) async fn add_metaserver(&self, address: String) -> Result<AdminReply> {
         let members = self.consensus.members();

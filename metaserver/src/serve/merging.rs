@@ -4,7 +4,7 @@
 //! The dataservers do the work: the head of a new chunk's group makes it out of the old ones, and the other members copy it from
 //! there. One range at a time in the whole cluster, and with pauses: nobody waits for it.
 
-use super::{Serving, lookup};
+use super::{Service, lookup};
 use crate::kv::Family;
 use crate::raft::blocking;
 use crate::state::command::{Action, Merged, Reply};
@@ -51,13 +51,13 @@ const IDS: u32 = 1_024;
 const CERTIFICATE: [u8; 32] = [0; 32];
 
 /// Puts fragmented files together, for ever. An error ends a pass, and the next one goes on with the file after it.
-pub async fn merge(serving: Arc<Serving>) {
+pub async fn merge(service: Arc<Service>) {
     let mut after = InodeId(0);
     loop {
         tokio::time::sleep(EVERY).await;
         let mut ids = Ids::default();
-        let done = pass(&serving, &mut after, &mut ids).await;
-        let ended = ids.give_back(&serving).await;
+        let done = pass(&service, &mut after, &mut ids).await;
+        let ended = ids.give_back(&service).await;
         if let Err(error) = done.and(ended) {
             tracing::warn!(%error, "a fragmented file could not be merged yet");
             tokio::time::sleep(AFTER_FAILURE).await;
@@ -65,19 +65,19 @@ pub async fn merge(serving: Arc<Serving>) {
     }
 }
 
-async fn pass(serving: &Arc<Serving>, after: &mut InodeId, ids: &mut Ids) -> Result<()> {
-    let files = lookup::fragmented(&*serving.kv.view(), *after, FILES_AT_ONCE)?;
+async fn pass(service: &Arc<Service>, after: &mut InodeId, ids: &mut Ids) -> Result<()> {
+    let files = lookup::fragmented(&*service.kv.view(), *after, FILES_AT_ONCE)?;
     let are_all = files.len() < FILES_AT_ONCE;
     let mut whole = Vec::new();
     for inode in files {
         *after = inode;
-        whole.extend(serving.merge_file(inode, ids).await?);
+        whole.extend(service.merge_file(inode, ids).await?);
     }
     if are_all {
         *after = InodeId(0);
     }
     if !whole.is_empty() {
-        serving
+        service
             .propose(Version::default(), Action::Whole(whole))
             .await?;
     }
@@ -95,14 +95,14 @@ struct Ids {
 
 impl Ids {
     /// A session of which a chunk is to be committed, and the chunk.
-    async fn take(&mut self, serving: &Serving, pool: PoolId) -> Result<(SessionId, ChunkId)> {
-        let lives = |session: &SessionId| serving.renew_own(*session).is_ok();
+    async fn take(&mut self, service: &Service, pool: PoolId) -> Result<(SessionId, ChunkId)> {
+        let lives = |session: &SessionId| service.renew_own(*session).is_ok();
         let session = match self.session.filter(lives) {
             Some(session) => session,
             None => {
                 // The lease of one may have run out while long files were looked through.
                 *self = Ids::default();
-                *self.session.insert(open_session(serving).await?)
+                *self.session.insert(open_session(service).await?)
             }
         };
         let left = self.rest.get(&pool).filter(|range| range.count > 0);
@@ -110,7 +110,7 @@ impl Ids {
             Some(range) => *range,
             None => {
                 self.asked += 1;
-                grant(serving, session, pool, RequestNumber(self.asked)).await?
+                grant(service, session, pool, RequestNumber(self.asked)).await?
             }
         };
         let rest = Range {
@@ -123,7 +123,7 @@ impl Ids {
     }
 
     /// Ends the session: chunks that were made and not taken over are nobody's then.
-    async fn give_back(self, serving: &Serving) -> Result<()> {
+    async fn give_back(self, service: &Service) -> Result<()> {
         let Some(session) = self.session else {
             return Ok(());
         };
@@ -131,26 +131,26 @@ impl Ids {
             session,
             lost: false,
         };
-        serving.propose(Version::default(), end).await?;
-        serving.leases().handle_ended(session);
+        service.propose(Version::default(), end).await?;
+        service.leases().handle_ended(session);
         Ok(())
     }
 }
 
-async fn open_session(serving: &Serving) -> Result<SessionId> {
-    serving.leases().begin_opening(CERTIFICATE)?;
+async fn open_session(service: &Service) -> Result<SessionId> {
+    service.leases().begin_opening(CERTIFICATE)?;
     let open = Action::OpenSession {
         user: String::new(),
         certificate: CERTIFICATE,
     };
-    match serving.propose(Version::default(), open).await {
+    match service.propose(Version::default(), open).await {
         Ok(Reply::Session(session)) => {
-            let mut leases = serving.leases();
+            let mut leases = service.leases();
             leases.handle_opened(session, CERTIFICATE, Instant::now());
             Ok(session)
         }
         other => {
-            serving.leases().handle_not_opened(CERTIFICATE);
+            service.leases().handle_not_opened(CERTIFICATE);
             other.and_then(|reply| Err(unexpected(&reply)))
         }
     }
@@ -158,7 +158,7 @@ async fn open_session(serving: &Serving) -> Result<SessionId> {
 
 /// Ids of a pool.
 async fn grant(
-    serving: &Serving,
+    service: &Service,
     session: SessionId,
     pool: PoolId,
     number: RequestNumber,
@@ -176,10 +176,10 @@ async fn grant(
         op: Op::GrantRange { pool, count: IDS },
     };
     // Files that stand in the metadata alone may be there before the first chunk.
-    let is_first_grant = serving.check_grant(pool)?;
-    let granted = serving.propose(Version::default(), action).await;
+    let is_first_grant = service.check_grant(pool)?;
+    let granted = service.propose(Version::default(), action).await;
     if is_first_grant {
-        serving.load_map()?;
+        service.load_map()?;
     }
     match granted? {
         Reply::Op(OpReply::Range(grant)) => Ok(grant.range),
@@ -197,7 +197,7 @@ fn unexpected(reply: &Reply) -> Error {
     Error::bug(format!("merging was answered with {reply:?}"))
 }
 
-impl Serving {
+impl Service {
     /// Merges what is to be merged of a file now. Its version if nothing is left, also for later.
     async fn merge_file(
         self: &Arc<Self>,
@@ -330,11 +330,11 @@ impl Serving {
             len,
             crc,
         };
-        self.check_word(map, head, durable, &word)?;
+        self.check_signature(map, head, durable, &word)?;
         let mut copying = JoinSet::new();
         for disk in members {
-            let (serving, map) = (Arc::clone(self), Arc::clone(map));
-            copying.spawn(async move { serving.confirm_copy(&map, disk, durable).await });
+            let (service, map) = (Arc::clone(self), Arc::clone(map));
+            copying.spawn(async move { service.confirm_copy(&map, disk, durable).await });
         }
         let mut words = vec![word];
         while let Some(word) = copying.join_next().await {

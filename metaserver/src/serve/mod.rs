@@ -1,40 +1,41 @@
 //! Answers requests of clients, dataservers and admins.
 //!
-//! [`Serving`] is what all of them share. A request goes through `requests`, which knows who
+//! [`Service`] is what all of them share. A request goes through `requests`, which knows who
 //! asks; changes go through Raft, reads through a barrier and a view of the state.
 
 mod admin;
 mod backups;
 mod caller;
-mod collect;
 mod connection;
 mod dataservers;
-mod housekeeping;
+mod gc;
+mod invalidation;
 mod leadership;
 mod locks;
 mod lookup;
+mod maintenance;
 mod members;
 mod merging;
 mod publishing;
-mod push;
 mod requests;
 mod schedules;
 mod sessions;
 
-pub use collect::collect;
+pub use crate::deprecated::serve::*;
 pub use connection::accept_loop;
-pub use housekeeping::{keep_house, place};
-pub use leadership::{Founding, Lead, lead};
-pub use locks::bury_clients;
-pub use members::keep_members;
+pub use gc::collect_garbage;
+pub use invalidation::Invalidations;
+pub use leadership::{BootstrapOptions, LeaderStatus, lead};
+pub use locks::expire_dead_clients;
+pub use maintenance::{place, run_maintenance};
+pub use members::reconcile_members;
 pub use merging::merge;
-pub use push::Watching;
-pub use schedules::keep_schedules;
+pub use schedules::run_schedules;
 
 use crate::controller::{DiskTimeouts, Health};
 use crate::kv::Kv;
 use crate::raft::Consensus;
-use crate::session::{Leases, Presence, Waiting};
+use crate::session::{ClientLiveness, Leases, LockQueues};
 use crate::state::command::{Action, Answer, Command, Reply};
 use crate::state::map_state;
 use quarry_common::identity::{Authority, Identity};
@@ -56,7 +57,7 @@ impl Settings {
     }
 }
 
-/// What the admin decides about a leader.
+/// The configured settings of a leader.
 #[derive(Clone, Debug)]
 pub struct Settings {
     /// The first chunk ids are given out after so many dataservers have registered.
@@ -73,8 +74,8 @@ pub struct Settings {
     pub program: Option<PathBuf>,
 }
 
-/// What all requests of a metaserver share.
-pub struct Serving {
+/// The state that all requests to a metaserver share.
+pub struct Service {
     consensus: Arc<dyn Consensus>,
     kv: Arc<dyn Kv>,
     identity: Arc<Identity>,
@@ -82,19 +83,19 @@ pub struct Serving {
     settings: Settings,
     /// When this process began: whoever led before it may have been it.
     began_at: Instant,
-    /// Whether what follows is there: only while this metaserver leads.
-    serving: AtomicBool,
+    /// Whether the fields below are valid, which they are only while this metaserver leads.
+    is_serving: AtomicBool,
     /// The map in the state, and the newest key of capabilities; loaded after each change.
     map: RwLock<Arc<ClusterMap>>,
     capability_key: RwLock<Option<Key>>,
-    /// Under which openings of files are made: every metaserver has it, and nobody else.
+    /// Signs open-file tokens. Only the metaservers have this key.
     opening_key: Key,
     leases: Mutex<Leases>,
-    waiting: Mutex<Waiting>,
-    presence: Mutex<Presence<Connection>>,
+    waiting: Mutex<LockQueues>,
+    client_liveness: Mutex<ClientLiveness<Connection>>,
     health: Mutex<Health>,
-    /// Who is told of changes.
-    watching: Arc<Watching>,
+    /// The clients' invalidation streams.
+    invalidations: Arc<Invalidations>,
     /// The way to dataservers, for the leader's own questions.
     dial: Dial,
     introducing: dataservers::BeingIntroduced,
@@ -102,8 +103,8 @@ pub struct Serving {
     map_changed: Notify,
 }
 
-impl Serving {
-    /// Serves nothing but who leads until it leads itself.
+impl Service {
+    /// Creates a service that only redirects to the leader until this metaserver leads.
     pub fn new(
         consensus: Arc<dyn Consensus>,
         kv: Arc<dyn Kv>,
@@ -111,10 +112,10 @@ impl Serving {
         authority: Authority,
         endpoint: Endpoint,
         settings: Settings,
-        watching: Arc<Watching>,
-    ) -> Serving {
+        invalidations: Arc<Invalidations>,
+    ) -> Service {
         let now = Instant::now();
-        Serving {
+        Service {
             consensus,
             kv,
             identity,
@@ -127,25 +128,25 @@ impl Serving {
             leases: Mutex::new(Leases::new(settings.session_lease, [], now)),
             settings,
             began_at: now,
-            serving: AtomicBool::new(false),
+            is_serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),
             waiting: Mutex::default(),
-            presence: Mutex::default(),
-            watching,
+            client_liveness: Mutex::default(),
+            invalidations,
             dial: Dial::new(endpoint),
             introducing: Mutex::default(),
             map_changed: Notify::new(),
         }
     }
 
-    /// Begins or ceases to serve as the leader.
-    fn serves(&self, serves: bool) {
-        self.serving.store(serves, Ordering::Release);
+    /// Starts or stops serving as the leader.
+    fn set_serving(&self, serving: bool) {
+        self.is_serving.store(serving, Ordering::Release);
     }
 
     fn is_serving(&self) -> bool {
-        self.serving.load(Ordering::Acquire)
+        self.is_serving.load(Ordering::Acquire)
     }
 
     /// Proposes a command and returns its reply.

@@ -1,7 +1,7 @@
 //! The law of publishing on the leader's side (DESIGN §4.2.7): whose receipt is of former members, is confirmed by the
 //! present ones before the command is proposed. What decides is [`receipts`], where the command is applied.
 
-use super::Serving;
+use super::Service;
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
 use quarry_common::identity::PeerName;
@@ -42,7 +42,7 @@ pub(super) struct Mutation {
     pub op: Op,
 }
 
-impl Serving {
+impl Service {
     /// Proposes a change; first has the receipts in it confirmed that are of former members.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl Serving {
         let mut confirmed = Vec::with_capacity(old.len());
         for receipt in old {
             let (pg, row) = map.locate(receipt.pool, receipt.chunk)?;
-            self.check_own_words(map, &receipt)?;
+            self.check_own_signatures(map, &receipt)?;
             tracing::debug!(pool = %receipt.pool, %pg, chunk = %receipt.chunk, "a receipt is of former members");
             let durable = Durable {
                 epoch: row.epoch,
@@ -120,19 +120,19 @@ impl Serving {
             asked.extend(row.chain().map(|disk| (confirmed.len(), disk, durable)));
             confirmed.push(durable.receipt(Vec::new()));
         }
-        let (mut under_way, mut failed) = (JoinSet::new(), None);
+        let (mut in_flight, mut failed) = (JoinSet::new(), None);
         let mut rest = asked.into_iter();
         loop {
-            while under_way.len() < CONFIRMS_AT_ONCE
+            while in_flight.len() < CONFIRMS_AT_ONCE
                 && let Some((at, disk, durable)) = rest.next()
             {
-                let (serving, map) = (Arc::clone(self), Arc::clone(map));
-                under_way.spawn(async move {
-                    let word = serving.ask_member(&map, disk, durable).await;
+                let (service, map) = (Arc::clone(self), Arc::clone(map));
+                in_flight.spawn(async move {
+                    let word = service.ask_member(&map, disk, durable).await;
                     (at, disk, word)
                 });
             }
-            match under_way.join_next().await {
+            match in_flight.join_next().await {
                 None => break,
                 Some(Ok((at, _, Ok(word)))) => confirmed[at].macs.push(word),
                 // The others go on: what they fetch now need not be fetched the next time.
@@ -171,7 +171,7 @@ impl Serving {
         };
         let word = macs.into_iter().find(|word| word.disk == disk);
         let word = word.ok_or_else(|| Error::malformed("no word of the disk that was asked"))?;
-        self.check_word(map, disk, durable, &word)?;
+        self.check_signature(map, disk, durable, &word)?;
         Ok(word)
     }
 
@@ -205,7 +205,7 @@ impl Serving {
     ///
     /// # Errors
     /// `Malformed`.
-    pub(super) fn check_word(
+    pub(super) fn check_signature(
         &self,
         map: &ClusterMap,
         disk: DiskId,
@@ -213,12 +213,12 @@ impl Serving {
         word: &MemberMac,
     ) -> Result<()> {
         let receipt = durable.receipt(vec![word.clone()]);
-        receipts::check_words(&*self.kv.view(), &map.topology, &receipt, &[disk])?
+        receipts::check_signatures(&*self.kv.view(), &map.topology, &receipt, &[disk])?
             .map_err(|error| Error::malformed(error.text))
     }
 
     /// A receipt whose own words are wrong is nobody's: dataservers are not made to look for what a client invents.
-    fn check_own_words(&self, map: &ClusterMap, receipt: &Receipt) -> Result<()> {
+    fn check_own_signatures(&self, map: &ClusterMap, receipt: &Receipt) -> Result<()> {
         let disks: BTreeSet<DiskId> = receipt.macs.iter().map(|word| word.disk).collect();
         let disks: Vec<DiskId> = disks.into_iter().collect();
         let min = map.pool(receipt.pool)?.redundancy.min_members();
@@ -232,7 +232,7 @@ impl Serving {
             return Err(Error::new(Code::BadReceipt, text));
         }
         let view = self.kv.view();
-        receipts::check_words(&*view, &map.topology, receipt, &disks)?
+        receipts::check_signatures(&*view, &map.topology, receipt, &disks)?
     }
 }
 

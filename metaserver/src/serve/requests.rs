@@ -2,7 +2,7 @@
 
 use super::caller::{Peer, now_in_seconds};
 use super::publishing::Mutation;
-use super::{Serving, locks, lookup};
+use super::{Service, locks, lookup};
 use crate::state::command::{Action, Reply};
 use crate::state::keys::SystemKey;
 use crate::state::ops::grant_range;
@@ -19,7 +19,7 @@ use quarry_common::{Code, Error, Result, codec};
 use std::sync::Arc;
 use std::time::Instant;
 
-impl Serving {
+impl Service {
     /// Answers one request of a peer.
     pub(super) async fn handle(self: &Arc<Self>, peer: &Peer, bytes: Bytes) -> Bytes {
         // For whatever shows nothing that is kept.
@@ -76,10 +76,13 @@ impl Serving {
                     return self.read(peer, &caller, &read).map(MetaReply::Read);
                 };
                 // Before the state is looked at.
-                let point = self.watching.table().point();
+                let point = self.invalidations.table().point();
                 let reply = self.read(peer, &caller, &read);
                 let shown = shown_by_read(&read, reply.as_ref());
-                let since = self.watching.table().handle_shown(watch, point, &shown);
+                let since = self
+                    .invalidations
+                    .table()
+                    .handle_shown(watch, point, &shown);
                 *watched = since.map(|since| Watched {
                     since,
                     ..Watched::default()
@@ -108,7 +111,7 @@ impl Serving {
                     caller,
                     op,
                 };
-                let reply = self.mutate_and_tell(peer, mutation, watched).await;
+                let reply = self.mutate_and_invalidate(peer, mutation, watched).await;
                 if is_first_grant {
                     // It puts the pool in use.
                     self.load_map()?;
@@ -148,7 +151,7 @@ impl Serving {
                 match self.propose(Version::default(), note).await? {
                     Reply::Read(changed) => {
                         let (by, now) = (peer.watch(), Instant::now());
-                        self.watching.table().handle_read(by, &changed, now);
+                        self.invalidations.table().handle_read(by, &changed, now);
                         Ok(MetaReply::Noted)
                     }
                     other => Err(Error::bug(format!(
@@ -164,7 +167,7 @@ impl Serving {
 
     /// Changes something, and returns when all who had it cached were told, or their watches have ended: whoever hears of the
     /// change from who made it sees it, wherever it is.
-    async fn mutate_and_tell(
+    async fn mutate_and_invalidate(
         self: &Arc<Self>,
         peer: &Peer,
         mutation: Mutation,
@@ -172,12 +175,12 @@ impl Serving {
     ) -> Result<Reply> {
         let (request, watch) = ((mutation.session, mutation.number), peer.watch());
         let op = watch.map(|_| mutation.op.clone());
-        self.watching.table().begin(watch, request);
+        self.invalidations.table().begin(watch, request);
         let reply = match self.check_lock(request, &mutation.op).await {
             Ok(()) => self.mutate(mutation).await,
             Err(refused) => Err(refused),
         };
-        let told = self.watching.table().told(request);
+        let told = self.invalidations.table().told(request);
         if let Some(mut told) = told {
             while told.changed().await.is_ok() {}
         }
@@ -185,7 +188,7 @@ impl Serving {
         if let (Some(op), Ok(Reply::Op(reply))) = (&op, &reply) {
             shown = shown_by_op(op, reply);
             // Of a state after the change: what others have changed since the answer says.
-            let changed = self.watching.table().changed_here(request);
+            let changed = self.invalidations.table().changed_here(request);
             match read::attrs(&*self.kv.view(), &changed) {
                 Ok(attrs) => after = attrs,
                 // They are asked for then, and the state will not be served for long.
@@ -199,7 +202,7 @@ impl Serving {
                 .iter()
                 .map(|attr| Shown::Inode(attr.inode, Some(attr))),
         );
-        let known = self.watching.table().finish(request, &shown);
+        let known = self.invalidations.table().finish(request, &shown);
         let known = known.map(|known| Watched { after, ..known });
         // What was refused has changed nothing, whenever that was.
         let is_refused = reply

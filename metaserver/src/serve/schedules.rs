@@ -3,7 +3,7 @@
 //! A schedule runs for points in time: when the last one that has passed is newer than the one it ran for last. So what was missed is
 //! made up once, whoever leads by then. Its newest snapshot is backed up, if it says where to, by a process of its own.
 
-use super::Serving;
+use super::Service;
 use super::backups::Backups;
 use crate::kv::Family;
 use crate::state::command::Action;
@@ -38,37 +38,37 @@ const TEXT_LEN_MAX: usize = 255;
 const FAILED_LEN_MAX: usize = 64 << 10;
 
 /// Runs schedules, for ever. An error ends a pass, and the next one begins anew.
-pub async fn keep_schedules(serving: Arc<Serving>) {
+pub async fn run_schedules(service: Arc<Service>) {
     let mut backups = Backups::default();
     loop {
         tokio::time::sleep(EVERY).await;
-        if let Err(error) = pass(&serving, &mut backups).await {
+        if let Err(error) = pass(&service, &mut backups).await {
             tracing::warn!(%error, "schedules were not looked at");
         }
     }
 }
 
-async fn pass(serving: &Arc<Serving>, backups: &mut Backups) -> Result<()> {
+async fn pass(service: &Arc<Service>, backups: &mut Backups) -> Result<()> {
     for (key, backed_up) in backups.news(Instant::now()) {
         let action = Action::NoteBackup {
             dir: key.0,
             number: key.1,
             backed_up,
         };
-        serving.propose(Default::default(), action).await?;
+        service.propose(Default::default(), action).await?;
     }
     let now = Nanos::now();
-    let mut all = schedules(&*serving.kv, None)?;
+    let mut all = schedules(&*service.kv, None)?;
     let next = all.partition_point(|(dir, number, _)| Some((*dir, *number)) <= backups.last());
     all.rotate_left(next);
     for (dir, number, schedule) in all {
         if let Some(ran_for) = due(&schedule, now) {
-            let run = serving.run(dir, number, &schedule.plan, ran_for)?;
+            let run = service.run(dir, number, &schedule.plan, ran_for)?;
             let action = Action::RunSchedule { dir, number, run };
-            serving.propose(Default::default(), action).await?;
+            service.propose(Default::default(), action).await?;
             backups.handle_ran((dir, number));
         } else if let Some(target) = &schedule.plan.backup {
-            backups.begin(serving, (dir, number), &schedule, target)?;
+            backups.begin(service, (dir, number), &schedule, target)?;
         }
     }
     Ok(())
@@ -156,7 +156,7 @@ fn name(ran_for: Nanos) -> Vec<u8> {
         .into_bytes()
 }
 
-impl Serving {
+impl Service {
     /// Refuses a plan that means nothing, before it is agreed on.
     pub(super) fn check_plan(&self, op: &Op) -> Result<()> {
         let Op::AddSchedule { plan, .. } = op else {

@@ -1,6 +1,6 @@
 //! Opening, renewing and closing sessions.
 
-use super::Serving;
+use super::Service;
 use super::caller::Peer;
 use crate::raft::not_leader;
 use crate::state::command::{Action, Reply};
@@ -11,7 +11,7 @@ use quarry_common::wire::meta::{MetaReply, Renewal};
 use quarry_common::{Code, Error, Result};
 use std::time::Instant;
 
-impl Serving {
+impl Service {
     /// A session is of the certificate that opened it. A session that is unknown goes on to the
     /// state machine, which knows whether it was lost.
     pub(super) fn check_session(&self, peer: &Peer, session: SessionId) -> Result<()> {

@@ -1,6 +1,8 @@
 //! Who may do what with an inode, as POSIX says: by its mode, and by its access control list, if it has one, as POSIX 1003.1e and
 //! Linux say. Pure functions of a caller, a record and a list.
 
+pub use crate::deprecated::state_access::*;
+
 use super::keys;
 use super::records::InodeRecord;
 use super::text::quoted;
@@ -11,17 +13,17 @@ use quarry_common::{Code, Error, Result};
 
 /// What a caller wants: the bits of `rwx` as in a mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Want(pub u16);
+pub struct AccessMask(pub u16);
 
-impl Want {
+impl AccessMask {
     /// Read a file, list a directory.
-    pub const READ: Want = Want(4);
+    pub const READ: AccessMask = AccessMask(4);
     /// Write a file.
-    pub const WRITE: Want = Want(2);
+    pub const WRITE: AccessMask = AccessMask(2);
     /// Walk through a directory.
-    pub const SEARCH: Want = Want(1);
+    pub const SEARCH: AccessMask = AccessMask(1);
     /// Make or remove a name in a directory.
-    pub const CHANGE_NAMES: Want = Want(3);
+    pub const CHANGE_NAMES: AccessMask = AccessMask(3);
 }
 
 /// Whether the caller is in that group.
@@ -36,7 +38,7 @@ pub fn owns(caller: &Caller, record: &InodeRecord) -> bool {
 
 /// Whether mode and list allow what is wanted: the bits of the first class that the caller is in
 /// count, even if a later class may do more.
-pub fn permits(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: Want) -> bool {
+pub fn permits(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: AccessMask) -> bool {
     if caller.superuser {
         return true;
     }
@@ -54,7 +56,7 @@ pub fn permits(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: W
 
 /// Whether a list allows what is wanted to who is not the owner: the entry of a named user counts alone; of all groups that the
 /// caller is in one must allow everything; others are those of whom the list knows nothing.
-fn lists(caller: &Caller, record: &InodeRecord, acl: &Acl, want: Want) -> bool {
+fn lists(caller: &Caller, record: &InodeRecord, acl: &Acl, want: AccessMask) -> bool {
     let acl = acl.with_mode(record.mode);
     let (mask, mut is_member) = (acl.mask(), false);
     for entry in acl.entries() {
@@ -82,14 +84,19 @@ pub fn sticky_permits(caller: &Caller, directory: &InodeRecord, victim: &InodeRe
 }
 
 /// Refuses with `AccessDenied` what mode and list do not allow.
-pub fn check(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: Want) -> Result<()> {
+pub fn check(
+    caller: &Caller,
+    record: &InodeRecord,
+    acl: Option<&Acl>,
+    want: AccessMask,
+) -> Result<()> {
     if permits(caller, record, acl, want) {
         return Ok(());
     }
     let doing = match want {
-        Want::READ => "read",
-        Want::WRITE => "write",
-        Want::SEARCH => "search",
+        AccessMask::READ => "read",
+        AccessMask::WRITE => "write",
+        AccessMask::SEARCH => "search",
         _ => "change the names in",
     };
     Err(Error::new(
@@ -108,9 +115,9 @@ pub fn check(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: Wan
 
 /// Refuses with `AccessDenied` who may not open a file in any way, and so may not lock it.
 pub fn check_lock(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>) -> Result<()> {
-    match permits(caller, record, acl, Want::WRITE) {
+    match permits(caller, record, acl, AccessMask::WRITE) {
         true => Ok(()),
-        false => check(caller, record, acl, Want::READ),
+        false => check(caller, record, acl, AccessMask::READ),
     }
 }
 
@@ -185,7 +192,11 @@ mod tests {
         ] {
             let record = owned(FileKind::File, mode, 1, 5);
             for (caller, expected) in [&owner, &member, &other].into_iter().zip(expected) {
-                for (letter, want) in [('r', Want::READ), ('w', Want::WRITE), ('x', Want::SEARCH)] {
+                for (letter, want) in [
+                    ('r', AccessMask::READ),
+                    ('w', AccessMask::WRITE),
+                    ('x', AccessMask::SEARCH),
+                ] {
                     let allowed = expected.contains(letter);
                     assert_eq!(
                         permits(caller, &record, None, want),
@@ -195,8 +206,11 @@ mod tests {
                     assert_eq!(check(caller, &record, None, want).is_ok(), allowed);
                 }
                 let both = expected.contains('w') && expected.contains('x');
-                assert_eq!(permits(caller, &record, None, Want::CHANGE_NAMES), both);
-                assert!(permits(&root(), &record, None, Want(7)));
+                assert_eq!(
+                    permits(caller, &record, None, AccessMask::CHANGE_NAMES),
+                    both
+                );
+                assert!(permits(&root(), &record, None, AccessMask(7)));
             }
         }
     }
@@ -226,9 +240,9 @@ mod tests {
 
     #[test]
     fn a_list_is_looked_through_in_the_order_of_posix() {
-        const READS: Want = Want::READ;
-        const WRITES: Want = Want::WRITE;
-        const BOTH: Want = Want(6);
+        const READS: AccessMask = AccessMask::READ;
+        const WRITES: AccessMask = AccessMask::WRITE;
+        const BOTH: AccessMask = AccessMask(6);
         // Owner 1, group 5.
         for (text, (uid, gids), want, allowed) in [
             ("u:r u1:rw g: m:rw o:rw", (1, &[][..]), WRITES, false),
@@ -253,7 +267,7 @@ mod tests {
             let caller = user(uid, gids);
             let found = permits(&caller, &record, Some(&list), want);
             assert_eq!(found, allowed, "{text} {caller:?} {want:?}");
-            assert!(permits(&root(), &record, Some(&list), Want(7)));
+            assert!(permits(&root(), &record, Some(&list), AccessMask(7)));
         }
         // The mode has been changed since: it counts for owner, mask and others.
         let list = acl("u:rw u2:rw g:r m:rw o:rw");

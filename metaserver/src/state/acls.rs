@@ -1,12 +1,12 @@
 //! Access control lists in the state: among the extended attributes of an inode, with a flag in its record, so that what has
 //! none costs nothing.
 
-use super::access::{self, Want, check_owner, in_group, shown};
+use super::access::{self, AccessMask, check_owner, in_group, shown};
 use super::keys;
+use super::op_error::{OpError, OpResult};
 use super::ops::xattrs;
 use super::records::{Flags, InodeRecord, XattrRecord};
-use super::stop::{OpResult, Stop};
-use super::txn::{Txn, Who, load};
+use super::txn::{Actor, Txn, load};
 use crate::kv::{Family, KvRead};
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
@@ -53,17 +53,17 @@ pub fn default(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Resu
 /// Refuses with `AccessDenied` what an operation may not do with an inode.
 pub fn check(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &InodeRecord,
-    want: Want,
+    want: AccessMask,
 ) -> OpResult<()> {
-    let acl = access(txn.state(), inode, record).map_err(Stop::Broken)?;
-    Ok(access::check(who.caller, record, acl.as_ref(), want)?)
+    let acl = access(txn.state(), inode, record).map_err(OpError::Broken)?;
+    Ok(access::check(actor.caller, record, acl.as_ref(), want)?)
 }
 
 /// Refuses who may not change the lists of an inode, and what has none.
-pub fn check_may_set(who: &Who<'_>, record: &InodeRecord, name: &[u8]) -> Result<()> {
+pub fn check_may_set(actor: &Actor<'_>, record: &InodeRecord, name: &[u8]) -> Result<()> {
     if record.kind == FileKind::Symlink {
         let text = format!("{} is a symbolic link, which has no lists", shown(record));
         return Err(Error::new(Code::NotSupported, text));
@@ -75,13 +75,13 @@ pub fn check_may_set(who: &Who<'_>, record: &InodeRecord, name: &[u8]) -> Result
         );
         return Err(Error::new(Code::AccessDenied, text));
     }
-    check_owner(who.caller, record, "change the access control lists of")
+    check_owner(actor.caller, record, "change the access control lists of")
 }
 
 /// Sets a list, as setfacl(1) does. The mode says what it can say of an access list, and one that says no more is not kept.
 pub fn set(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &mut InodeRecord,
     name: &[u8],
@@ -96,10 +96,10 @@ pub fn set(
         // What can have none has none.
         return Ok(());
     }
-    check_may_set(who, record, name)?;
+    check_may_set(actor, record, name)?;
     if let Some(acl) = acl.as_ref().filter(|_| name == ACCESS) {
         record.mode = record.mode & 0o7000 | acl.mode();
-        if !who.caller.superuser && !in_group(who.caller, record.gid) {
+        if !actor.caller.superuser && !in_group(actor.caller, record.gid) {
             record.mode &= !SET_GID;
         }
     }
@@ -127,7 +127,7 @@ pub fn inherit(
     }
     // One that was made without a name has some already.
     xattrs::forget(txn, inode, record, ACCESS)?;
-    let inherited = default(txn.state(), parent, parent_record).map_err(Stop::Broken)?;
+    let inherited = default(txn.state(), parent, parent_record).map_err(OpError::Broken)?;
     let Some(acl) = inherited else {
         record.mode &= !umask;
         return Ok(());

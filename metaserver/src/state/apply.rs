@@ -1,18 +1,20 @@
 //! Applies entries of the log: one command after the other, each as a whole or not at all.
 
+pub use crate::deprecated::state_apply::*;
+
 use super::atimes;
-use super::collect;
 use super::command::{Action, Answer, Command, Reply};
+use super::gc;
 use super::history::Table;
 use super::keys::SystemKey;
 use super::map_state;
 use super::merge;
+use super::op_error::{OpError, OpResult};
 use super::ops;
 use super::purge;
 use super::schedules;
 use super::session::{self, Admission};
-use super::stop::{OpResult, Stop};
-use super::txn::{Touched, Txn, Who};
+use super::txn::{Actor, Touched, Txn};
 use crate::kv::{Batch, KvRead};
 use crate::raft::Apply;
 use crate::raft::entry::{Entry, encode_answers};
@@ -27,9 +29,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 /// an hour. Clocks of shards differ by less; a greater one is a lie that would use versions up.
 const SEEN_AHEAD_MAX: u64 = 3_600_000_000;
 
-/// A command that has run.
+/// A command that has been applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct AppliedCommand {
     /// Whose request it was.
     pub request: Option<(SessionId, RequestNumber)>,
     /// What it changed that clients may have cached.
@@ -39,7 +41,7 @@ pub struct Ran {
 /// Who wants to know what commands have changed.
 pub trait Listener: Send + Sync {
     /// These have run, in this order, and what they changed is in the state.
-    fn handle_ran(&self, ran: Vec<Ran>);
+    fn handle_ran(&self, ran: Vec<AppliedCommand>);
 }
 
 /// The state machine. It keeps nothing in memory between entries that is not in the state, but for who listens.
@@ -49,7 +51,7 @@ pub struct Machine {
     /// The snapshots, as they were read last.
     snapshots: Mutex<Arc<Table>>,
     /// What the last entry did, until it is written.
-    ran: Mutex<Vec<Ran>>,
+    ran: Mutex<Vec<AppliedCommand>>,
 }
 
 impl Machine {
@@ -66,7 +68,7 @@ impl Machine {
         }
     }
 
-    fn ran(&self) -> MutexGuard<'_, Vec<Ran>> {
+    fn ran(&self) -> MutexGuard<'_, Vec<AppliedCommand>> {
         self.ran.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -128,7 +130,7 @@ fn next_version(last: Version, time_us: u64, seen: Version) -> Version {
 }
 
 /// Runs one command; its encoded answer, and what it did unless it was answered before.
-fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Ran>)> {
+fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
     match action {
         Action::Mutate {
             session,
@@ -173,7 +175,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Ran>)> {
                 // open, and shows how many it has.
                 touched.retain(|touched| matches!(touched, Touched::Inode(_)));
             }
-            let ran = Ran {
+            let ran = AppliedCommand {
                 request: None,
                 touched,
             };
@@ -196,7 +198,7 @@ fn mutate(
     caller: &Caller,
     op: &Op,
     confirmed: Result<Vec<Receipt>>,
-) -> Result<(Bytes, Option<Ran>)> {
+) -> Result<(Bytes, Option<AppliedCommand>)> {
     let Request {
         session,
         number,
@@ -219,12 +221,12 @@ fn mutate(
     }
     let result = match &confirmed {
         Ok(confirmed) => {
-            let who = Who {
+            let actor = Actor {
                 caller,
                 session,
                 confirmed,
             };
-            whole(txn, |txn| Ok(Reply::Op(ops::run(txn, &who, op)?)))?
+            whole(txn, |txn| Ok(Reply::Op(ops::run(txn, &actor, op)?)))?
         }
         Err(error) => Err(error.clone()),
     };
@@ -236,7 +238,7 @@ fn mutate(
     if !result.as_ref().is_err_and(passing) {
         session::record(txn, session, number, body_hash, &answer)?;
     }
-    let ran = Ran {
+    let ran = AppliedCommand {
         request: Some((session, number)),
         touched: txn.take_touched(),
     };
@@ -261,18 +263,18 @@ fn whole<T>(
     let mark = txn.mark();
     match change(txn) {
         Ok(value) => Ok(Ok(value)),
-        Err(Stop::Refused(error)) => {
+        Err(OpError::Refused(error)) => {
             txn.roll_back(mark);
             Ok(Err(error))
         }
-        Err(Stop::Broken(error)) => Err(error),
+        Err(OpError::Broken(error)) => Err(error),
     }
 }
 
 /// Everything but mutations.
 fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
     match action {
-        Action::Mutate { .. } | Action::MutateConfirmed { .. } => Err(Stop::Broken(Error::bug(
+        Action::Mutate { .. } | Action::MutateConfirmed { .. } => Err(OpError::Broken(Error::bug(
             "a mutation is run by its own function",
         ))),
         Action::OpenSession { user, certificate } => {
@@ -326,8 +328,8 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         }
         Action::RaiseFeatureLevel(level) => map_state::raise_feature_level(txn, level),
         Action::NumberMetaserver => map_state::number_metaserver(txn),
-        Action::Doom(chunks) => collect::doom(txn, &chunks),
-        Action::Gone { disk, chunks } => collect::gone(txn, disk, &chunks),
+        Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
+        Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),
         Action::Complete(reports) => map_state::complete(txn, &reports),
         Action::SetDisks(disks) => map_state::set_disks(txn, &disks),
         Action::NoteDown(disks) => map_state::downs::note(txn, &disks),
@@ -467,10 +469,10 @@ mod tests {
     }
 
     #[derive(Default)]
-    struct Heard(Mutex<Vec<Ran>>);
+    struct Heard(Mutex<Vec<AppliedCommand>>);
 
     impl Listener for Heard {
-        fn handle_ran(&self, ran: Vec<Ran>) {
+        fn handle_ran(&self, ran: Vec<AppliedCommand>) {
             self.0.lock().unwrap().extend(ran);
         }
     }

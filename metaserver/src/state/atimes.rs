@@ -1,12 +1,12 @@
 //! Access times that follow from reading. They are nobody's change: no version of an inode is newer for them, and no history has them.
 //! Who has attributes cached is told by the leader, but for who has read them: it knows.
 
-use super::access::{self, Want};
+use super::access::{self, AccessMask};
 use super::acls;
 use super::command::Reply;
 use super::keys;
+use super::op_error::{OpError, OpResult};
 use super::records::{AtimeRecord, Flags};
-use super::stop::{OpResult, Stop};
 use super::txn::Txn;
 use crate::kv::Family;
 use quarry_common::ids::InodeId;
@@ -37,10 +37,10 @@ pub fn note(txn: &mut Txn<'_>, caller: &Caller, read: &[(InodeId, Nanos)]) -> Op
         {
             continue;
         }
-        let acl = acls::access(txn.state(), *inode, &record).map_err(Stop::Broken)?;
+        let acl = acls::access(txn.state(), *inode, &record).map_err(OpError::Broken)?;
         // Links are read by whoever finds them.
         let may_read = record.kind == FileKind::Symlink
-            || access::permits(caller, &record, acl.as_ref(), Want::READ);
+            || access::permits(caller, &record, acl.as_ref(), AccessMask::READ);
         if !may_read {
             continue;
         }

@@ -2,8 +2,8 @@
 
 use super::data_records::Present;
 use super::keys::{self, SystemKey};
+use super::op_error::{OpError, OpResult};
 use super::records::ChunkRecord;
-use super::stop::{OpResult, Stop};
 use super::txn::Txn;
 use crate::kv::Family;
 use quarry_common::checksum::Crc;
@@ -56,7 +56,7 @@ pub fn refer(
     let damaged = |what: &str| {
         let text =
             format!("chunk {chunk} of pool {pool} {what}: the counts in the state are wrong");
-        Stop::Broken(Error::bug(text))
+        OpError::Broken(Error::bug(text))
     };
     let mut record =
         find(txn, pool, chunk)?.ok_or_else(|| damaged("is referred to and not known"))?;
@@ -114,7 +114,7 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
 /// Counts those on the list.
 fn count_listed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
     let count = txn.number(SystemKey::UnreferencedChunks)?;
-    let wrong = || Stop::Broken(Error::bug("there are fewer unreferenced chunks than none"));
+    let wrong = || OpError::Broken(Error::bug("there are fewer unreferenced chunks than none"));
     let count = count.checked_add_signed(change).ok_or_else(wrong)?;
     txn.set_number(SystemKey::UnreferencedChunks, count);
     Ok(())

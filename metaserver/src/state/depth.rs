@@ -3,7 +3,7 @@
 //!
 //! What is moved takes along what is below it, which may be deeper afterwards: it can be read, moved up and removed.
 
-use super::stop::OpResult;
+use super::op_error::OpResult;
 use super::txn::Txn;
 use super::usage::parent_of;
 use quarry_common::ids::InodeId;

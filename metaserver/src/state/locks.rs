@@ -5,8 +5,8 @@
 
 use super::data_records::{LockRecord, Present};
 use super::keys::{self, SessionKey};
+use super::op_error::{OpError, OpResult};
 use super::records::{NumberRecord, Record};
-use super::stop::{OpResult, Stop};
 use super::txn::Txn;
 use crate::kv::{Family, KvRead, read_all};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
@@ -161,7 +161,7 @@ pub fn forget(
     inode: InodeId,
     kind: LockKind,
 ) -> OpResult<()> {
-    let all = held(txn.state(), inode, kind).map_err(Stop::Broken)?;
+    let all = held(txn.state(), inode, kind).map_err(OpError::Broken)?;
     for lock in all.iter().filter(|lock| lock.holder.0 == session) {
         let key = keys::lock(inode, kind, lock.held.start, lock.holder);
         txn.delete(Family::Locks, key);

@@ -6,10 +6,10 @@ use super::command::{Merged, Reply};
 use super::extents::Edit;
 use super::extents::span::Span;
 use super::keys::{self, SystemKey};
+use super::op_error::OpResult;
 use super::receipts;
 use super::records::{ExtentSource, Flags};
-use super::stop::OpResult;
-use super::txn::{Txn, Who};
+use super::txn::{Actor, Txn};
 use crate::kv::Family;
 use quarry_common::ids::{ChunkOffset, Gid, InodeId, SessionId, Uid, Version};
 use quarry_common::wire::meta::Caller;
@@ -34,12 +34,12 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         superuser: true,
         opened: Vec::new(),
     };
-    let who = Who {
+    let actor = Actor {
         caller: &caller,
         session,
         confirmed: &[],
     };
-    receipts::accept(txn, &who, receipt)?;
+    receipts::accept(txn, &actor, receipt)?;
     let (mut base, mut is_there) = (0u32, false);
     let mut edit = Edit::new(txn, *inode, &mut file);
     for (offset, len) in runs {

@@ -4,11 +4,11 @@ use super::command::Reply;
 use super::extents::Edit;
 use super::history;
 use super::keys::{self, SystemKey};
+use super::op_error::{OpError, OpResult};
 use super::ops::names::{self, Place};
 use super::ops::xattrs;
 use super::records::{DentryRecord, Flags, InodeRecord, XattrRecord};
 use super::schedules;
-use super::stop::{OpResult, Stop};
 use super::txn::{HIDDEN_DIRECTORY, Txn};
 use super::undelete;
 use crate::kv::{Family, KvRead, after_prefix, first_key};
@@ -41,7 +41,7 @@ pub fn purge(
     while left > 0 && purge_tree(txn, &mut left)? {}
     history::release(txn, &mut left)?;
     let freed = undelete::expire(txn, room, &mut left)?;
-    let more = left == 0 || waits(txn.state()).map_err(Stop::Broken)?;
+    let more = left == 0 || waits(txn.state()).map_err(OpError::Broken)?;
     Ok(Reply::Collected {
         purged,
         more,
@@ -154,10 +154,10 @@ pub fn waits(state: &dyn KvRead) -> Result<bool> {
 fn purge_truncated(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
     while *left > 0 {
         let key = first_key(txn.state(), Family::System, &keys::trimmed());
-        let Some(key) = key.map_err(Stop::Broken)? else {
+        let Some(key) = key.map_err(OpError::Broken)? else {
             return Ok(());
         };
-        let inode = keys::parse_trimmed(&key).map_err(Stop::Broken)?;
+        let inode = keys::parse_trimmed(&key).map_err(OpError::Broken)?;
         *left -= 1;
         match txn.find_inode(inode)? {
             None => txn.delete(Family::System, key),

@@ -1,11 +1,13 @@
 //! Which chunks may be referred to: no inode ever refers to data that was not durable (DESIGN §5.2).
 
+pub use crate::deprecated::state_receipts::*;
+
 use super::chunks;
 use super::keys;
 use super::map_state::{self, keys::receipt_key};
+use super::op_error::{OpError, OpResult};
 use super::session;
-use super::stop::{OpResult, Stop};
-use super::txn::{Txn, Who};
+use super::txn::{Actor, Txn};
 use crate::kv::{Family, KvRead};
 use quarry_common::ids::{DiskId, KeyNumber, ServerId};
 use quarry_common::map::{Topology, pg_of};
@@ -13,7 +15,7 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Key, Receipt};
 use quarry_common::{Code, Error, Result};
 
-/// Takes over that a chunk is durable, at the commit of `who`.
+/// Takes over that a chunk is durable, at the commit of `actor`.
 ///
 /// **The law of publishing** (DESIGN §4.2.7): a receipt counts if its epoch is its group's present one, compared here, where
 /// the command is applied. One of an older epoch counts only after every present member has confirmed, in words of the present
@@ -25,7 +27,7 @@ use quarry_common::{Code, Error, Result};
 /// committed with other bytes, or a member did not give its word. `OldReceipt`: the group has other
 /// members by now, who have not confirmed the chunk. `TooFewDisks`: the group has fewer members than the pool asks for.
 /// `SessionLost`.
-pub fn accept(txn: &mut Txn<'_>, who: &Who<'_>, receipt: &Receipt) -> OpResult<()> {
+pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResult<()> {
     let Receipt {
         pool,
         chunk,
@@ -37,13 +39,13 @@ pub fn accept(txn: &mut Txn<'_>, who: &Who<'_>, receipt: &Receipt) -> OpResult<(
     let refuse = |what: &str| {
         let text =
             format!("chunk {chunk} of pool {pool} {what}: write its bytes again to a new chunk");
-        Err(Stop::Refused(Error::new(Code::BadReceipt, text)))
+        Err(OpError::Refused(Error::new(Code::BadReceipt, text)))
     };
     let topology = map_state::topology(txn)?;
     let Some(in_pool) = topology.pools.get(&pool) else {
         return refuse("is of a pool that does not exist");
     };
-    session::check_own(txn, who.session, pool, chunk)?;
+    session::check_own(txn, actor.session, pool, chunk)?;
     if txn
         .get_bytes(Family::Doomed, &keys::doomed(pool, chunk))?
         .is_some()
@@ -62,7 +64,7 @@ pub fn accept(txn: &mut Txn<'_>, who: &Who<'_>, receipt: &Receipt) -> OpResult<(
             epoch: row.epoch,
             ..receipt.durable()
         };
-        let mut confirmed = who.confirmed.iter();
+        let mut confirmed = actor.confirmed.iter();
         confirmed.find(|confirmed| confirmed.durable() == same)
     };
     let Some(receipt) = of_now else {
@@ -81,12 +83,12 @@ pub fn accept(txn: &mut Txn<'_>, who: &Who<'_>, receipt: &Receipt) -> OpResult<(
         return Err(Error::new(Code::TooFewDisks, text).into());
     }
     let members: Vec<DiskId> = row.chain().collect();
-    check_words(txn.state(), &topology, receipt, &members).map_err(Stop::Broken)??;
+    check_signatures(txn.state(), &topology, receipt, &members).map_err(OpError::Broken)??;
     chunks::commit(txn, pool, chunk, len, crc)
 }
 
 /// Checks that a receipt has the word of each of `disks`. The outer error is that of the state.
-pub fn check_words(
+pub fn check_signatures(
     state: &dyn KvRead,
     topology: &Topology,
     receipt: &Receipt,

@@ -3,10 +3,10 @@
 use super::access::check_owner;
 use super::history::SnapshotRecord;
 use super::keys;
+use super::op_error::{OpError, OpResult};
 use super::ops::snapshot;
 use super::records::Record;
-use super::stop::{OpResult, Stop};
-use super::txn::{Txn, Who};
+use super::txn::{Actor, Txn};
 use crate::kv::{Family, KvRead, read_all};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY_MAX};
@@ -79,14 +79,14 @@ impl ScheduleRecord {
 }
 
 /// Adds a schedule to a directory.
-pub fn add(txn: &mut Txn<'_>, who: &Who<'_>, dir: InodeId, plan: &Plan) -> OpResult<OpReply> {
+pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(who.caller, &record, "schedule snapshots of")?;
-    if plan.backup.is_some() && !who.caller.superuser {
+    check_owner(actor.caller, &record, "schedule snapshots of")?;
+    if plan.backup.is_some() && !actor.caller.superuser {
         let text = "only an admin may let the metaservers make backups";
         return Err(Error::new(Code::NotPermitted, text).into());
     }
-    let others = schedules(txn.state(), Some(dir)).map_err(Stop::Broken)?;
+    let others = schedules(txn.state(), Some(dir)).map_err(OpError::Broken)?;
     if others.len() >= SCHEDULES_PER_DIRECTORY_MAX {
         let text = format!(
             "the directory has {SCHEDULES_PER_DIRECTORY_MAX} schedules, which are the most: remove one first"
@@ -144,12 +144,12 @@ fn check_keep<'a>(keep: &str, others: impl Iterator<Item = &'a str>) -> Result<(
 /// Changes a schedule, or removes it.
 pub fn change(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (dir, number): (InodeId, Version),
     change: ScheduleChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(who.caller, &record, "change schedules of")?;
+    check_owner(actor.caller, &record, "change schedules of")?;
     let key = keys::snapshot(dir, number);
     let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
         let text = format!("the directory has no schedule {number}");
@@ -176,7 +176,7 @@ pub fn run(txn: &mut Txn<'_>, (dir, number): (InodeId, Version), run: &Run) -> O
     let mark = txn.mark();
     let refused = match snapshot::take_scheduled(txn, dir, &run.name, number) {
         Ok(()) => None,
-        Err(Stop::Refused(error)) => {
+        Err(OpError::Refused(error)) => {
             txn.roll_back(mark);
             let is_gone = matches!(error.code, Code::NotFound | Code::Stale);
             (!is_gone).then(|| [NOT_TAKEN, &error.text].concat())
@@ -226,7 +226,7 @@ pub fn note_backup(
 
 /// A directory goes for good.
 pub fn forget(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<()> {
-    for (_, number, _) in schedules(txn.state(), Some(dir)).map_err(Stop::Broken)? {
+    for (_, number, _) in schedules(txn.state(), Some(dir)).map_err(OpError::Broken)? {
         txn.delete(Family::Schedules, keys::snapshot(dir, number));
     }
     Ok(())

@@ -1,15 +1,17 @@
 //! What operations work on: the state with the changes of the entry so far, typed.
 
+pub use crate::deprecated::state_txn::*;
+
 use super::access::shown;
 use super::extents::span::{Span, window_start};
-use super::extents::{Looks, TooMany, unchanged_since, visible};
+use super::extents::{ScanBudget, TooMany, unchanged_since, visible};
 use super::history::{self, AtSnapshot, CoverId, Holders, Old, Table};
 use super::keys::{self, SystemKey};
+use super::op_error::{OpError, OpResult};
 use super::records::{
     AtimeRecord, DentryRecord, ExtentRecord, Flags, InodeRecord, NumberRecord, OrphanRecord, Record,
 };
-use super::session::{self, Kept};
-use super::stop::{OpResult, Stop};
+use super::session::{self, ReplyCache};
 use super::usage::{UsageChanges, parent_of};
 use crate::kv::{Batch, Family, KvRead, Mark, Overlay, try_scan};
 use bytes::Bytes;
@@ -34,7 +36,7 @@ pub const KEPT_DIRECTORY: InodeId = InodeId(3);
 
 /// On whose behalf an operation runs.
 #[derive(Clone, Copy, Debug)]
-pub struct Who<'a> {
+pub struct Actor<'a> {
     /// As whom permissions are checked.
     pub caller: &'a Caller,
     /// The session of the request.
@@ -61,7 +63,7 @@ pub struct Txn<'a> {
     time: Nanos,
     usage: UsageChanges,
     /// What the present command may still look at.
-    looks: Looks,
+    looks: ScanBudget,
     /// Names of inodes with several, and directories above them, that the present command has looked at to find snapshots.
     names_seen: u64,
     /// Depths of directories that were needed, as they are after the changes so far: see [`super::depth`].
@@ -69,7 +71,7 @@ pub struct Txn<'a> {
     /// How long what is removed from a directory is kept, where that was needed: see [`super::undelete`].
     pub(super) periods: BTreeMap<InodeId, u32>,
     /// The answers of the sessions whose requests this entry has: see [`super::session`].
-    pub(super) answers: BTreeMap<SessionId, Kept>,
+    pub(super) answers: BTreeMap<SessionId, ReplyCache>,
     /// The topology as it is after the changes so far, once it was needed: see [`super::map_state`].
     pub(super) topology: Option<Arc<Topology>>,
     /// The snapshots after the changes so far, once they were needed, and as they were known last.
@@ -126,7 +128,7 @@ impl<'a> Txn<'a> {
             version: Version(0),
             time: Nanos(0),
             usage: UsageChanges::default(),
-            looks: Looks::OF_A_COMMAND,
+            looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
             depths: BTreeMap::new(),
             periods: BTreeMap::new(),
@@ -158,7 +160,7 @@ impl<'a> Txn<'a> {
         }
         let changed_at = Version(self.number(SystemKey::SnapshotsChanged)?);
         if self.known_snapshots.changed_at() != changed_at {
-            let table = Table::load(&self.state, changed_at).map_err(Stop::Broken)?;
+            let table = Table::load(&self.state, changed_at).map_err(OpError::Broken)?;
             self.known_snapshots = Arc::new(table);
         }
         self.snapshots = Some(self.known_snapshots.clone());
@@ -210,7 +212,7 @@ impl<'a> Txn<'a> {
 
     /// The next command: its version, which is also its time in microseconds.
     pub fn begin(&mut self, version: Version) {
-        self.looks = Looks::OF_A_COMMAND;
+        self.looks = ScanBudget::OF_A_COMMAND;
         self.names_seen = 0;
         self.touched.clear();
         self.go_on(version);
@@ -305,7 +307,7 @@ impl<'a> Txn<'a> {
     }
 
     /// The state with the changes so far, for functions that readers use as well. An error of
-    /// theirs is to be made [`Stop::Broken`].
+    /// theirs is to be made [`OpError::Broken`].
     pub fn state(&self) -> &dyn KvRead {
         &self.state
     }
@@ -326,19 +328,19 @@ impl<'a> Txn<'a> {
                 // The first look of a command, at no more than a window, comes to its end however much was there before: nobody could ask for
                 // less.
                 let last = span.end.saturating_sub(1);
-                let is_least =
-                    *looks == Looks::OF_A_COMMAND && window_start(span.start) == window_start(last);
+                let is_least = *looks == ScanBudget::OF_A_COMMAND
+                    && window_start(span.start) == window_start(last);
                 let most = if is_least { usize::MAX } else { looks.left() };
                 // It counts by itself: most of what it looks at it does not show.
                 let then = AtSnapshot::within(&self.state, at, most);
-                let looked = visible(&then, inode, file, span, limit, &mut { Looks::ANY });
+                let looked = visible(&then, inode, file, span, limit, &mut { ScanBudget::ANY });
                 match looks.take(then.looked()) || is_least {
                     true => looked,
                     false => Ok(Err(TooMany)),
                 }
             }
         };
-        Ok(looked.map_err(Stop::Broken)?.map_err(Error::from)?)
+        Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
     /// As [`unchanged_since`], of what the command may still look at. `TooBig` if that is not enough.
@@ -350,7 +352,7 @@ impl<'a> Txn<'a> {
         version: Version,
     ) -> OpResult<bool> {
         let looked = unchanged_since(&self.state, inode, file, span, version, &mut self.looks);
-        Ok(looked.map_err(Stop::Broken)?.map_err(Error::from)?)
+        Ok(looked.map_err(OpError::Broken)?.map_err(Error::from)?)
     }
 
     /// So many names of an inode with several, or directories above one, are looked at: to find the snapshots that hold it, how deep it is, or
@@ -371,12 +373,12 @@ impl<'a> Txn<'a> {
 
     /// The bytes at a key.
     pub fn get_bytes(&self, family: Family, key: &[u8]) -> OpResult<Option<Bytes>> {
-        self.state.get(family, key).map_err(Stop::Broken)
+        self.state.get(family, key).map_err(OpError::Broken)
     }
 
     /// The record at a key.
     pub fn get<R: Record>(&self, family: Family, key: &[u8]) -> OpResult<Option<R>> {
-        load(&self.state, family, key).map_err(Stop::Broken)
+        load(&self.state, family, key).map_err(OpError::Broken)
     }
 
     /// Writes a record.
@@ -410,7 +412,7 @@ impl<'a> Txn<'a> {
         let scanned = try_scan(&self.state, family, from, to, |key, value| {
             visit(key, R::from_bytes(value)?)
         });
-        scanned.map_err(Stop::Broken)
+        scanned.map_err(OpError::Broken)
     }
 
     /// The record with the greatest key that is at least `low` and within `high`.
@@ -423,11 +425,11 @@ impl<'a> Txn<'a> {
         let found = self
             .state
             .last_before(family, low, high)
-            .map_err(Stop::Broken)?;
+            .map_err(OpError::Broken)?;
         let Some((key, value)) = found else {
             return Ok(None);
         };
-        Ok(Some((key, R::from_bytes(&value).map_err(Stop::Broken)?)))
+        Ok(Some((key, R::from_bytes(&value).map_err(OpError::Broken)?)))
     }
 
     /// An inode that somebody names. `Stale` if it is gone, or is none that anybody may use.
@@ -449,7 +451,7 @@ impl<'a> Txn<'a> {
     pub fn referred_inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
         let missing = || {
             let text = format!("the state refers to inode {inode}, which does not exist");
-            Stop::Broken(Error::bug(text))
+            OpError::Broken(Error::bug(text))
         };
         self.find_inode(inode)?.ok_or_else(missing)
     }
@@ -472,7 +474,7 @@ impl<'a> Txn<'a> {
             && let Some(value) = self.get_bytes(Family::Inodes, &key)?
         {
             let modified_at = InodeRecord::from_bytes(&value)
-                .map_err(Stop::Broken)?
+                .map_err(OpError::Broken)?
                 .modified_at;
             let holders = Holders::of(self, inode, record)?;
             let old = Old {
@@ -498,7 +500,7 @@ impl<'a> Txn<'a> {
 
     /// What `stat` shows of an inode whose record is at hand.
     pub fn attr(&self, inode: InodeId, record: &InodeRecord) -> OpResult<Attr> {
-        attr(&self.state, inode, record).map_err(Stop::Broken)
+        attr(&self.state, inode, record).map_err(OpError::Broken)
     }
 
     /// A number of the system; 0 if it was never set.

@@ -12,9 +12,9 @@
 
 use super::data_records::Present;
 use super::keys::{self, SystemKey};
+use super::op_error::{OpError, OpResult};
 use super::ops::names::{self, Place};
 use super::records::{InodeRecord, Record};
-use super::stop::{OpResult, Stop};
 use super::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
 use super::usage::UsageChange;
 use crate::kv::{Family, KvRead, after_prefix, first_key, read_all, try_scan};
@@ -88,7 +88,7 @@ pub fn until(txn: &mut Txn<'_>, directory: InodeId) -> OpResult<Option<Nanos>> {
     let seconds = match txn.periods.get(&directory) {
         Some(seconds) => *seconds,
         None => {
-            let (seconds, _) = period(txn.state(), directory).map_err(Stop::Broken)?;
+            let (seconds, _) = period(txn.state(), directory).map_err(OpError::Broken)?;
             txn.periods.insert(directory, seconds);
             seconds
         }
@@ -157,7 +157,7 @@ pub fn grow(txn: &mut Txn<'_>, key: &[u8], bytes: i128) -> OpResult<Option<Inode
     };
     removed.bytes = removed.bytes.wrapping_add_signed(bytes);
     txn.put(Family::Removed, key.to_vec(), &removed);
-    let (directory, ..) = keys::parse_removed(key).map_err(Stop::Broken)?;
+    let (directory, ..) = keys::parse_removed(key).map_err(OpError::Broken)?;
     Ok(Some(directory))
 }
 
@@ -176,10 +176,10 @@ pub fn count_for_spare(
     record: &mut InodeRecord,
 ) -> OpResult<()> {
     let first = first_key(txn.state(), Family::System, &keys::spares(inode));
-    let Some(spare) = first.map_err(Stop::Broken)? else {
+    let Some(spare) = first.map_err(OpError::Broken)? else {
         return Ok(());
     };
-    let (_, key) = keys::parse_spare(&spare).map_err(Stop::Broken)?;
+    let (_, key) = keys::parse_spare(&spare).map_err(OpError::Broken)?;
     record.name = key.to_vec();
     grow_and_note(txn, key, record.size.into())?;
     txn.delete(Family::System, spare);
@@ -209,9 +209,9 @@ pub fn forget(
             "inode {} has more removed names than it counts",
             removed.inode
         );
-        Stop::Broken(Error::bug(text))
+        OpError::Broken(Error::bug(text))
     })?;
-    let (directory, ..) = keys::parse_removed(key).map_err(Stop::Broken)?;
+    let (directory, ..) = keys::parse_removed(key).map_err(OpError::Broken)?;
     let bytes = UsageChange::removed(removed.bytes.cast_signed());
     txn.usage().note(directory, bytes.negated());
     if record.removed_name() != Some(key) {
@@ -224,7 +224,7 @@ pub fn forget(
 }
 
 fn find(txn: &Txn<'_>, key: &[u8]) -> OpResult<RemovedRecord> {
-    let missing = || Stop::Broken(Error::bug("a removed name is listed and not there"));
+    let missing = || OpError::Broken(Error::bug("a removed name is listed and not there"));
     txn.get(Family::Removed, key)?.ok_or_else(missing)
 }
 
@@ -281,7 +281,7 @@ pub fn expire(txn: &mut Txn<'_>, room: u64, left: &mut usize) -> OpResult<u64> {
         _ => Nanos(i64::MAX),
     };
     // In one look: each passes the marks of all that went before.
-    let going = going(txn.state(), by, *left).map_err(Stop::Broken)?;
+    let going = going(txn.state(), by, *left).map_err(OpError::Broken)?;
     let mut freed = 0u64;
     for (until, key) in going {
         if until > txn.time() && freed >= room {

@@ -6,8 +6,8 @@
 //! From what was removed and can be had back the way leads on to where it was removed from, which counts it as such.
 
 use super::keys;
+use super::op_error::OpResult;
 use super::records::{InodeRecord, UsageRecord};
-use super::stop::OpResult;
 use super::txn::{HIDDEN_DIRECTORY, Txn};
 use super::undelete;
 use crate::kv::Family;

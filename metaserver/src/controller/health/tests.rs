@@ -60,9 +60,9 @@ impl Leader {
         self.health.advance(&self.map, self.now);
     }
 
-    fn lives(&self) -> Vec<Life> {
+    fn lives(&self) -> Vec<DiskLiveness> {
         let disks = self.map.topology.disks.keys();
-        disks.map(|disk| self.health.life(*disk)).collect()
+        disks.map(|disk| self.health.liveness(*disk)).collect()
     }
 
     fn states(&self) -> Vec<(DiskId, DiskState)> {
@@ -70,7 +70,7 @@ impl Leader {
     }
 }
 
-use Life::{Down, Returning, Unheard, Up};
+use DiskLiveness::{Down, Returning, Unheard, Up};
 
 #[test]
 fn a_disk_is_up_while_its_server_is_heard_and_says_it_is_well() {

@@ -30,20 +30,20 @@ impl Pooled {
         }
     }
 
-    fn life(&self) -> impl Fn(DiskId) -> Life + use<> {
+    fn liveness(&self) -> impl Fn(DiskId) -> DiskLiveness + use<> {
         let (down, returning) = (self.down.clone(), self.returning.clone());
         let unheard = self.unheard.clone();
         move |disk: DiskId| match disk.0 {
-            id if down.contains(&id) => Life::Down,
-            id if returning.contains(&id) => Life::Returning,
-            id if unheard.contains(&id) => Life::Unheard,
-            _ => Life::Up,
+            id if down.contains(&id) => DiskLiveness::Down,
+            id if returning.contains(&id) => DiskLiveness::Returning,
+            id if unheard.contains(&id) => DiskLiveness::Unheard,
+            _ => DiskLiveness::Up,
         }
     }
 
     fn plan(&mut self) -> Option<Placement> {
-        let life = self.life();
-        self.planner.plan(&self.map, &life)
+        let liveness = self.liveness();
+        self.planner.plan(&self.map, &liveness)
     }
 
     /// Plans and carries out until nothing is left; the rows that were named.

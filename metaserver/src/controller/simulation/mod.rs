@@ -6,14 +6,14 @@
 //! that the map calls complete has all that is committed). A run ends with settling: faults end, everything that can happen
 //! happens, and the group must be clean with every member whole.
 
+mod backfill;
 mod checks;
-mod filling;
 mod steps;
 mod traces;
 mod walks;
 mod writing;
 
-use super::{Life, Placement, Planner};
+use super::{DiskLiveness, Placement, Planner};
 use crate::state::command::{Action, Bootstrap, Reply};
 use crate::state::data_testing::{new_disk, registration};
 use crate::state::testing::{World, beginning, root};
@@ -132,7 +132,7 @@ struct Group {
     bounds: Bounds,
     world: World,
     planner: Planner,
-    lives: BTreeMap<DiskId, Life>,
+    lives: BTreeMap<DiskId, DiskLiveness>,
     disks: Vec<Disk>,
     chunks: Vec<Chunk>,
     crashes: u32,
@@ -183,7 +183,9 @@ impl Group {
             bounds,
             world,
             planner: Planner::default(),
-            lives: (0..bounds.disks).map(|disk| (id(disk), Life::Up)).collect(),
+            lives: (0..bounds.disks)
+                .map(|disk| (id(disk), DiskLiveness::Up))
+                .collect(),
             disks: vec![blank; bounds.disks],
             chunks: Vec::new(),
             crashes: 0,
@@ -271,8 +273,8 @@ impl Group {
         loop {
             let map = self.map();
             let lives = &self.lives;
-            let life = |disk: DiskId| lives[&disk];
-            let Some(Placement { epoch, pool, rows }) = self.planner.plan(&map, &life) else {
+            let liveness = |disk: DiskId| lives[&disk];
+            let Some(Placement { epoch, pool, rows }) = self.planner.plan(&map, &liveness) else {
                 return;
             };
             self.world.act(Action::Place { epoch, pool, rows }).unwrap();

@@ -89,18 +89,18 @@ impl Group {
             }
             Step::Down(disk) => {
                 let reached = self.disks[disk].up && !self.disks[disk].cut;
-                let may = !reached && self.lives[&id(disk)] == Life::Up;
+                let may = !reached && self.lives[&id(disk)] == DiskLiveness::Up;
                 if may {
-                    self.lives.insert(id(disk), Life::Down);
+                    self.lives.insert(id(disk), DiskLiveness::Down);
                     self.control();
                 }
                 may
             }
             Step::Up(disk) => {
                 let reached = self.disks[disk].up && !self.disks[disk].cut;
-                let may = reached && self.lives[&id(disk)] == Life::Down;
+                let may = reached && self.lives[&id(disk)] == DiskLiveness::Down;
                 if may {
-                    self.lives.insert(id(disk), Life::Up);
+                    self.lives.insert(id(disk), DiskLiveness::Up);
                     self.world
                         .act(Action::SetDisks(vec![(id(disk), DiskState::In)]))
                         .unwrap();
@@ -110,7 +110,7 @@ impl Group {
             }
             Step::Out(disk) => {
                 let state = self.map().topology.disks[&id(disk)].state;
-                let may = self.lives[&id(disk)] == Life::Down && state == DiskState::In;
+                let may = self.lives[&id(disk)] == DiskLiveness::Down && state == DiskState::In;
                 if may {
                     self.world
                         .act(Action::SetDisks(vec![(id(disk), DiskState::Out)]))

@@ -9,8 +9,8 @@ use crate::state::chunks;
 use crate::state::data_records::Present;
 use crate::state::history::{self, Holders, Old};
 use crate::state::keys::{self, SystemKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{ExtentRecord, ExtentSource, Flags, InodeRecord, Record};
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::Txn;
 use crate::state::undelete;
 use crate::state::usage::UsageChange;
@@ -106,7 +106,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             touched.push((offset, extent));
             ControlFlow::Continue(())
         })
-        .map_err(Stop::Broken)?;
+        .map_err(OpError::Broken)?;
         if full {
             let text = format!(
                 "this would overwrite more than {OVERWRITTEN_MAX} small ranges of the file at once: write it in smaller parts"

@@ -47,17 +47,17 @@ pub(super) fn stored(
     )
 }
 
-/// Stored extents that may be looked at, also those that readers do not see, and what was there before of what snapshots show: what takes
-/// long is to count.
+/// How many more stored extents an operation may scan. Everything that takes time counts, including extents hidden from
+/// readers and the history of snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Looks(usize);
+pub struct ScanBudget(usize);
 
-impl Looks {
+impl ScanBudget {
     /// For a command: so many that applying it takes some tens of milliseconds at most.
-    pub const OF_A_COMMAND: Looks = Looks(65_536);
+    pub const OF_A_COMMAND: ScanBudget = ScanBudget(65_536);
 
     /// For a reader, who holds up nobody.
-    pub const ANY: Looks = Looks(usize::MAX);
+    pub const ANY: ScanBudget = ScanBudget(usize::MAX);
 
     /// How many are left.
     pub fn left(self) -> usize {
@@ -85,7 +85,7 @@ impl From<TooMany> for Error {
         let text = format!(
             "this looks at more than {} small ranges of files at once: ask for less, or try again when what was cut off the \
              files has been removed",
-            Looks::OF_A_COMMAND.0
+            ScanBudget::OF_A_COMMAND.0
         );
         Error::new(Code::TooBig, text)
     }
@@ -102,7 +102,7 @@ pub fn visible(
     file: &InodeRecord,
     span: Span,
     limit: usize,
-    looks: &mut Looks,
+    looks: &mut ScanBudget,
 ) -> Result<Result<Found, TooMany>> {
     let mut found = Vec::new();
     let mut more = false;
@@ -139,7 +139,7 @@ pub fn unchanged_since(
     file: &InodeRecord,
     span: Span,
     version: Version,
-    looks: &mut Looks,
+    looks: &mut ScanBudget,
 ) -> Result<Result<bool, TooMany>> {
     let mut unchanged = file.holes_at <= version;
     let mut enough = true;

@@ -13,9 +13,10 @@ mod model;
 pub mod span;
 mod trim;
 
+pub use crate::deprecated::state_extents::*;
 pub use edit::{Edit, OVERWRITTEN_MAX};
 pub use fragments::{Found, Job, LISTED_EVERY, find};
-pub use list::{Looks, TooMany, unchanged_since, visible};
+pub use list::{ScanBudget, TooMany, unchanged_since, visible};
 pub use trim::{PURGED_AT_ONCE, TRIMS_MAX};
 
 use super::records::{ExtentRecord, ExtentSource, InodeRecord, Trim};

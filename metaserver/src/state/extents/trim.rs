@@ -7,8 +7,8 @@ use super::{is_dead, span_of};
 use crate::kv::Family;
 use crate::state::data_records::Present;
 use crate::state::keys::{self, SystemKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Trim;
-use crate::state::stop::{OpResult, Stop};
 use quarry_common::ids::{FileOffset, Version};
 use quarry_common::{Code, Error};
 use std::ops::ControlFlow;
@@ -78,7 +78,7 @@ impl Edit<'_, '_> {
                 ControlFlow::Break(())
             },
         )
-        .map_err(Stop::Broken)?;
+        .map_err(OpError::Broken)?;
         if let Some(across) = across {
             self.remove(Span {
                 start: size,
@@ -112,7 +112,7 @@ impl Edit<'_, '_> {
                 ControlFlow::Continue(())
             },
         )
-        .map_err(Stop::Broken)?;
+        .map_err(OpError::Broken)?;
         for (offset, extent) in &seen {
             if is_dead(&self.file.trims, *offset, extent.modified_at) {
                 self.delete_dead(*offset, extent)?;
@@ -160,7 +160,7 @@ impl Edit<'_, '_> {
                 ControlFlow::Continue(())
             },
         )
-        .map_err(Stop::Broken)?;
+        .map_err(OpError::Broken)?;
         for (offset, extent) in &found {
             match is_dead(&self.file.trims, *offset, extent.modified_at) {
                 true => self.delete_dead(*offset, extent)?,

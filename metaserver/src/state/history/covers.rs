@@ -5,8 +5,8 @@ use super::CoverRecord;
 use crate::kv::Family;
 use crate::state::data_records::Present;
 use crate::state::keys::{self, CoverKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::NumberRecord;
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::Txn;
 use quarry_common::Error;
 use quarry_common::ids::Version;
@@ -34,7 +34,9 @@ pub fn of(txn: &mut Txn<'_>, list: &Arc<[Version]>, count: usize) -> OpResult<Co
         return Ok(*id);
     }
     let Some(newest) = snapshots.last().copied() else {
-        return Err(Stop::Broken(Error::bug("nothing is kept for no snapshot")));
+        return Err(OpError::Broken(Error::bug(
+            "nothing is kept for no snapshot",
+        )));
     };
     let mut hasher = Xxh3::new();
     for at in snapshots {
@@ -71,7 +73,7 @@ pub fn find(txn: &Txn<'_>, id: CoverId) -> OpResult<Option<CoverRecord>> {
 pub fn count_bytes(txn: &mut Txn<'_>, id: CoverId, oldest: Version, change: i64) -> OpResult<()> {
     let key = keys::cover(CoverKey::Bytes(oldest, id));
     let kept: Option<NumberRecord> = txn.get(Family::Covers, &key)?;
-    let wrong = || Stop::Broken(Error::bug("fewer bytes are kept for snapshots than none"));
+    let wrong = || OpError::Broken(Error::bug("fewer bytes are kept for snapshots than none"));
     let bytes = kept.unwrap_or_default().0;
     match bytes.checked_add_signed(change).ok_or_else(wrong)? {
         0 if bytes > 0 => txn.delete(Family::Covers, key),

@@ -4,8 +4,8 @@
 use super::Table;
 use crate::kv::{Family, after_prefix};
 use crate::state::keys;
+use crate::state::op_error::OpResult;
 use crate::state::records::{InodeRecord, NameRecord};
-use crate::state::stop::OpResult;
 use crate::state::txn::Txn;
 use quarry_common::ids::{InodeId, Version};
 use std::collections::{BTreeMap, BTreeSet};

@@ -11,8 +11,8 @@ use crate::kv::{Family, after_prefix};
 use crate::state::chunks;
 use crate::state::data_records::Present;
 use crate::state::keys::{self, CoverKey, SystemKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{DentryRecord, ExtentRecord, ExtentSource, NumberRecord, Record};
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::Txn;
 use quarry_common::ids::Version;
 use quarry_common::{Error, Result};
@@ -47,7 +47,7 @@ fn released(state: &dyn KvRead, max: usize) -> Result<Vec<Version>> {
 
 /// Frees what deleted snapshots alone showed, until `left` records were touched.
 pub fn release(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
-    let waiting = released(txn.state(), usize::MAX).map_err(Stop::Broken)?;
+    let waiting = released(txn.state(), usize::MAX).map_err(OpError::Broken)?;
     // It may go.
     txn.cover = None;
     let mut there: BTreeSet<Version> = waiting.iter().copied().collect();
@@ -109,14 +109,14 @@ fn release_one(
     Ok(false)
 }
 
-fn miscounted() -> Stop {
-    Stop::Broken(Error::bug(
+fn miscounted() -> OpError {
+    OpError::Broken(Error::bug(
         "bytes are counted for a deleted snapshot that nobody shows",
     ))
 }
 
 fn cover(txn: &Txn<'_>, id: CoverId) -> OpResult<CoverRecord> {
-    let missing = || Stop::Broken(Error::bug(format!("cover {id:?} is used and not known")));
+    let missing = || OpError::Broken(Error::bug(format!("cover {id:?} is used and not known")));
     covers::find(txn, id)?.ok_or_else(missing)
 }
 
@@ -145,7 +145,7 @@ fn free_newer(
     )?;
     let mut freed = 0;
     for dead in &found {
-        let (_, _, history) = keys::parse_dead(dead).map_err(Stop::Broken)?;
+        let (_, _, history) = keys::parse_dead(dead).map_err(OpError::Broken)?;
         freed += free(txn, history)?;
         txn.delete(Family::Dead, dead.clone());
     }
@@ -156,23 +156,23 @@ fn free_newer(
 
 /// Removes an older value, if it is one; the bytes of files that it had.
 fn free(txn: &mut Txn<'_>, history: &[u8]) -> OpResult<i64> {
-    let new_name = keys::parse_new_name(history).map_err(Stop::Broken)?;
+    let new_name = keys::parse_new_name(history).map_err(OpError::Broken)?;
     if new_name.is_some() {
         return Ok(0);
     }
-    let missing = || Stop::Broken(Error::bug("an older value is listed and not there"));
+    let missing = || OpError::Broken(Error::bug("an older value is listed and not there"));
     let record: HistoryRecord = txn.get(Family::History, history)?.ok_or_else(missing)?;
     txn.delete(Family::History, history.to_vec());
-    let (family, key, _) = keys::parse_history(history).map_err(Stop::Broken)?;
+    let (family, key, _) = keys::parse_history(history).map_err(OpError::Broken)?;
     let value = record.value.unwrap_or_default();
     if family == Family::Dentries && !value.is_empty() {
-        let dentry = DentryRecord::from_bytes(&value).map_err(Stop::Broken)?;
+        let dentry = DentryRecord::from_bytes(&value).map_err(OpError::Broken)?;
         forget_made(txn, key, &dentry);
     }
     if family != Family::Extents {
         return Ok(0);
     }
-    let extent = ExtentRecord::from_bytes(&value).map_err(Stop::Broken)?;
+    let extent = ExtentRecord::from_bytes(&value).map_err(OpError::Broken)?;
     // Fits: no extent is longer than a chunk.
     let bytes = extent.len as i64;
     if let ExtentSource::Chunk { pool, chunk, .. } = extent.source {
@@ -194,8 +194,8 @@ fn first_cover(txn: &Txn<'_>, prefix: &[u8]) -> OpResult<Option<CoverKey>> {
                 ControlFlow::Break(())
             },
         )
-        .map_err(Stop::Broken)?;
-    found.transpose().map_err(Stop::Broken)
+        .map_err(OpError::Broken)?;
+    found.transpose().map_err(OpError::Broken)
 }
 
 /// Whether anything is kept for a cover.
@@ -211,6 +211,6 @@ fn first_dead(txn: &Txn<'_>, id: CoverId) -> OpResult<bool> {
                 ControlFlow::Break(())
             },
         )
-        .map_err(Stop::Broken)?;
+        .map_err(OpError::Broken)?;
     Ok(found)
 }

@@ -3,7 +3,7 @@
 use super::{homes, keys, put_topology, users};
 use crate::state::command::{Bootstrap, Reply};
 use crate::state::keys::SystemKey;
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::txn::Txn;
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, PG_COUNT_MAX, REPLICAS_MAX};

@@ -6,8 +6,8 @@
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;
 use crate::state::keys::{self, SystemKey};
+use crate::state::op_error::OpResult;
 use crate::state::records::{NumberRecord, Record};
-use crate::state::stop::OpResult;
 use crate::state::txn::Txn;
 use quarry_common::Result;
 use quarry_common::ids::DiskId;

@@ -1,8 +1,8 @@
 //! Directories that the cluster makes itself: `/`, the hidden one, `/home` and those in it.
 
+use crate::state::op_error::OpResult;
 use crate::state::ops::names;
 use crate::state::records::InodeRecord;
-use crate::state::stop::OpResult;
 use crate::state::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
 use crate::state::undelete;
 use quarry_common::ids::{Gid, InodeId, Uid};

@@ -4,8 +4,8 @@ use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;
 use crate::state::data_records::SecretRecord;
 use crate::state::keys::{self, SecretKey, SystemKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::{Txn, load};
 use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::token::Key;
@@ -59,7 +59,7 @@ pub(super) fn ensure_receipt_key(
     secret: [u8; 32],
 ) -> OpResult<()> {
     if keys_of(txn.state(), server)
-        .map_err(Stop::Broken)?
+        .map_err(OpError::Broken)?
         .receipt
         .is_some()
     {
@@ -67,7 +67,7 @@ pub(super) fn ensure_receipt_key(
     }
     let next = txn.number(SystemKey::NextReceiptKey)?.max(1);
     let used_up = || {
-        Stop::Refused(Error::new(
+        OpError::Refused(Error::new(
             Code::ClusterFull,
             "all numbers of receipt keys are used up",
         ))
@@ -98,7 +98,7 @@ pub(super) fn put_capability_key(txn: &mut Txn<'_>, key: Key) {
 
 /// `AddCapabilityKey`: does nothing when repeated.
 pub fn add_capability_key(txn: &mut Txn<'_>, key: Key, forget_below: KeyNumber) -> OpResult<Reply> {
-    let known = capability_keys(txn.state()).map_err(Stop::Broken)?;
+    let known = capability_keys(txn.state()).map_err(OpError::Broken)?;
     if known.last() != Some(&key) {
         let next = known
             .last()

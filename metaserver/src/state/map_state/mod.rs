@@ -16,8 +16,8 @@ pub mod users;
 use super::command::Reply;
 use super::data_records::{RowRecord, TopologyRecord};
 use super::keys::{self as state_keys, MapKey, SystemKey};
+use super::op_error::{OpError, OpResult};
 use super::records::NumberRecord;
-use super::stop::{OpResult, Stop};
 use super::txn::{Txn, load as load_record};
 use crate::kv::{Family, KvRead, try_scan};
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
@@ -156,7 +156,7 @@ pub fn number_metaserver(txn: &mut Txn<'_>) -> OpResult<Reply> {
     check_begun(txn)?;
     let next = next_metaserver(txn)?;
     let exhausted = || Error::bug("the number of the next metaserver is out of range");
-    let id = u32::try_from(next).map_err(|_| Stop::Broken(exhausted()))?;
+    let id = u32::try_from(next).map_err(|_| OpError::Broken(exhausted()))?;
     txn.set_number(SystemKey::NextMetaserver, next + 1);
     Ok(Reply::Metaserver(ServerId(id)))
 }
@@ -178,7 +178,7 @@ pub fn register(
     let before = topology(txn)?;
     let mut after = Topology::clone(&*before);
     let next = txn.number(SystemKey::NextDisk)?.max(1);
-    let exhausted = || Stop::Broken(Error::bug("the number of the next disk is out of range"));
+    let exhausted = || OpError::Broken(Error::bug("the number of the next disk is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
     let ids: Vec<DiskId> = register::register(&mut after, &mut fresh, server, registration)?;
     txn.set_number(SystemKey::NextDisk, u64::from(fresh));
@@ -289,7 +289,7 @@ pub fn raise_feature_level(txn: &mut Txn<'_>, level: u32) -> OpResult<Reply> {
         let text = format!(
             "the cluster goes on to feature level {level}, this program knows {FEATURE_LEVEL}: use a newer quarry"
         );
-        return Err(Stop::Broken(Error::new(Code::TooNew, text)));
+        return Err(OpError::Broken(Error::new(Code::TooNew, text)));
     }
     if level > txn.number(SystemKey::FeatureLevel)? {
         txn.set_number(SystemKey::FeatureLevel, level);

@@ -5,8 +5,8 @@ use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;
 use crate::state::data_records::UserRecord;
 use crate::state::keys;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::{Txn, load};
 use quarry_common::ids::Gid;
 use quarry_common::limits::GROUPS_MAX;
@@ -62,7 +62,7 @@ pub fn add_user(txn: &mut Txn<'_>, user: User) -> OpResult<Reply> {
         );
         return Err(Error::new(Code::Invalid, text).into());
     }
-    for other in users(txn.state()).map_err(Stop::Broken)? {
+    for other in users(txn.state()).map_err(OpError::Broken)? {
         if other == user {
             return Ok(Reply::Nothing);
         }

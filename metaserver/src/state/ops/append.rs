@@ -2,8 +2,8 @@
 
 use super::contents;
 use crate::state::extents::Edit;
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::op_error::OpResult;
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::token::Receipt;
@@ -14,19 +14,19 @@ use quarry_common::{Code, Error};
 /// multiple of 64 MiB is cut there, since the client can not know where the end is.
 pub fn append(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     extents: &[NewExtent],
     receipts: &[Receipt],
     len: u64,
 ) -> OpResult<OpReply> {
-    let mut record = contents::writable(txn, who, inode)?;
+    let mut record = contents::writable(txn, actor, inode)?;
     let offset = record.size;
     let end = offset
         .checked_add(len)
         .filter(|end| *end <= FILE_LEN_MAX)
         .ok_or_else(contents::too_long)?;
-    let pieces = contents::accept(txn, who, offset, extents, receipts, true)?;
+    let pieces = contents::accept(txn, actor, offset, extents, receipts, true)?;
     if pieces.iter().any(|piece| piece.goes_beyond(end)) {
         return Err(Error::new(
             Code::Invalid,

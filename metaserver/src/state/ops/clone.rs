@@ -3,18 +3,18 @@
 use super::contents::{self, Piece};
 use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
+use crate::state::op_error::OpResult;
 use crate::state::records::{ExtentSource, InodeRecord};
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{ChunkOffset, InodeId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX};
 use quarry_common::wire::meta::{CloneRange, OpReply, View};
 use quarry_common::{Code, Error};
 
 /// Holes of the file read become holes of the file written.
-pub fn clone(txn: &mut Txn<'_>, who: &Who<'_>, range: &CloneRange) -> OpResult<OpReply> {
-    let source = contents::readable(txn, who, range.view, range.from)?;
-    let mut target = contents::writable(txn, who, range.to)?;
+pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResult<OpReply> {
+    let source = contents::readable(txn, actor, range.view, range.from)?;
+    let mut target = contents::writable(txn, actor, range.to)?;
     let len = range
         .len
         .min(source.size.saturating_sub(range.from_offset.0));

@@ -2,8 +2,8 @@
 
 use super::contents;
 use crate::state::extents::Edit;
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::op_error::OpResult;
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
@@ -13,19 +13,19 @@ use quarry_common::wire::meta::{NewExtent, OpReply};
 /// The file becomes at least `size` long, and as long as the ranges need. `mtime` is when it was written.
 pub fn commit_extents(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     extents: &[NewExtent],
     receipts: &[Receipt],
     size: Option<u64>,
     mtime: Option<Nanos>,
 ) -> OpResult<OpReply> {
-    let mut record = contents::writable(txn, who, inode)?;
+    let mut record = contents::writable(txn, actor, inode)?;
     if size.is_some_and(|size| size > FILE_LEN_MAX) {
         return Err(contents::too_long().into());
     }
     let changed_before = record.ctime;
-    let pieces = contents::accept(txn, who, 0, extents, receipts, false)?;
+    let pieces = contents::accept(txn, actor, 0, extents, receipts, false)?;
     let mut edit = Edit::new(txn, inode, &mut record);
     contents::write(&mut edit, pieces)?;
     edit.extend(size.unwrap_or(0))?;

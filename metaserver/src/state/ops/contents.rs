@@ -4,18 +4,18 @@
 use super::set_attr::drop_privileges;
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
-use crate::state::access::{self, Want, shown};
+use crate::state::access::{self, AccessMask, shown};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
 use crate::state::history::{self, AtSnapshot};
 use crate::state::keys;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::receipts;
 use crate::state::records::{ExtentSource, InodeRecord};
 use crate::state::session;
-use crate::state::stop::{OpResult, Stop};
-use crate::state::txn::{Txn, Who, load, stale};
+use crate::state::txn::{Actor, Txn, load, stale};
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
 use quarry_common::token::{Opening, Receipt};
@@ -25,16 +25,16 @@ use quarry_common::{Code, Error, Result};
 /// A file that the caller may read: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`.
 pub fn readable(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     view: View,
     inode: InodeId,
 ) -> OpResult<InodeRecord> {
     if let View::Snapshot { dir, at } = view {
-        return readable_then(txn, who, (dir, at), inode);
+        return readable_then(txn, actor, (dir, at), inode);
     }
-    let record = file(txn, who, inode)?;
-    if !who.caller.has_open(inode, Opening::READ) {
-        acls::check(txn, who, inode, &record, Want::READ)?;
+    let record = file(txn, actor, inode)?;
+    if !actor.caller.has_open(inode, Opening::READ) {
+        acls::check(txn, actor, inode, &record, AccessMask::READ)?;
     }
     Ok(record)
 }
@@ -42,39 +42,39 @@ pub fn readable(
 /// The same, as a snapshot shows it.
 fn readable_then(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (dir, at): (InodeId, Version),
     inode: InodeId,
 ) -> OpResult<InodeRecord> {
     let key = keys::snapshot(dir, at);
     let mut seen = 0;
     let is_there = txn.get_bytes(Family::Snapshots, &key)?.is_some()
-        && history::is_held(txn.state(), (dir, at), inode, &mut seen).map_err(Stop::Broken)?;
+        && history::is_held(txn.state(), (dir, at), inode, &mut seen).map_err(OpError::Broken)?;
     txn.see_names(seen);
     let state = txn.state();
     let then = AtSnapshot::new(state, at);
     let record = load::<InodeRecord>(&then, Family::Inodes, &keys::inode(inode));
-    let record = record.map_err(Stop::Broken)?.filter(|_| is_there);
+    let record = record.map_err(OpError::Broken)?.filter(|_| is_there);
     let record = record.ok_or_else(|| stale(inode).context("in the snapshot"))?;
     check_file(inode, &record)?;
-    let acl = acls::access(&then, inode, &record).map_err(Stop::Broken)?;
-    access::check(who.caller, &record, acl.as_ref(), Want::READ)?;
+    let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
+    access::check(actor.caller, &record, acl.as_ref(), AccessMask::READ)?;
     Ok(record)
 }
 
 /// A file that the caller may write: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`, `NameTooLong`.
 ///
 /// Who has it open may, whatever its mode, and its owner always, as on NFS: it could change the mode.
-pub fn writable(txn: &mut Txn<'_>, who: &Who<'_>, inode: InodeId) -> OpResult<InodeRecord> {
-    let mut record = file(txn, who, inode)?;
-    if !access::owns(who.caller, &record) && !who.caller.has_open(inode, Opening::WRITE) {
-        acls::check(txn, who, inode, &record, Want::WRITE)?;
+pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
+    let mut record = file(txn, actor, inode)?;
+    if !access::owns(actor.caller, &record) && !actor.caller.has_open(inode, Opening::WRITE) {
+        acls::check(txn, actor, inode, &record, AccessMask::WRITE)?;
     }
     if record.links > 0 {
         depth::check(txn, record.parent, 0)?;
     }
-    if !who.caller.superuser {
-        drop_privileges(who, &mut record);
+    if !actor.caller.superuser {
+        drop_privileges(actor, &mut record);
     }
     // Whoever writes, root too: what the program may do was said of other bytes.
     xattrs::forget(txn, inode, &mut record, CAPABILITIES)?;
@@ -82,11 +82,11 @@ pub fn writable(txn: &mut Txn<'_>, who: &Who<'_>, inode: InodeId) -> OpResult<In
 }
 
 /// A regular file; one without a name is its session's alone until it was one with a name.
-fn file(txn: &Txn<'_>, who: &Who<'_>, inode: InodeId) -> OpResult<InodeRecord> {
+fn file(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let record = txn.inode(inode)?;
     check_file(inode, &record)?;
     let never_named = record.links == 0 && record.orphaned_at.is_none();
-    if never_named && !session::holds(txn, who.session, inode)? {
+    if never_named && !session::holds(txn, actor.session, inode)? {
         return Err(stale(inode).into());
     }
     Ok(record)
@@ -136,13 +136,13 @@ impl Piece {
 /// empty, overlap or do not lie within their chunk, and those of [`receipts::accept`].
 pub fn accept(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     base: u64,
     extents: &[NewExtent],
     receipts: &[Receipt],
     split: bool,
 ) -> OpResult<Vec<Piece>> {
-    session::check_open(txn, who.session)?;
+    session::check_open(txn, actor.session)?;
     if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
         let text = format!(
             "{} extents in one operation, {EXTENTS_PER_COMMAND_MAX} are the most: commit them in parts",
@@ -179,7 +179,7 @@ pub fn accept(
     for (receipt, used) in receipts.iter().zip(used) {
         // What nothing refers to needs no record.
         if used {
-            receipts::accept(txn, who, receipt)?;
+            receipts::accept(txn, actor, receipt)?;
         }
     }
     Ok(pieces

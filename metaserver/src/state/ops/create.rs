@@ -1,9 +1,9 @@
 //! Makes an empty regular file (`open` with `O_CREAT`).
 
 use super::{make, names};
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::token::Opening;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
@@ -12,18 +12,18 @@ use quarry_common::{Code, Error};
 /// Without `exclusive`, what has the name already is returned as it is, unless it is a directory.
 pub fn create(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
     mode: NewMode,
     exclusive: bool,
 ) -> OpResult<OpReply> {
-    let (parent_record, dentry) = names::look_up(txn, who, parent, name)?;
+    let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     match dentry {
         None => {
             let made = make::make_in(
                 txn,
-                who,
+                actor,
                 parent,
                 parent_record,
                 name,
@@ -31,7 +31,7 @@ pub fn create(
                 mode,
                 |_| {},
             );
-            Ok(opened(who, made?))
+            Ok(opened(actor, made?))
         }
         Some(_) if exclusive => Err(names::exists(&parent_record, name).into()),
         Some(found) if found.kind == FileKind::Directory => {
@@ -46,9 +46,9 @@ pub fn create(
 }
 
 /// A file is open for who made it. Who may everything needs no word for that.
-pub fn opened(who: &Who<'_>, made: OpReply) -> OpReply {
+pub fn opened(actor: &Actor<'_>, made: OpReply) -> OpReply {
     match made {
-        OpReply::Attr(attr) if !who.caller.superuser => OpReply::Made {
+        OpReply::Attr(attr) if !actor.caller.superuser => OpReply::Made {
             opening: Opening::unsigned(attr.inode, Opening::READ | Opening::WRITE),
             attr,
         },

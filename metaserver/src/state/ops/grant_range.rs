@@ -1,9 +1,9 @@
 //! Gives a session chunk ids to write.
 
 use crate::state::map_state;
+use crate::state::op_error::OpResult;
 use crate::state::session;
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{ChunkId, KeyNumber, PgId, PoolId, Slot};
 use quarry_common::limits::RANGE_CHUNKS_MAX;
 use quarry_common::map::{DiskState, Pool, Topology};
@@ -20,11 +20,11 @@ use std::collections::BTreeSet;
 /// fewer members than it needs for a write when the first range is given, `Overloaded` for too many ranges.
 pub fn grant_range(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     pool_id: PoolId,
     count: u32,
 ) -> OpResult<OpReply> {
-    session::check_open(txn, who.session)?;
+    session::check_open(txn, actor.session)?;
     if count == 0 || count > RANGE_CHUNKS_MAX {
         let text = format!(
             "a range of {count} chunk ids was asked for: 1 to {RANGE_CHUNKS_MAX} are possible"
@@ -46,7 +46,7 @@ pub fn grant_range(
     }
     // One id more than is given: the mark at the end of a range is then never the start of the next.
     let first = txn.new_chunk_ids(Slot(0), count + 1)?;
-    session::add_range(txn, who.session, pool_id, first, count)?;
+    session::add_range(txn, actor.session, pool_id, first, count)?;
     let capability = Capability {
         key: KeyNumber(0),
         access: Access::Write,

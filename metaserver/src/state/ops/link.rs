@@ -5,8 +5,8 @@ use crate::kv::Family;
 use crate::state::access::shown;
 use crate::state::depth;
 use crate::state::keys::{self, SessionKey};
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::op_error::OpResult;
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
 use quarry_common::{Code, Error};
@@ -15,24 +15,24 @@ use quarry_common::{Code, Error};
 /// once it was unlinked.
 pub fn link(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     parent: InodeId,
     name: &[u8],
 ) -> OpResult<OpReply> {
     let mut record = txn.inode(inode)?;
-    let (mut parent_record, dentry) = names::look_up(txn, who, parent, name)?;
+    let (mut parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if dentry.is_some() {
         return Err(names::exists(&parent_record, name).into());
     }
-    names::check_may_add(txn, who, parent, &parent_record)?;
+    names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, 0)?;
     if record.is_directory() {
         let text = format!("{} is a directory, which has one name only", shown(&record));
         return Err(Error::new(Code::NotPermitted, text).into());
     }
     if record.links == 0 {
-        let held = keys::session(who.session, SessionKey::Unnamed(inode));
+        let held = keys::session(actor.session, SessionKey::Unnamed(inode));
         if txn.get_bytes(Family::Sessions, &held)?.is_none() {
             let text = format!("inode {inode} has no name left, and this session does not hold it");
             return Err(Error::new(Code::NotFound, text).into());

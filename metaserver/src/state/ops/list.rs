@@ -1,12 +1,12 @@
 //! Several operations at once: all or none, if all expectations hold.
 
-use crate::state::access::{self, Want};
+use crate::state::access::{self, AccessMask};
 use crate::state::acls;
 use crate::state::extents::span::Span;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::InodeRecord;
-use crate::state::stop::{OpResult, Stop};
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
 use quarry_common::token::Opening;
@@ -27,7 +27,7 @@ const NAMES_MAX: u64 = 4 * LINKS_MAX as u64;
 /// The operations have one version and time, and see what those before them did.
 pub fn list(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     expectations: &[Expectation],
     ops: &[Op],
 ) -> OpResult<OpReply> {
@@ -53,7 +53,7 @@ pub fn list(
         return Err(Error::new(Code::Invalid, "a list can not be in a list").into());
     }
     for expectation in expectations {
-        check(txn, who, expectation)?;
+        check(txn, actor, expectation)?;
     }
     let stands_alone = |op: &Op| {
         use Op::{AddSchedule, ChangeSnapshot, GrantRange, TakeSnapshot};
@@ -76,11 +76,11 @@ pub fn list(
             );
             return Err(Error::new(Code::TooBig, text).into());
         }
-        let reply = super::run(txn, who, op).map_err(|stop| match stop {
-            Stop::Refused(error) => {
-                Stop::Refused(error.context(format!("operation {} of the list", at + 1)))
+        let reply = super::run(txn, actor, op).map_err(|stop| match stop {
+            OpError::Refused(error) => {
+                OpError::Refused(error.context(format!("operation {} of the list", at + 1)))
             }
-            Stop::Broken(error) => Stop::Broken(error),
+            OpError::Broken(error) => OpError::Broken(error),
         })?;
         replies.push(reply);
         if txn.changes_since(before) > changes_max {
@@ -95,7 +95,7 @@ pub fn list(
 }
 
 /// `Changed` if it does not hold. Whether contents have changed is told to those who may read them or have them open: else `AccessDenied`.
-fn check(txn: &mut Txn<'_>, who: &Who<'_>, expectation: &Expectation) -> OpResult<()> {
+fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpResult<()> {
     let changed = |what: String| {
         Err(Error::new(Code::Changed, format!("{what} has changed meanwhile")).into())
     };
@@ -107,7 +107,7 @@ fn check(txn: &mut Txn<'_>, who: &Who<'_>, expectation: &Expectation) -> OpResul
         Expectation::Data {
             inode,
             data_version,
-        } => match readable(txn, who, *inode)? {
+        } => match readable(txn, actor, *inode)? {
             Some(file) if file.data_version == *data_version => Ok(()),
             _ => changed(format!("the contents of inode {inode}")),
         },
@@ -132,7 +132,7 @@ fn check(txn: &mut Txn<'_>, who: &Who<'_>, expectation: &Expectation) -> OpResul
                 start: offset.0,
                 end: offset.0.saturating_add(*len),
             };
-            let holds = match readable(txn, who, *inode)? {
+            let holds = match readable(txn, actor, *inode)? {
                 Some(file) => txn.unchanged_since(*inode, &file, span, *unchanged_since)?,
                 None => false,
             };
@@ -145,13 +145,13 @@ fn check(txn: &mut Txn<'_>, who: &Who<'_>, expectation: &Expectation) -> OpResul
 }
 
 /// An inode whose contents the caller may read, or has open to write, if it is there.
-fn readable(txn: &Txn<'_>, who: &Who<'_>, inode: InodeId) -> OpResult<Option<InodeRecord>> {
+fn readable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<Option<InodeRecord>> {
     let record = txn.find_inode(inode)?;
     if let Some(record) = &record
-        && !access::owns(who.caller, record)
-        && !who.caller.has_open(inode, Opening::WRITE)
+        && !access::owns(actor.caller, record)
+        && !actor.caller.has_open(inode, Opening::WRITE)
     {
-        acls::check(txn, who, inode, record, Want::READ)?;
+        acls::check(txn, actor, inode, record, AccessMask::READ)?;
     }
     Ok(record)
 }

@@ -1,8 +1,8 @@
 //! Advisory locks: setting one, without waiting, and giving it back.
 
 use crate::state::locks::{self, HeldBy};
-use crate::state::stop::{OpResult, Stop};
-use crate::state::txn::{Txn, Who};
+use crate::state::op_error::{OpError, OpResult};
+use crate::state::txn::{Actor, Txn};
 use crate::state::{access, acls};
 use quarry_common::ids::{InodeId, LockOwner};
 use quarry_common::locks::{END, LockKind, LockMode};
@@ -42,13 +42,18 @@ pub fn refused(inode: InodeId, by: &HeldBy) -> Error {
 
 /// Locks a range for an owner of the session. What the owner had locked there before takes the new mode in the same step, and
 /// stays as it was if that is refused.
-pub fn lock(txn: &mut Txn<'_>, who: &Who<'_>, inode: InodeId, lock: &Lock) -> OpResult<OpReply> {
+pub fn lock(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    inode: InodeId,
+    lock: &Lock,
+) -> OpResult<OpReply> {
     check(lock.kind, &(lock.start..lock.end))?;
     let record = txn.inode(inode)?;
-    let acl = acls::access(txn.state(), inode, &record).map_err(Stop::Broken)?;
-    access::check_lock(who.caller, &record, acl.as_ref())?;
-    let holder = (who.session, lock.owner);
-    let all = locks::held(txn.state(), inode, lock.kind).map_err(Stop::Broken)?;
+    let acl = acls::access(txn.state(), inode, &record).map_err(OpError::Broken)?;
+    access::check_lock(actor.caller, &record, acl.as_ref())?;
+    let holder = (actor.session, lock.owner);
+    let all = locks::held(txn.state(), inode, lock.kind).map_err(OpError::Broken)?;
     if let Some(blocker) = locks::blocker(&all, holder, &lock.held()) {
         return Err(refused(inode, blocker).into());
     }
@@ -61,14 +66,14 @@ pub fn lock(txn: &mut Txn<'_>, who: &Who<'_>, inode: InodeId, lock: &Lock) -> Op
 /// Gives back what an owner of the session has locked in a range, which may be nothing. The inode may be gone by then.
 pub fn unlock(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     (kind, owner): (LockKind, LockOwner),
     range: Range<u64>,
 ) -> OpResult<OpReply> {
     check(kind, &range)?;
-    let all = locks::held(txn.state(), inode, kind).map_err(Stop::Broken)?;
-    let holder = (who.session, owner);
+    let all = locks::held(txn.state(), inode, kind).map_err(OpError::Broken)?;
+    let holder = (actor.session, owner);
     locks::change(txn, (inode, kind), &all, holder, |ranges| {
         ranges.unlock(range.start, range.end);
     })?;

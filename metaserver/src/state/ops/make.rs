@@ -4,9 +4,9 @@ use super::names;
 use crate::state::access::in_group;
 use crate::state::acls;
 use crate::state::depth;
+use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{Gid, InodeId};
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
@@ -20,13 +20,13 @@ const SET_GID: u16 = 0o2000;
 /// the directory's too ([`acls::inherit`]).
 pub fn new_inode(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (parent, parent_record): (InodeId, &InodeRecord),
     kind: FileKind,
     mode: NewMode,
 ) -> OpResult<(InodeId, InodeRecord)> {
     let inode = txn.new_inode_id(parent.slot())?;
-    let mut record = bare_inode(txn, who, parent_record, kind, mode.bits);
+    let mut record = bare_inode(txn, actor, parent_record, kind, mode.bits);
     acls::inherit(txn, (parent, parent_record), inode, &mut record, mode.umask)?;
     Ok((inode, record))
 }
@@ -34,7 +34,7 @@ pub fn new_inode(
 /// The same without lists, its mode not cut yet.
 pub fn bare_inode(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: &InodeRecord,
     kind: FileKind,
     mode: u16,
@@ -42,7 +42,7 @@ pub fn bare_inode(
     let inherits = parent.mode & SET_GID != 0;
     let gid = match inherits {
         true => parent.gid,
-        false => who.caller.gids.first().copied().unwrap_or(NO_GROUP),
+        false => actor.caller.gids.first().copied().unwrap_or(NO_GROUP),
     };
     let mut mode = mode & 0o7777;
     if inherits && kind == FileKind::Directory {
@@ -50,34 +50,47 @@ pub fn bare_inode(
     }
     // A program that runs as a group whose member its maker is not.
     let executable = mode & (SET_GID | 0o010) == SET_GID | 0o010;
-    if kind == FileKind::File && executable && !who.caller.superuser && !in_group(who.caller, gid) {
+    if kind == FileKind::File
+        && executable
+        && !actor.caller.superuser
+        && !in_group(actor.caller, gid)
+    {
         mode &= !SET_GID;
     }
-    InodeRecord::new(kind, mode, who.caller.uid, gid, txn.version(), txn.time())
+    InodeRecord::new(kind, mode, actor.caller.uid, gid, txn.version(), txn.time())
 }
 
 /// Makes a new inode under a name that must be free; `complete` sets what is special about it.
 pub fn make(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
     kind: FileKind,
     mode: NewMode,
     complete: impl FnOnce(&mut InodeRecord),
 ) -> OpResult<OpReply> {
-    let (parent_record, dentry) = names::look_up(txn, who, parent, name)?;
+    let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if dentry.is_some() {
         return Err(names::exists(&parent_record, name).into());
     }
-    make_in(txn, who, parent, parent_record, name, kind, mode, complete)
+    make_in(
+        txn,
+        actor,
+        parent,
+        parent_record,
+        name,
+        kind,
+        mode,
+        complete,
+    )
 }
 
 /// As [`make`], in a directory whose record is at hand, under a name that is known to be free.
 #[expect(clippy::too_many_arguments, reason = "each is a fact of the new inode")]
 pub fn make_in(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     mut parent_record: InodeRecord,
     name: &[u8],
@@ -85,9 +98,9 @@ pub fn make_in(
     mode: NewMode,
     complete: impl FnOnce(&mut InodeRecord),
 ) -> OpResult<OpReply> {
-    names::check_may_add(txn, who, parent, &parent_record)?;
+    names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, usize::from(kind == FileKind::Directory))?;
-    let (inode, mut record) = new_inode(txn, who, (parent, &parent_record), kind, mode)?;
+    let (inode, mut record) = new_inode(txn, actor, (parent, &parent_record), kind, mode)?;
     complete(&mut record);
     names::insert(txn, parent, &mut parent_record, name, inode, &mut record)?;
     txn.put_inode(parent, &mut parent_record)?;

@@ -1,9 +1,9 @@
 //! Makes a pipe, a socket or a device.
 
 use super::make;
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, NodeKind, OpReply};
 use quarry_common::{Code, Error};
@@ -11,7 +11,7 @@ use quarry_common::{Code, Error};
 /// Devices are for superusers, as `mknod` says.
 pub fn make_node(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
     mode: NewMode,
@@ -23,11 +23,11 @@ pub fn make_node(
         NodeKind::CharDevice(device) => (FileKind::CharDevice, Some(device)),
         NodeKind::BlockDevice(device) => (FileKind::BlockDevice, Some(device)),
     };
-    if device.is_some() && !who.caller.superuser {
+    if device.is_some() && !actor.caller.superuser {
         let text = format!("only a superuser may make the device '{}'", quoted(name));
         return Err(Error::new(Code::NotPermitted, text).into());
     }
-    make::make(txn, who, parent, name, kind, mode, |record| {
+    make::make(txn, actor, parent, name, kind, mode, |record| {
         record.device = device.unwrap_or(0)
     })
 }

@@ -27,46 +27,46 @@ pub mod undelete;
 pub mod unlink;
 pub mod xattrs;
 
+use super::op_error::OpResult;
 use super::schedules;
-use super::stop::OpResult;
-use super::txn::{Txn, Who};
+use super::txn::{Actor, Txn};
 use names::Place;
 use quarry_common::wire::meta::{Op, OpReply};
 
 /// Runs one operation.
-pub fn run(txn: &mut Txn<'_>, who: &Who<'_>, op: &Op) -> OpResult<OpReply> {
+pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
     match op {
         Op::Create {
             parent,
             name,
             mode,
             exclusive,
-        } => create::create(txn, who, *parent, name, *mode, *exclusive),
-        Op::Mkdir { parent, name, mode } => mkdir::mkdir(txn, who, *parent, name, *mode),
+        } => create::create(txn, actor, *parent, name, *mode, *exclusive),
+        Op::Mkdir { parent, name, mode } => mkdir::mkdir(txn, actor, *parent, name, *mode),
         Op::MakeNode {
             parent,
             name,
             mode,
             kind,
-        } => make_node::make_node(txn, who, *parent, name, *mode, *kind),
+        } => make_node::make_node(txn, actor, *parent, name, *mode, *kind),
         Op::Symlink {
             parent,
             name,
             target,
             mtime,
-        } => symlink::symlink(txn, who, *parent, name, target, *mtime),
+        } => symlink::symlink(txn, actor, *parent, name, target, *mtime),
         Op::Link {
             inode,
             parent,
             name,
-        } => link::link(txn, who, *inode, *parent, name),
-        Op::Unlink { parent, name } => unlink::unlink(txn, who, *parent, name),
-        Op::Rmdir { parent, name } => rmdir::rmdir(txn, who, *parent, name),
+        } => link::link(txn, actor, *inode, *parent, name),
+        Op::Unlink { parent, name } => unlink::unlink(txn, actor, *parent, name),
+        Op::Rmdir { parent, name } => rmdir::rmdir(txn, actor, *parent, name),
         Op::RemoveTree {
             parent,
             name,
             snapshots,
-        } => remove_tree::remove_tree(txn, who, *parent, name, *snapshots),
+        } => remove_tree::remove_tree(txn, actor, *parent, name, *snapshots),
         Op::Rename {
             from,
             from_name,
@@ -82,19 +82,19 @@ pub fn run(txn: &mut Txn<'_>, who: &Who<'_>, op: &Op) -> OpResult<OpReply> {
                 parent: *to,
                 name: to_name,
             };
-            rename::rename(txn, who, from, to, *mode)
+            rename::rename(txn, actor, from, to, *mode)
         }
-        Op::SetAttr { inode, set } => set_attr::set_attr(txn, who, *inode, set),
+        Op::SetAttr { inode, set } => set_attr::set_attr(txn, actor, *inode, set),
         Op::SetXattr {
             inode,
             name,
             value,
             mode,
-        } => xattrs::set_xattr(txn, who, *inode, name, value, *mode),
-        Op::RemoveXattr { inode, name } => xattrs::remove_xattr(txn, who, *inode, name),
-        Op::Publish(publish) => publish::publish(txn, who, publish),
+        } => xattrs::set_xattr(txn, actor, *inode, name, value, *mode),
+        Op::RemoveXattr { inode, name } => xattrs::remove_xattr(txn, actor, *inode, name),
+        Op::Publish(publish) => publish::publish(txn, actor, publish),
         Op::CreateUnnamed { parent, mode } => {
-            create_unnamed::create_unnamed(txn, who, *parent, *mode)
+            create_unnamed::create_unnamed(txn, actor, *parent, *mode)
         }
         Op::CommitExtents {
             inode,
@@ -102,27 +102,27 @@ pub fn run(txn: &mut Txn<'_>, who: &Who<'_>, op: &Op) -> OpResult<OpReply> {
             receipts,
             size,
             mtime,
-        } => commit_extents::commit_extents(txn, who, *inode, extents, receipts, *size, *mtime),
+        } => commit_extents::commit_extents(txn, actor, *inode, extents, receipts, *size, *mtime),
         Op::Append {
             inode,
             extents,
             receipts,
             len,
-        } => append::append(txn, who, *inode, extents, receipts, *len),
-        Op::Clone(range) => clone::clone(txn, who, range),
-        Op::GrantRange { pool, count } => grant_range::grant_range(txn, who, *pool, *count),
-        Op::List { expectations, ops } => list::list(txn, who, expectations, ops),
+        } => append::append(txn, actor, *inode, extents, receipts, *len),
+        Op::Clone(range) => clone::clone(txn, actor, range),
+        Op::GrantRange { pool, count } => grant_range::grant_range(txn, actor, *pool, *count),
+        Op::List { expectations, ops } => list::list(txn, actor, expectations, ops),
         // Who waits is the leader's to know.
-        Op::Lock { inode, lock, .. } => lock::lock(txn, who, *inode, lock),
+        Op::Lock { inode, lock, .. } => lock::lock(txn, actor, *inode, lock),
         Op::Unlock {
             inode,
             kind,
             owner,
             start,
             end,
-        } => lock::unlock(txn, who, *inode, (*kind, *owner), *start..*end),
-        Op::TakeSnapshot { dir, name } => snapshot::take(txn, who, *dir, name),
-        Op::ChangeSnapshot { dir, at, change } => snapshot::change(txn, who, *dir, *at, change),
+        } => lock::unlock(txn, actor, *inode, (*kind, *owner), *start..*end),
+        Op::TakeSnapshot { dir, name } => snapshot::take(txn, actor, *dir, name),
+        Op::ChangeSnapshot { dir, at, change } => snapshot::change(txn, actor, *dir, *at, change),
         Op::Undelete {
             dir,
             name,
@@ -135,14 +135,14 @@ pub fn run(txn: &mut Txn<'_>, who: &Who<'_>, op: &Op) -> OpResult<OpReply> {
                 parent: *to,
                 name: to_name,
             };
-            undelete::undelete(txn, who, (from, *at), to)
+            undelete::undelete(txn, actor, (from, *at), to)
         }
-        Op::SetUndelete { dir, seconds } => undelete::set_period(txn, who, *dir, *seconds),
-        Op::AddSchedule { dir, plan } => schedules::add(txn, who, *dir, plan),
+        Op::SetUndelete { dir, seconds } => undelete::set_period(txn, actor, *dir, *seconds),
+        Op::AddSchedule { dir, plan } => schedules::add(txn, actor, *dir, plan),
         Op::ChangeSchedule {
             dir,
             number,
             change,
-        } => schedules::change(txn, who, (*dir, *number), *change),
+        } => schedules::change(txn, actor, (*dir, *number), *change),
     }
 }

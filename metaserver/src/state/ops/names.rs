@@ -5,14 +5,14 @@
 //! inode; usage; orphans. The caller has checked permissions, and writes the records.
 
 use crate::kv::{Family, after_prefix};
-use crate::state::access::{self, Want, shown};
+use crate::state::access::{self, AccessMask, shown};
 use crate::state::acls;
 use crate::state::history;
 use crate::state::keys;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{DentryRecord, InodeRecord, NameRecord};
-use crate::state::stop::{OpResult, Stop};
 use crate::state::text::quoted;
-use crate::state::txn::{HIDDEN_DIRECTORY, Txn, Who};
+use crate::state::txn::{Actor, HIDDEN_DIRECTORY, Txn};
 use crate::state::undelete;
 use crate::state::usage::{self, UsageChange};
 use quarry_common::ids::{InodeId, Version};
@@ -73,13 +73,13 @@ pub fn exists(record: &InodeRecord, name: &[u8]) -> Error {
 /// A directory in which the caller may look up names, and what `name` leads to.
 pub fn look_up(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
 ) -> OpResult<(InodeRecord, Option<DentryRecord>)> {
     check_name(name)?;
     let record = txn.directory(parent)?;
-    acls::check(txn, who, parent, &record, Want::SEARCH)?;
+    acls::check(txn, actor, parent, &record, AccessMask::SEARCH)?;
     let dentry = txn.dentry(parent, name)?;
     Ok((record, dentry))
 }
@@ -87,11 +87,11 @@ pub fn look_up(
 /// Refuses a new name in a directory that the caller may not change, or that was removed.
 pub fn check_may_add(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     record: &InodeRecord,
 ) -> OpResult<()> {
-    acls::check(txn, who, parent, record, Want::CHANGE_NAMES)?;
+    acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
     if record.links == 0 {
         let text = format!("directory {parent} was removed: nothing can be made in it");
         return Err(Error::new(Code::NotFound, text).into());
@@ -102,13 +102,13 @@ pub fn check_may_add(
 /// Refuses the removal of a name from a directory that the caller may not change.
 pub fn check_may_remove(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     record: &InodeRecord,
     victim: &InodeRecord,
 ) -> OpResult<()> {
-    acls::check(txn, who, parent, record, Want::CHANGE_NAMES)?;
-    Ok(access::check_sticky(who.caller, record, victim)?)
+    acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
+    Ok(access::check_sticky(actor.caller, record, victim)?)
 }
 
 /// Gives an inode a name, its first or another one. `TooManyLinks` beyond the limit.
@@ -340,8 +340,8 @@ fn count(
     Ok(())
 }
 
-fn miscounted(inode: InodeId) -> Stop {
-    Stop::Broken(Error::bug(format!(
+fn miscounted(inode: InodeId) -> OpError {
+    OpError::Broken(Error::bug(format!(
         "inode {inode} has more names or entries than it counts"
     )))
 }

@@ -4,11 +4,11 @@ use super::{contents, make, names, xattrs};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
+use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
 use crate::state::session;
-use crate::state::stop::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who, stale};
+use crate::state::txn::{Actor, Txn, stale};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::token::Receipt;
@@ -19,11 +19,11 @@ use quarry_common::{Code, Error};
 
 /// What had the name before loses it, and goes when it has no other and nobody has it open. A
 /// directory is never replaced.
-pub fn publish(txn: &mut Txn<'_>, who: &Who<'_>, publish: &Publish) -> OpResult<OpReply> {
+pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpResult<OpReply> {
     let Publish { parent, name, .. } = publish;
-    session::check_open(txn, who.session)?;
-    let (mut parent_record, dentry) = names::look_up(txn, who, *parent, name)?;
-    names::check_may_add(txn, who, *parent, &parent_record)?;
+    session::check_open(txn, actor.session)?;
+    let (mut parent_record, dentry) = names::look_up(txn, actor, *parent, name)?;
+    names::check_may_add(txn, actor, *parent, &parent_record)?;
     depth::check(txn, *parent, 0)?;
     if let Some(dentry) = dentry {
         if dentry.kind == FileKind::Directory {
@@ -37,7 +37,7 @@ pub fn publish(txn: &mut Txn<'_>, who: &Who<'_>, publish: &Publish) -> OpResult<
             return Err(names::exists(&parent_record, name).into());
         }
         let mut old = txn.referred_inode(dentry.inode)?;
-        names::check_may_remove(txn, who, *parent, &parent_record, &old)?;
+        names::check_may_remove(txn, actor, *parent, &parent_record, &old)?;
         names::remove(
             txn,
             *parent,
@@ -56,20 +56,20 @@ pub fn publish(txn: &mut Txn<'_>, who: &Who<'_>, publish: &Publish) -> OpResult<
         } => {
             let place = (*parent, &parent_record);
             let (inode, mut record) =
-                make::new_inode(txn, who, place, FileKind::File, publish.mode)?;
-            fill(txn, who, inode, &mut record, *size, extents, receipts)?;
+                make::new_inode(txn, actor, place, FileKind::File, publish.mode)?;
+            fill(txn, actor, inode, &mut record, *size, extents, receipts)?;
             (inode, record)
         }
         Contents::Unnamed(inode) => (
             *inode,
-            take(txn, who, *inode, (*parent, &parent_record), publish.mode)?,
+            take(txn, actor, *inode, (*parent, &parent_record), publish.mode)?,
         ),
     };
     names::insert(txn, *parent, &mut parent_record, name, inode, &mut record)?;
     for (attribute, value) in &publish.xattrs {
         xattrs::set(
             txn,
-            who,
+            actor,
             inode,
             &mut record,
             attribute,
@@ -87,7 +87,7 @@ pub fn publish(txn: &mut Txn<'_>, who: &Who<'_>, publish: &Publish) -> OpResult<
 /// The contents of a new file.
 fn fill(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &mut InodeRecord,
     size: u64,
@@ -97,7 +97,7 @@ fn fill(
     if size > FILE_LEN_MAX {
         return Err(contents::too_long().into());
     }
-    let pieces = contents::accept(txn, who, 0, extents, receipts, false)?;
+    let pieces = contents::accept(txn, actor, 0, extents, receipts, false)?;
     if pieces.iter().any(|piece| piece.goes_beyond(size)) {
         return Err(Error::new(
             Code::Invalid,
@@ -114,20 +114,20 @@ fn fill(
 /// An unnamed file of the session, with the mode that a new file in that directory would have.
 fn take(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     (parent, parent_record): (InodeId, &InodeRecord),
     mode: NewMode,
 ) -> OpResult<InodeRecord> {
     let mut record = txn.inode(inode)?;
     let unnamed = record.links == 0 && record.orphaned_at.is_none();
-    if !unnamed || !session::holds(txn, who.session, inode)? {
+    if !unnamed || !session::holds(txn, actor.session, inode)? {
         return Err(stale(inode)
             .context("only a file without a name that the session made can be published")
             .into());
     }
-    session::release(txn, who.session, inode);
-    record.mode = make::bare_inode(txn, who, parent_record, FileKind::File, mode.bits).mode;
+    session::release(txn, actor.session, inode);
+    record.mode = make::bare_inode(txn, actor, parent_record, FileKind::File, mode.bits).mode;
     let place = (parent, parent_record);
     acls::inherit(txn, place, inode, &mut record, mode.umask)?;
     Ok(record)

@@ -3,9 +3,9 @@
 use super::names::{self, Place};
 use super::rmdir::check_directory;
 use super::snapshot;
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn, Who};
+use crate::state::txn::{Actor, HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
 use crate::state::{undelete, usage};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
@@ -16,13 +16,13 @@ use quarry_common::{Code, Error};
 /// too; else they keep it.
 pub fn remove_tree(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
     snapshots: bool,
 ) -> OpResult<OpReply> {
-    let (parent_record, dentry) = names::look_up(txn, who, parent, name)?;
-    if !who.caller.superuser {
+    let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
+    if !actor.caller.superuser {
         let text = format!("only a superuser may remove '{}' as a whole", quoted(name));
         return Err(Error::new(Code::NotPermitted, text).into());
     }

@@ -2,13 +2,13 @@
 
 use super::names::{self, Place};
 use super::rmdir::{check_directory, check_empty};
-use crate::state::access::{Want, shown};
+use crate::state::access::{AccessMask, shown};
 use crate::state::acls;
 use crate::state::depth;
+use crate::state::op_error::OpResult;
 use crate::state::records::{DentryRecord, InodeRecord};
-use crate::state::stop::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{OpReply, RenameMode};
 use quarry_common::{Code, Error};
@@ -23,13 +23,13 @@ struct Side {
 /// Both names lead to one inode: nothing happens, and both stay (POSIX).
 pub fn rename(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     from: Place<'_>,
     to: Place<'_>,
     mode: RenameMode,
 ) -> OpResult<OpReply> {
-    let (from_parent, from_dentry) = names::look_up(txn, who, from.parent, from.name)?;
-    let (to_parent, to_dentry) = names::look_up(txn, who, to.parent, to.name)?;
+    let (from_parent, from_dentry) = names::look_up(txn, actor, from.parent, from.name)?;
+    let (to_parent, to_dentry) = names::look_up(txn, actor, to.parent, to.name)?;
     let dentry = from_dentry.ok_or_else(|| names::not_found(&from_parent, from.name))?;
     match (mode, &to_dentry) {
         (RenameMode::NoReplace, Some(_)) => {
@@ -64,13 +64,18 @@ pub fn rename(
     match target {
         Some(target) if target.dentry.inode == source.dentry.inode => Ok(OpReply::Nothing),
         Some(target) if mode == RenameMode::Exchange => {
-            exchange(txn, who, (from, source), (to, target))
+            exchange(txn, actor, (from, source), (to, target))
         }
-        Some(target) => replace(txn, who, (from, source), (to, target)),
+        Some(target) => replace(txn, actor, (from, source), (to, target)),
         None => {
-            names::check_may_remove(txn, who, from.parent, &source.parent, &source.record)?;
-            names::check_may_add(txn, who, to.parent, &to_parent)?;
-            check_may_move(txn, who, (from, to), (source.dentry.inode, &source.record))?;
+            names::check_may_remove(txn, actor, from.parent, &source.parent, &source.record)?;
+            names::check_may_add(txn, actor, to.parent, &to_parent)?;
+            check_may_move(
+                txn,
+                actor,
+                (from, to),
+                (source.dentry.inode, &source.record),
+            )?;
             relocate(txn, from, to, source)
         }
     }
@@ -79,12 +84,12 @@ pub fn rename(
 /// The target loses its name to the source.
 fn replace(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (from, source): (Place<'_>, Side),
     (to, mut target): (Place<'_>, Side),
 ) -> OpResult<OpReply> {
-    names::check_may_remove(txn, who, from.parent, &source.parent, &source.record)?;
-    names::check_may_remove(txn, who, to.parent, &target.parent, &target.record)?;
+    names::check_may_remove(txn, actor, from.parent, &source.parent, &source.record)?;
+    names::check_may_remove(txn, actor, to.parent, &target.parent, &target.record)?;
     if source.record.is_directory() {
         check_directory(&target.record)?;
     } else if target.record.is_directory() {
@@ -94,7 +99,12 @@ fn replace(
         );
         return Err(Error::new(Code::IsDirectory, text).into());
     }
-    check_may_move(txn, who, (from, to), (source.dentry.inode, &source.record))?;
+    check_may_move(
+        txn,
+        actor,
+        (from, to),
+        (source.dentry.inode, &source.record),
+    )?;
     if target.record.is_directory() {
         check_empty(&target.record)?;
     }
@@ -127,7 +137,7 @@ fn relocate(
 /// Both names stay, and lead to what the other one led to.
 fn exchange(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (from, mut source): (Place<'_>, Side),
     (to, mut target): (Place<'_>, Side),
 ) -> OpResult<OpReply> {
@@ -135,10 +145,20 @@ fn exchange(
     if target.record.is_directory() {
         check_may_hold(txn, from.parent, target.dentry.inode, to.name)?;
     }
-    names::check_may_remove(txn, who, from.parent, &source.parent, &source.record)?;
-    names::check_may_remove(txn, who, to.parent, &target.parent, &target.record)?;
-    check_may_move(txn, who, (from, to), (source.dentry.inode, &source.record))?;
-    check_may_move(txn, who, (to, from), (target.dentry.inode, &target.record))?;
+    names::check_may_remove(txn, actor, from.parent, &source.parent, &source.record)?;
+    names::check_may_remove(txn, actor, to.parent, &target.parent, &target.record)?;
+    check_may_move(
+        txn,
+        actor,
+        (from, to),
+        (source.dentry.inode, &source.record),
+    )?;
+    check_may_move(
+        txn,
+        actor,
+        (to, from),
+        (target.dentry.inode, &target.record),
+    )?;
     // A place between: no name that `check_name` lets through.
     let between = Place {
         parent: to.parent,
@@ -156,12 +176,12 @@ fn exchange(
 /// A directory that gets another parent is written itself: its `..` changes.
 pub fn check_may_move(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (from, to): (Place<'_>, Place<'_>),
     (inode, record): (InodeId, &InodeRecord),
 ) -> OpResult<()> {
     if record.is_directory() && from.parent != to.parent {
-        acls::check(txn, who, inode, record, Want::WRITE)?;
+        acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
     }
     Ok(())
 }

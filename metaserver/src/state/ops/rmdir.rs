@@ -2,19 +2,24 @@
 
 use super::names;
 use crate::state::access::shown;
+use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
 use quarry_common::{Code, Error, Result};
 
 /// The directory stays readable, empty, for who has it open.
-pub fn rmdir(txn: &mut Txn<'_>, who: &Who<'_>, parent: InodeId, name: &[u8]) -> OpResult<OpReply> {
-    let (mut parent_record, dentry) = names::look_up(txn, who, parent, name)?;
+pub fn rmdir(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    parent: InodeId,
+    name: &[u8],
+) -> OpResult<OpReply> {
+    let (mut parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
     let mut record = txn.referred_inode(dentry.inode)?;
-    names::check_may_remove(txn, who, parent, &parent_record, &record)?;
+    names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
     check_directory(&record)?;
     check_empty(&record)?;
     names::remove(

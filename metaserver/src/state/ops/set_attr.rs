@@ -2,14 +2,14 @@
 
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
-use crate::state::access::{self, Want, check_owner, in_group, shown};
+use crate::state::access::{self, AccessMask, check_owner, in_group, shown};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::keys;
+use crate::state::op_error::OpResult;
 use crate::state::records::{AtimeRecord, Flags, InodeRecord};
-use crate::state::stop::OpResult;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
@@ -24,7 +24,7 @@ const GROUP_EXECUTES: u16 = 0o010;
 /// All that is asked for, or nothing. What asks for nothing changes nothing.
 pub fn set_attr(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     set: &SetAttr,
 ) -> OpResult<OpReply> {
@@ -33,13 +33,13 @@ pub fn set_attr(
         return Ok(OpReply::Attr(txn.attr(inode, &record)?));
     }
     // Every check is about the inode as it was.
-    check_owners(who, &record, set)?;
-    check_mode(who, &record, set.mode)?;
+    check_owners(actor, &record, set)?;
+    check_mode(actor, &record, set.mode)?;
     for time in [set.mtime, set.atime].into_iter().flatten() {
-        check_time(txn, who, inode, &record, time)?;
+        check_time(txn, actor, inode, &record, time)?;
     }
     if let Some(size) = set.size {
-        check_size(txn, who, inode, &record, size)?;
+        check_size(txn, actor, inode, &record, size)?;
     }
 
     if let Some(size) = set.size {
@@ -53,15 +53,15 @@ pub fn set_attr(
             edit.finish()?;
         }
         record.mtime = txn.time();
-        if !who.caller.superuser {
-            drop_privileges(who, &mut record);
+        if !actor.caller.superuser {
+            drop_privileges(actor, &mut record);
         }
         xattrs::forget(txn, inode, &mut record, CAPABILITIES)?;
     }
     if set.uid.is_some() || set.gid.is_some() {
         if !record.is_directory() {
             // By the group that it had, as Linux does.
-            drop_privileges(who, &mut record);
+            drop_privileges(actor, &mut record);
             xattrs::forget(txn, inode, &mut record, CAPABILITIES)?;
         }
         record.uid = set.uid.unwrap_or(record.uid);
@@ -69,7 +69,7 @@ pub fn set_attr(
     }
     if let Some(mode) = set.mode {
         record.mode = mode & 0o7777;
-        if !who.caller.superuser && !in_group(who.caller, record.gid) {
+        if !actor.caller.superuser && !in_group(actor.caller, record.gid) {
             record.mode &= !SET_GID;
         }
     }
@@ -94,12 +94,12 @@ pub fn set_attr(
 
 /// A superuser gives a file to anybody; an owner to another group of its own. What is set to what
 /// it is already needs ownership only.
-fn check_owners(who: &Who<'_>, record: &InodeRecord, set: &SetAttr) -> Result<()> {
+fn check_owners(actor: &Actor<'_>, record: &InodeRecord, set: &SetAttr) -> Result<()> {
     let (uid, gid) = (set.uid, set.gid);
-    if (uid.is_none() && gid.is_none()) || who.caller.superuser {
+    if (uid.is_none() && gid.is_none()) || actor.caller.superuser {
         return Ok(());
     }
-    check_owner(who.caller, record, "change the owner or group of")?;
+    check_owner(actor.caller, record, "change the owner or group of")?;
     let refuse = |text: String| Err(Error::new(Code::NotPermitted, text));
     if uid.is_some_and(|uid: Uid| uid != record.uid) {
         return refuse(format!(
@@ -107,21 +107,21 @@ fn check_owners(who: &Who<'_>, record: &InodeRecord, set: &SetAttr) -> Result<()
             shown(record)
         ));
     }
-    if gid.is_some_and(|gid: Gid| gid != record.gid && !in_group(who.caller, gid)) {
+    if gid.is_some_and(|gid: Gid| gid != record.gid && !in_group(actor.caller, gid)) {
         return refuse(format!(
             "user {} is not in the group that {} is to have",
-            who.caller.uid,
+            actor.caller.uid,
             shown(record)
         ));
     }
     Ok(())
 }
 
-fn check_mode(who: &Who<'_>, record: &InodeRecord, mode: Option<u16>) -> Result<()> {
+fn check_mode(actor: &Actor<'_>, record: &InodeRecord, mode: Option<u16>) -> Result<()> {
     if mode.is_none() {
         return Ok(());
     }
-    check_owner(who.caller, record, "change the mode of")?;
+    check_owner(actor.caller, record, "change the mode of")?;
     if record.kind == FileKind::Symlink {
         let text = format!(
             "{} is a symbolic link, which has no mode of its own",
@@ -135,22 +135,22 @@ fn check_mode(who: &Who<'_>, record: &InodeRecord, mode: Option<u16>) -> Result<
 /// Who may write may say that it is now; any other time is for the owner.
 fn check_time(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &InodeRecord,
     time: SetTime,
 ) -> OpResult<()> {
     match time {
-        SetTime::Now if access::owns(who.caller, record) => Ok(()),
-        SetTime::Now => acls::check(txn, who, inode, record, Want::WRITE),
-        SetTime::To(_) => Ok(check_owner(who.caller, record, "set the times of")?),
+        SetTime::Now if access::owns(actor.caller, record) => Ok(()),
+        SetTime::Now => acls::check(txn, actor, inode, record, AccessMask::WRITE),
+        SetTime::To(_) => Ok(check_owner(actor.caller, record, "set the times of")?),
     }
 }
 
 /// An owner may, whatever the mode, and so may who has it open: as writing.
 fn check_size(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &InodeRecord,
     size: u64,
@@ -172,8 +172,8 @@ fn check_size(
             return Err(Error::new(Code::Invalid, text).into());
         }
     }
-    if !access::owns(who.caller, record) && !who.caller.has_open(inode, Opening::WRITE) {
-        acls::check(txn, who, inode, record, Want::WRITE)?;
+    if !access::owns(actor.caller, record) && !actor.caller.has_open(inode, Opening::WRITE) {
+        acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
     }
     if size > FILE_LEN_MAX {
         let text = format!(
@@ -187,9 +187,9 @@ fn check_size(
 
 /// A program that somebody else may have changed no longer runs with its owner's rights. Without
 /// group execution the set-group-id bit is no such right, and stays for members.
-pub fn drop_privileges(who: &Who<'_>, record: &mut InodeRecord) {
+pub fn drop_privileges(actor: &Actor<'_>, record: &mut InodeRecord) {
     record.mode &= !SET_UID;
-    let may_keep = who.caller.superuser || in_group(who.caller, record.gid);
+    let may_keep = actor.caller.superuser || in_group(actor.caller, record.gid);
     if record.mode & GROUP_EXECUTES != 0 || !may_keep {
         record.mode &= !SET_GID;
     }
@@ -329,7 +329,7 @@ mod tests {
                 set: set.clone(),
             };
             let file = world.create(&ann, dir, "a", 0o755).unwrap().inode;
-            for (who, op, stays) in [
+            for (actor, op, stays) in [
                 (&root(), write(file), false),
                 (&ann, write(file), false),
                 (&root(), set(file, &size), false),
@@ -346,7 +346,7 @@ mod tests {
                 let refused = world.op(&ann, capable.clone());
                 assert_eq!(refusal(refused), Code::NotPermitted);
                 world.op(&root(), capable).unwrap();
-                world.op(who, op.clone()).unwrap();
+                world.op(actor, op.clone()).unwrap();
                 assert_eq!(world.stat(file).unwrap().has_xattrs, stays, "{op:?}");
             }
             assert_eq!(

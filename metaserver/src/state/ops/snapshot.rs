@@ -6,10 +6,10 @@ use crate::state::access::{check_owner, shown};
 use crate::state::data_records::Present;
 use crate::state::history::{self, SnapshotRecord, Table};
 use crate::state::keys::{self, SystemKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{InodeRecord, UsageRecord};
-use crate::state::stop::{OpResult, Stop};
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use crate::state::usage::parent_of;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{
@@ -20,10 +20,10 @@ use quarry_common::wire::meta::{OpReply, SnapshotChange};
 use quarry_common::{Code, Error, Result};
 
 /// Whatever is below the directory costs nothing: the snapshot is its number and the version.
-pub fn take(txn: &mut Txn<'_>, who: &Who<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
+pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
     check_name(name)?;
     let record = txn.directory(dir)?;
-    check_owner(who.caller, &record, "take snapshots of")?;
+    check_owner(actor.caller, &record, "take snapshots of")?;
     let others = check_may_have_more(txn, dir, &record)?;
     check_free(&record, &others, name)?;
     let snapshot = put(txn, dir, name, None)?;
@@ -92,7 +92,7 @@ fn put(
 }
 
 fn all(txn: &Txn<'_>, dir: InodeId) -> OpResult<Vec<(Version, SnapshotRecord)>> {
-    history::list(txn.state(), dir, Version(0), usize::MAX).map_err(Stop::Broken)
+    history::list(txn.state(), dir, Version(0), usize::MAX).map_err(OpError::Broken)
 }
 
 fn check_free(
@@ -114,13 +114,13 @@ fn check_free(
 /// For the owner of the directory.
 pub fn change(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     dir: InodeId,
     at: Version,
     change: &SnapshotChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(who.caller, &record, "change snapshots of")?;
+    check_owner(actor.caller, &record, "change snapshots of")?;
     let key = keys::snapshot(dir, at);
     let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
         let text = format!("directory {} has no such snapshot any more", shown(&record));
@@ -157,7 +157,7 @@ pub fn change(
                 );
                 return Err(Error::new(Code::NotPermitted, text).into());
             }
-            check_may_lock(txn, who, *until)?;
+            check_may_lock(txn, actor, *until)?;
             snapshot.locked_until = *until;
         }
         SnapshotChange::Delete => {
@@ -187,10 +187,10 @@ fn hold(snapshot: &mut SnapshotRecord, word: &str) -> Result<()> {
 }
 
 /// Admins lock for as long as they like.
-fn check_may_lock(txn: &Txn<'_>, who: &Who<'_>, until: Nanos) -> Result<()> {
+fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> {
     // Whole days: a client's clock may be a little ahead.
     let days = until.0.saturating_sub(txn.time().0) / 86_400_000_000_000;
-    if who.caller.superuser || days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
+    if actor.caller.superuser || days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
         return Ok(());
     }
     let text = format!(

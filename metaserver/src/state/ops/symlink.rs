@@ -1,9 +1,9 @@
 //! Makes a symbolic link.
 
 use super::{make, names};
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::time::Nanos;
@@ -13,7 +13,7 @@ use quarry_common::{Code, Error};
 /// A link to `target`, which need not exist: 1 to 4,095 bytes without NUL, as in Linux.
 pub fn symlink(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     parent: InodeId,
     name: &[u8],
     target: &[u8],
@@ -41,7 +41,7 @@ pub fn symlink(
     }
     make::make(
         txn,
-        who,
+        actor,
         parent,
         name,
         FileKind::Symlink,

@@ -6,9 +6,9 @@ use crate::kv::Family;
 use crate::state::access::{check_owner, shown};
 use crate::state::depth;
 use crate::state::keys;
-use crate::state::stop::OpResult;
+use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
-use crate::state::txn::{KEPT_DIRECTORY, Txn, Who};
+use crate::state::txn::{Actor, KEPT_DIRECTORY, Txn};
 use crate::state::undelete::{self, RemovedRecord};
 use crate::state::usage;
 use quarry_common::ids::{InodeId, Version};
@@ -18,7 +18,7 @@ use quarry_common::{Code, Error};
 /// Whoever may remove a name may have it back, and elsewhere whoever might have moved it there.
 pub fn undelete(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     (from, at): (Place<'_>, Version),
     to: Place<'_>,
 ) -> OpResult<OpReply> {
@@ -34,13 +34,13 @@ pub fn undelete(
     };
     let inode = removed.inode;
     let mut record = txn.referred_inode(inode)?;
-    names::check_may_remove(txn, who, from.parent, &directory, &record)?;
-    let (mut target, dentry) = names::look_up(txn, who, to.parent, to.name)?;
+    names::check_may_remove(txn, actor, from.parent, &directory, &record)?;
+    let (mut target, dentry) = names::look_up(txn, actor, to.parent, to.name)?;
     if dentry.is_some() {
         return Err(names::exists(&target, to.name).into());
     }
-    names::check_may_add(txn, who, to.parent, &target)?;
-    check_may_move(txn, who, (from, to), (inode, &record))?;
+    names::check_may_add(txn, actor, to.parent, &target)?;
+    check_may_move(txn, actor, (from, to), (inode, &record))?;
     depth::check(txn, to.parent, usize::from(record.is_directory()))?;
     if record.is_directory() {
         check_may_hold(txn, to.parent, inode, from.name)?;
@@ -69,12 +69,12 @@ pub fn undelete(
 /// How long what is removed from now on is kept; what was removed before stays as long as it was told.
 pub fn set_period(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     dir: InodeId,
     seconds: Option<u32>,
 ) -> OpResult<OpReply> {
     let mut record = txn.directory(dir)?;
-    check_owner(who.caller, &record, "set the policy of")?;
+    check_owner(actor.caller, &record, "set the policy of")?;
     if dir == InodeId::ROOT && seconds.is_none() {
         let text = "there is nothing above / that it could inherit from: say how long";
         return Err(Error::new(Code::Invalid, text).into());

@@ -1,14 +1,14 @@
 //! Sets and removes extended attributes, as xattr(7) says.
 
 use crate::kv::Family;
-use crate::state::access::{self, Want, owns, shown};
+use crate::state::access::{self, AccessMask, owns, shown};
 use crate::state::acls;
 use crate::state::history::{self, Holders, Old};
 use crate::state::keys;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{Flags, InodeRecord, Record, XattrRecord};
-use crate::state::stop::{OpResult, Stop};
 use crate::state::text::quoted;
-use crate::state::txn::{Txn, Who};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
@@ -21,14 +21,14 @@ pub const CAPABILITIES: &[u8] = b"security.capability";
 /// Sets an attribute of an inode.
 pub fn set_xattr(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     name: &[u8],
     value: &[u8],
     mode: XattrMode,
 ) -> OpResult<OpReply> {
     let mut record = txn.inode(inode)?;
-    set(txn, who, inode, &mut record, name, value, mode)?;
+    set(txn, actor, inode, &mut record, name, value, mode)?;
     txn.put_inode(inode, &mut record)?;
     Ok(OpReply::Nothing)
 }
@@ -36,7 +36,7 @@ pub fn set_xattr(
 /// As [`set_xattr`], of an inode whose record the caller writes.
 pub fn set(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &mut InodeRecord,
     name: &[u8],
@@ -44,9 +44,9 @@ pub fn set(
     mode: XattrMode,
 ) -> OpResult<()> {
     if namespace(name)? == Namespace::Acl {
-        return acls::set(txn, who, inode, record, name, value);
+        return acls::set(txn, actor, inode, record, name, value);
     }
-    check_may_set(txn, who, inode, record, name)?;
+    check_may_set(txn, actor, inode, record, name)?;
     if value.len() > XATTR_LEN_MAX {
         let text = format!(
             "attribute '{}' can not have {} bytes, {XATTR_LEN_MAX} are the most",
@@ -162,7 +162,7 @@ pub fn forget(
     replace(txn, inode, record, &key, &before)?;
     txn.delete(Family::Xattrs, key);
     let miscounted = || {
-        Stop::Broken(Error::bug(format!(
+        OpError::Broken(Error::bug(format!(
             "inode {inode} has more attributes than it counts"
         )))
     };
@@ -179,7 +179,7 @@ pub fn forget(
 /// Removes an attribute of an inode. An access control list that is not there is removed as well, as on a local disk.
 pub fn remove_xattr(
     txn: &mut Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     name: &[u8],
 ) -> OpResult<OpReply> {
@@ -188,8 +188,8 @@ pub fn remove_xattr(
     match is_acl {
         // What can have none has none.
         true if name == DEFAULT && !record.is_directory() => return Ok(OpReply::Nothing),
-        true => acls::check_may_set(who, &record, name)?,
-        false => check_may_set(txn, who, inode, &record, name)?,
+        true => acls::check_may_set(actor, &record, name)?,
+        false => check_may_set(txn, actor, inode, &record, name)?,
     }
     if !forget(txn, inode, &mut record, name)? {
         return match is_acl {
@@ -271,12 +271,12 @@ fn namespace(name: &[u8]) -> Result<Namespace> {
 
 fn check_may_set(
     txn: &Txn<'_>,
-    who: &Who<'_>,
+    actor: &Actor<'_>,
     inode: InodeId,
     record: &InodeRecord,
     name: &[u8],
 ) -> OpResult<()> {
-    let caller = who.caller;
+    let caller = actor.caller;
     let refuse = |why: &str| {
         let text = format!(
             "attribute '{}' of {} can not be set: {why}",
@@ -290,13 +290,13 @@ fn check_may_set(
             refuse("only a superuser may")
         }
         Namespace::Trusted | Namespace::Security => Ok(()),
-        Namespace::Acl => Ok(acls::check_may_set(who, record, name)?),
+        Namespace::Acl => Ok(acls::check_may_set(actor, record, name)?),
         Namespace::User => match record.kind {
             FileKind::Directory if record.mode & 0o1000 != 0 && !owns(caller, record) => {
                 refuse("only the owner may, of a directory with the sticky bit")
             }
             FileKind::File | FileKind::Directory => {
-                acls::check(txn, who, inode, record, Want::WRITE)
+                acls::check(txn, actor, inode, record, AccessMask::WRITE)
             }
             _ => refuse("only files and directories have attributes of users"),
         },
@@ -314,7 +314,9 @@ pub fn check_may_get(
         Namespace::Trusted if !caller.superuser => Err(no_attribute(record, name)),
         Namespace::Trusted | Namespace::Security | Namespace::Acl => Ok(()),
         Namespace::User => match record.kind {
-            FileKind::File | FileKind::Directory => access::check(caller, record, acl, Want::READ),
+            FileKind::File | FileKind::Directory => {
+                access::check(caller, record, acl, AccessMask::READ)
+            }
             _ => Err(no_attribute(record, name)),
         },
     }

@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};
-use crate::state::access::Want;
+use crate::state::access::AccessMask;
 use crate::state::keys;
 use crate::state::records::{DentryRecord, Record};
 use quarry_common::Result;
@@ -23,9 +23,9 @@ impl Reader<'_> {
     ) -> Result<Page> {
         let record = self.directory(dir)?;
         if !self.caller.has_open(dir, Opening::READ) {
-            self.check(dir, &record, Want::READ)?;
+            self.check(dir, &record, AccessMask::READ)?;
         }
-        let with_attrs = with_attrs && self.permits(dir, &record, Want::SEARCH)?;
+        let with_attrs = with_attrs && self.permits(dir, &record, AccessMask::SEARCH)?;
         let limit = (limit as usize).clamp(1, PAGE_ENTRIES_MAX);
         let mut from = keys::dentry(dir, after.unwrap_or_default());
         if after.is_some() {

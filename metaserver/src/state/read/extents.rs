@@ -2,9 +2,9 @@
 
 use super::Reader;
 use crate::kv::Family;
-use crate::state::access::Want;
+use crate::state::access::AccessMask;
 use crate::state::extents::span::Span;
-use crate::state::extents::{Looks, visible};
+use crate::state::extents::{ScanBudget, visible};
 use crate::state::keys;
 use crate::state::ops::contents::check_file;
 use crate::state::records::{self, ChunkRecord};
@@ -30,13 +30,13 @@ impl Reader<'_> {
         let file = self.inode(inode)?;
         check_file(inode, &file)?;
         if !self.caller.has_open(inode, Opening::READ) {
-            self.check(inode, &file, Want::READ)?;
+            self.check(inode, &file, AccessMask::READ)?;
         }
         let span = Span {
             start: offset.0,
             end: offset.0.saturating_add(len),
         };
-        let mut looks = Looks::ANY;
+        let mut looks = ScanBudget::ANY;
         let (found, more) = visible(self.state, inode, &file, span, EXTENTS_PER_PAGE, &mut looks)??;
         let mut chunks = BTreeMap::new();
         let mut extents = Vec::with_capacity(found.len());

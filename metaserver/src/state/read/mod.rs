@@ -9,7 +9,7 @@ mod snapshots;
 pub mod usage;
 mod xattr;
 
-use super::access::{self, Want, shown};
+use super::access::{self, AccessMask, shown};
 use super::acls;
 use super::history::{self, AtSnapshot};
 use super::keys;
@@ -180,13 +180,13 @@ impl Reader<'_> {
         Ok(record)
     }
 
-    fn permits(&self, inode: InodeId, record: &InodeRecord, want: Want) -> Result<bool> {
+    fn permits(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<bool> {
         let acl = acls::access(self.state, inode, record)?;
         Ok(access::permits(self.caller, record, acl.as_ref(), want))
     }
 
     /// Refuses with `AccessDenied` what the caller may not do with an inode.
-    fn check(&self, inode: InodeId, record: &InodeRecord, want: Want) -> Result<()> {
+    fn check(&self, inode: InodeId, record: &InodeRecord, want: AccessMask) -> Result<()> {
         let acl = acls::access(self.state, inode, record)?;
         access::check(self.caller, record, acl.as_ref(), want)
     }
@@ -202,7 +202,7 @@ impl Reader<'_> {
         record: &InodeRecord,
         name: &[u8],
     ) -> Result<Option<DentryRecord>> {
-        self.check(parent, record, Want::SEARCH)?;
+        self.check(parent, record, AccessMask::SEARCH)?;
         if name.len() > NAME_LEN_MAX {
             let text = format!(
                 "a name of {} bytes is too long, {NAME_LEN_MAX} are the most",

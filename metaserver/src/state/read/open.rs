@@ -1,7 +1,7 @@
 //! Opens files, and answers access(2).
 
 use super::Reader;
-use crate::state::access::{Want, shown};
+use crate::state::access::{AccessMask, shown};
 use quarry_common::ids::InodeId;
 use quarry_common::token::Opening;
 use quarry_common::wire::meta::{FileKind, ReadReply};
@@ -19,7 +19,7 @@ impl Reader<'_> {
             return Err(Error::new(Code::ReadOnly, text));
         }
         if !self.caller.has_open(inode, want) {
-            self.check(inode, &record, Want(want.into()))?;
+            self.check(inode, &record, AccessMask(want.into()))?;
         }
         let runs = record.is_directory() || record.mode & 0o111 != 0;
         if want & EXECUTE != 0 && !runs {

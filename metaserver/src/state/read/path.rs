@@ -1,7 +1,7 @@
 //! Walks paths, as path_resolution(7) says.
 
 use super::Reader;
-use crate::state::access::{Want, shown};
+use crate::state::access::{AccessMask, shown};
 use crate::state::records::InodeRecord;
 use crate::state::text::quoted;
 use quarry_common::ids::InodeId;
@@ -70,7 +70,7 @@ impl Reader<'_> {
                     &format!("{} is not a directory", shown(&at.record)),
                 );
             }
-            self.check(at.inode, &at.record, Want::SEARCH)
+            self.check(at.inode, &at.record, AccessMask::SEARCH)
                 .map_err(|error| error.context(format!("'{}'", quoted(whole))))?;
             if let b"." | b".." = step.name {
                 if step.is_last && last == Last::Parent {
@@ -224,7 +224,7 @@ impl Reader<'_> {
             }
             way.push((at.inode, at.record.name));
             let record = self.found(parent)?;
-            self.check(parent, &record, Want::READ)?;
+            self.check(parent, &record, AccessMask::READ)?;
             at = Place {
                 inode: parent,
                 record,

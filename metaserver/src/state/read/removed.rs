@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};
-use crate::state::access::Want;
+use crate::state::access::AccessMask;
 use crate::state::keys;
 use crate::state::records::Record;
 use crate::state::undelete::{self, RemovedRecord};
@@ -22,7 +22,7 @@ impl Reader<'_> {
         after: Option<&(Vec<u8>, Version)>,
     ) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::READ)?;
+        self.check(dir, &record, AccessMask::READ)?;
         let from = match after {
             Some((name, at)) => [&keys::removed(dir, name, *at)[..], &[0]].concat(),
             None => keys::inode(dir),
@@ -60,7 +60,7 @@ impl Reader<'_> {
     /// What counts for a directory that the caller may look into.
     pub(super) fn policy(&self, dir: InodeId) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::SEARCH)?;
+        self.check(dir, &record, AccessMask::SEARCH)?;
         let (undelete, undelete_from) = undelete::period(self.state, dir)?;
         Ok(ReadReply::Policy(Policy {
             undelete,

@@ -2,7 +2,7 @@
 
 use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};
-use crate::state::access::Want;
+use crate::state::access::AccessMask;
 use crate::state::history::{self, AtSnapshot, CoverRecord, Table};
 use crate::state::keys::{self, CoverKey};
 use crate::state::records::{InodeRecord, NumberRecord, Record};
@@ -26,7 +26,7 @@ impl Reader<'_> {
     /// The snapshots of a directory in which the caller may look up names.
     pub(super) fn snapshots(&self, dir: InodeId, after: Version) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::SEARCH)?;
+        self.check(dir, &record, AccessMask::SEARCH)?;
         let found = history::list(self.state, dir, after, PAGE)?;
         let mut len = 0;
         let some = found.into_iter().take_while(|(_, record)| {
@@ -43,7 +43,7 @@ impl Reader<'_> {
         match dir {
             Some(dir) => {
                 let record = self.directory(dir)?;
-                self.check(dir, &record, Want::SEARCH)?;
+                self.check(dir, &record, AccessMask::SEARCH)?;
             }
             None if self.caller.superuser => {}
             None => {
@@ -64,7 +64,7 @@ impl Reader<'_> {
         after: Option<&[u8]>,
     ) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::READ)?;
+        self.check(dir, &record, AccessMask::READ)?;
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
         if let ReadReply::Touched { touched, .. } = &mut reply {
             self.leave_out_hidden(older, touched)?;
@@ -85,7 +85,7 @@ impl Reader<'_> {
                 && !may_list.contains_key(dir)
             {
                 let may = match then.found(*dir) {
-                    Ok(record) => then.permits(*dir, &record, Want::READ)?,
+                    Ok(record) => then.permits(*dir, &record, AccessMask::READ)?,
                     Err(error) if error.code == Code::Stale => false,
                     Err(error) => return Err(error),
                 };
@@ -102,7 +102,7 @@ impl Reader<'_> {
     /// Bytes that are kept for the snapshots of a directory, from counters: one a cover and snapshot.
     pub(super) fn snapshot_usage(&self, dir: InodeId) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::READ)?;
+        self.check(dir, &record, AccessMask::READ)?;
         let own = history::list(self.state, dir, Version(0), usize::MAX)?;
         let mut alone: BTreeMap<Version, u64> = own.iter().map(|(at, _)| (*at, 0)).collect();
         let all = Table::load(self.state, Version(0))?;
@@ -146,7 +146,7 @@ impl Reader<'_> {
     /// Directories of a tree that have settings of their own, and those that lead to them.
     pub(super) fn settled(&self, top: InodeId) -> Result<ReadReply> {
         let record = self.directory(top)?;
-        self.check(top, &record, Want::SEARCH)?;
+        self.check(top, &record, AccessMask::SEARCH)?;
         let table = Table::load(self.state, Version(0))?;
         let scheduled = schedules::schedules(self.state, None)?;
         let own = table

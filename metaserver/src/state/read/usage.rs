@@ -2,7 +2,7 @@
 
 use super::{Reader, Snapshot};
 use crate::kv::{Family, KvRead, read_all};
-use crate::state::access::Want;
+use crate::state::access::AccessMask;
 use crate::state::history;
 use crate::state::keys::{self, SystemKey};
 use crate::state::records::{NumberRecord, UsageRecord};
@@ -16,7 +16,7 @@ impl Reader<'_> {
     /// Sums below a directory that the caller may list.
     pub(super) fn usage(&self, dir: InodeId) -> Result<ReadReply> {
         let record = self.directory(dir)?;
-        self.check(dir, &record, Want::READ)?;
+        self.check(dir, &record, AccessMask::READ)?;
         if let Some(Snapshot {
             state,
             dir: top,

@@ -1,20 +1,21 @@
 //! Sessions: who may change what exactly once, and which chunks it may commit.
 
-mod once;
 mod ranges;
+mod reply_cache;
 #[cfg(test)]
 mod tests;
 
-pub use once::{Admission, Kept, admit, record, settle};
+pub use crate::deprecated::state_session::*;
 pub use ranges::{OpenRanges, RANGES_MAX, add_range, check_own, mark};
+pub use reply_cache::{Admission, ReplyCache, admit, record, settle};
 
 use super::data_records::{
     AnswersRecord, LostAnswersRecord, LostSessionRecord, Present, SessionRecord,
 };
 use super::keys::{self, SessionKey, SystemKey};
 use super::locks;
+use super::op_error::{OpError, OpResult};
 use super::records::Record;
-use super::stop::{OpResult, Stop};
 use super::txn::{Txn, load};
 use crate::kv::{Family, KvRead, after_prefix, read_all};
 use quarry_common::ids::{Epoch, InodeId, RequestNumber, SessionId};
@@ -107,7 +108,7 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
 /// Ends a session, if it is open: its unnamed inodes become orphans, its locks and ranges go. One that was `lost` is remembered with the
 /// answers that it had not taken up: whoever was cut off asks again, and what was done is not done twice.
 pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
-    let Some(record) = find(txn.state(), session).map_err(Stop::Broken)? else {
+    let Some(record) = find(txn.state(), session).map_err(OpError::Broken)? else {
         return Ok(());
     };
     let all = read_all(
@@ -116,7 +117,7 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
         &keys::session_prefix(session),
         |key, _| Ok(keys::parse_session(key)?.1),
     )
-    .map_err(Stop::Broken)?;
+    .map_err(OpError::Broken)?;
     let key = keys::session(session, SessionKey::Answers);
     let answers: Option<AnswersRecord> = txn.get(Family::Sessions, &key)?;
     for part in all {
@@ -153,7 +154,7 @@ fn remember_lost(
         &keys::lost_sessions(),
         |key, _| keys::parse_lost_session(key),
     )
-    .map_err(Stop::Broken)?;
+    .map_err(OpError::Broken)?;
     let too_many = (remembered.len() + 1).saturating_sub(LOST_MAX);
     for old in remembered.into_iter().take(too_many) {
         for part in [SystemKey::LostSession(old), SystemKey::LostAnswers(old)] {
@@ -220,10 +221,10 @@ pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> 
         let text = format!(
             "session {session} is not open: what it had not committed is to be written again in a new one"
         );
-        Stop::Refused(Error::new(Code::SessionLost, text))
+        OpError::Refused(Error::new(Code::SessionLost, text))
     };
     find(txn.state(), session)
-        .map_err(Stop::Broken)?
+        .map_err(OpError::Broken)?
         .ok_or_else(lost)
 }
 
@@ -234,7 +235,7 @@ pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> 
 pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<()> {
     let prefix = keys::session_part_prefix(session, SessionKey::Unnamed(inode));
     let held = read_all(txn.state(), Family::Sessions, &prefix, |_, _| Ok(()));
-    if held.map_err(Stop::Broken)?.len() >= UNNAMED_MAX {
+    if held.map_err(OpError::Broken)?.len() >= UNNAMED_MAX {
         let text = format!(
             "the session holds {UNNAMED_MAX} files without a name: publish some of them first"
         );

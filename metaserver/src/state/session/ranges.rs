@@ -4,8 +4,8 @@ use super::check_open;
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::data_records::{Present, RangeRecord};
 use crate::state::keys::{self, SessionKey};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
-use crate::state::stop::{OpResult, Stop};
 use crate::state::txn::Txn;
 use quarry_common::ids::{ChunkId, PoolId, SessionId};
 use quarry_common::limits::OPEN_CHUNKS_MAX;
@@ -28,7 +28,7 @@ pub fn add_range(
     first: ChunkId,
     count: u32,
 ) -> OpResult<()> {
-    if ranges(txn.state(), session).map_err(Stop::Broken)?.len() >= RANGES_MAX {
+    if ranges(txn.state(), session).map_err(OpError::Broken)?.len() >= RANGES_MAX {
         let text = format!(
             "the session has {RANGES_MAX} ranges of chunk ids: use them up, and renew the session with their marks"
         );
@@ -129,7 +129,7 @@ fn range_of(
     let Some((key, record)) = found else {
         return Ok(None);
     };
-    match keys::parse_session(&key).map_err(Stop::Broken)? {
+    match keys::parse_session(&key).map_err(OpError::Broken)? {
         (_, SessionKey::Range(_, first)) if chunk.0 - first.0 <= u64::from(record.count) => {
             Ok(Some((first, record)))
         }
@@ -172,7 +172,7 @@ pub fn check_own(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId
         let text = format!(
             "chunk {chunk} of pool {pool} {why}: write the bytes again to a chunk of its own"
         );
-        Stop::Refused(Error::new(Code::BadReceipt, text))
+        OpError::Refused(Error::new(Code::BadReceipt, text))
     })
 }
 
@@ -220,10 +220,10 @@ pub fn mark(
     let old = read_all(txn.state(), Family::Sessions, &prefix, |key, _| {
         Ok(key.to_vec())
     });
-    for key in old.map_err(Stop::Broken)? {
+    for key in old.map_err(OpError::Broken)? {
         txn.delete(Family::Sessions, key);
     }
-    for (pool, first, range) in ranges(txn.state(), session).map_err(Stop::Broken)? {
+    for (pool, first, range) in ranges(txn.state(), session).map_err(OpError::Broken)? {
         let ids = |count: u32| (pool, first)..(pool, ChunkId(first.0 + u64::from(count)));
         if range.marked == range.count && still_open.range(ids(range.count)).next().is_none() {
             txn.delete(

@@ -1,6 +1,6 @@
 //! What sessions promise.
 
-use super::once::KEPT_LEN_MAX;
+use super::reply_cache::KEPT_LEN_MAX;
 use super::{LOST_MAX, RANGES_MAX, lost_certificate};
 use crate::kv::Family;
 use crate::state::command::{Action, Answer, Reply};

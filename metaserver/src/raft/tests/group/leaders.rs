@@ -1,6 +1,6 @@
 //! Leaders die, are cut off or hear nobody: who succeeds them, how soon, and who would vote for whom.
 
-use super::forgers::Forger;
+use super::forged_requests::Forger;
 use super::*;
 use crate::raft::types::node_id;
 use crate::raft::wire::{RaftCall, RaftReply};
@@ -115,7 +115,7 @@ async fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() 
     assert_eq!(propose(&group.raft(leader), "x").await, 1);
     group.wait_for(asked, "x", 1).await;
     let forger = Forger::new(&group, &group.name(asks));
-    let end = group.raft(leader).succession.end.get();
+    let end = group.raft(leader).timer.end.get();
     let would_vote = async |to, end, gone| {
         let call = RaftCall::WouldVote { end, gone };
         match forger.call(&group, to, call).await {
@@ -129,7 +129,7 @@ async fn who_leads_hears_a_leader_or_has_the_longer_log_would_vote_for_nobody() 
     assert!(!would_vote(asked, end, Some(node_id(leader))).await);
     assert!(!would_vote(leader, end, None).await);
     for id in [asked, asks] {
-        group.raft(id).succession.allow(false);
+        group.raft(id).timer.allow(false);
     }
     group.wires.cut_off(leader);
     tokio::time::sleep(Duration::from_secs(1)).await;

@@ -280,7 +280,7 @@ async fn a_member_that_lost_its_directory_while_somebody_leads_catches_up() {
     group.settle().await;
     let next = group.leader().await;
     for id in group.followers(lost) {
-        group.raft(id).succession.allow(false);
+        group.raft(id).timer.allow(false);
     }
     group.wires.cut_off(next);
     assert_eq!(group.leader_of(&group.followers(next)).await, lost);

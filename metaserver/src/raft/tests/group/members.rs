@@ -238,7 +238,7 @@ async fn one_that_was_away_hears_a_leader_that_became_a_member_meanwhile() {
     }
     // One of the new ones leads.
     for id in &earlier {
-        group.raft(*id).succession.allow(false);
+        group.raft(*id).timer.allow(false);
     }
     let old = group.leader().await;
     group.wires.cut_off(old);

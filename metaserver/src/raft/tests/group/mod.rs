@@ -1,7 +1,7 @@
 //! Promises of a group of several: over real connections, in one process.
 
-mod forgers;
-mod founders;
+mod bootstrap;
+mod forged_requests;
 mod leaders;
 mod lost_logs;
 mod members;
@@ -193,7 +193,11 @@ impl Group {
     /// Waits until nobody's log is new any more: then all vote, and are heard to have forgotten what they forget.
     async fn settle(&self) {
         let begun = Instant::now();
-        while self.nodes.values().any(|node| node.raft.fitness.is_new()) {
+        while self
+            .nodes
+            .values()
+            .any(|node| node.raft.eligibility.is_new())
+        {
             assert!(begun.elapsed() < LONG, "{}", self.report());
             tokio::time::sleep(Duration::from_millis(5)).await;
         }

@@ -15,15 +15,15 @@ use std::time::{Duration, Instant};
 /// A client that was silent for so long may be dead.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
-/// What is heard of a client.
-pub trait Heard {
+/// The observable activity of a client's connection.
+pub trait ClientConnection {
     /// Datagrams that have come from it.
     fn datagrams(&self) -> u64;
     /// Where it is.
     fn address(&self) -> SocketAddr;
 }
 
-impl Heard for Connection {
+impl ClientConnection for Connection {
     fn datagrams(&self) -> u64 {
         self.stats().udp_rx.datagrams
     }
@@ -53,7 +53,7 @@ enum Answers {
     Wrong,
 }
 
-impl<C: Heard> Client<C> {
+impl<C: ClientConnection> Client<C> {
     /// Looks whether something has come from it.
     fn hear(&mut self, now: Instant) {
         let datagrams = self.connection.datagrams();
@@ -72,15 +72,15 @@ impl<C: Heard> Client<C> {
 
 /// The clients that have locks, each with the connection over which it spoke last.
 #[derive(Debug)]
-pub struct Presence<C>(HashMap<SessionId, Client<C>>);
+pub struct ClientLiveness<C>(HashMap<SessionId, Client<C>>);
 
-impl<C> Default for Presence<C> {
-    fn default() -> Presence<C> {
-        Presence(HashMap::new())
+impl<C> Default for ClientLiveness<C> {
+    fn default() -> ClientLiveness<C> {
+        ClientLiveness(HashMap::new())
     }
 }
 
-impl<C: Heard> Presence<C> {
+impl<C: ClientConnection> ClientLiveness<C> {
     /// A client that has locks has said something.
     pub fn handle_spoke(&mut self, session: SessionId, connection: C, now: Instant) {
         let mut client = Client {
@@ -157,7 +157,7 @@ mod tests {
     #[derive(Clone, Default)]
     struct Fake(Rc<Cell<u64>>, u8);
 
-    impl Heard for Fake {
+    impl ClientConnection for Fake {
         fn datagrams(&self) -> u64 {
             self.0.get()
         }
@@ -169,48 +169,48 @@ mod tests {
 
     #[test]
     fn who_is_silent_for_three_seconds_may_be_dead() {
-        let (start, mut presence) = (Instant::now(), Presence::default());
+        let (start, mut client_liveness) = (Instant::now(), ClientLiveness::default());
         let (idle, dead) = (Fake::default(), Fake::default());
-        presence.handle_spoke(SessionId(1), idle.clone(), start);
-        presence.handle_spoke(SessionId(2), dead.clone(), start);
+        client_liveness.handle_spoke(SessionId(1), idle.clone(), start);
+        client_liveness.handle_spoke(SessionId(2), dead.clone(), start);
         for second in 0..10 {
             if second % 2 == 0 {
                 idle.0.set(second);
             }
-            let silent = presence.silent(start + Duration::from_secs(second));
+            let silent = client_liveness.silent(start + Duration::from_secs(second));
             let expected = match second {
                 0..3 => vec![],
                 _ => vec![(SessionId(2), dead.address())],
             };
             assert_eq!(silent, expected, "after {second} s");
         }
-        presence.handle_left(SessionId(2));
-        assert_eq!(presence.silent(start + Duration::from_secs(10)), []);
+        client_liveness.handle_left(SessionId(2));
+        assert_eq!(client_liveness.silent(start + Duration::from_secs(10)), []);
     }
 
     #[test]
     fn a_machine_that_denied_a_client_that_lived_is_not_believed_again() {
-        let (start, mut presence) = (Instant::now(), Presence::default());
+        let (start, mut client_liveness) = (Instant::now(), ClientLiveness::default());
         let [hidden, dead] = [1, 2].map(|machine| Fake(Rc::default(), machine));
         for (session, client) in [(1, &hidden), (2, &dead)] {
-            presence.handle_spoke(SessionId(session), client.clone(), start);
+            client_liveness.handle_spoke(SessionId(session), client.clone(), start);
         }
-        assert_eq!(presence.unknown().len(), 2);
-        assert_eq!(presence.unknown(), [], "once each");
+        assert_eq!(client_liveness.unknown().len(), 2);
+        assert_eq!(client_liveness.unknown(), [], "once each");
         for session in [1, 2] {
             // What had come before is no sign of life.
             let client = [&hidden, &dead][session - 1];
             client.0.set(1);
-            presence.handle_refused(SessionId(session as u64), client.address(), start);
+            client_liveness.handle_refused(SessionId(session as u64), client.address(), start);
         }
         hidden.0.set(2);
-        assert_eq!(presence.silent(start + Duration::from_secs(2)), []);
-        let silent = presence.silent(start + Duration::from_secs(9));
+        assert_eq!(client_liveness.silent(start + Duration::from_secs(2)), []);
+        let silent = client_liveness.silent(start + Duration::from_secs(9));
         assert_eq!(silent, [(SessionId(2), dead.address())]);
         // It stays so for as long as it is there.
-        presence.handle_spoke(SessionId(1), hidden.clone(), start);
-        assert_eq!(presence.unknown(), []);
-        let silent = presence.silent(start + Duration::from_secs(20));
+        client_liveness.handle_spoke(SessionId(1), hidden.clone(), start);
+        assert_eq!(client_liveness.unknown(), []);
+        let silent = client_liveness.silent(start + Duration::from_secs(20));
         assert_eq!(silent, [(SessionId(2), dead.address())]);
     }
 }

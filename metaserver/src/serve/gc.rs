@@ -3,10 +3,10 @@
 //! There is no soft state to lose: what is doomed, and which disks have deleted it, stands in the state.
 
 use super::caller::Peer;
-use super::{Serving, lookup};
+use super::{Service, lookup};
 use crate::raft::blocking;
-use crate::state::collect::{self, ChunkPage, Standing};
 use crate::state::command::{Action, Reply};
+use crate::state::gc::{self, ChunkPage, ChunkStatus};
 use crate::state::keys::SystemKey;
 use crate::state::session::OpenRanges;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
@@ -20,26 +20,26 @@ use std::time::Duration;
 /// How often the leader looks for what lost its references: removed data is not waited for.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// Dooms what is to be doomed, for ever. An error ends a pass, and the next one begins anew.
-pub async fn collect(serving: Arc<Serving>) {
+/// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
+pub async fn collect_garbage(service: Arc<Service>) {
     let mut swept_at = Epoch::ZERO;
     loop {
         tokio::time::sleep(EVERY).await;
-        if !serving.consensus.is_leader() {
+        if !service.consensus.is_leader() {
             swept_at = Epoch::ZERO;
             continue;
         }
-        if let Err(error) = pass(&serving, &mut swept_at).await {
+        if let Err(error) = pass(&service, &mut swept_at).await {
             tracing::warn!(%error, "a pass of collection was given up");
         }
     }
 }
 
-async fn pass(serving: &Serving, swept_at: &mut Epoch) -> Result<()> {
+async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
     let mut from = None;
     loop {
-        let page = blocking(|| candidates(serving, from))?;
-        serving.doom(page.chunks).await?;
+        let page = blocking(|| candidates(service, from))?;
+        service.doom(page.chunks).await?;
         from = page.next;
         if from.is_none() {
             break;
@@ -47,10 +47,10 @@ async fn pass(serving: &Serving, swept_at: &mut Epoch) -> Result<()> {
     }
     // A member's word forgets what it was the last to say. Only without any word, when a member that was waited
     // for has left, is there something to look for.
-    let epoch = serving.map().epoch;
+    let epoch = service.map().epoch;
     while epoch > *swept_at {
-        let page = blocking(|| collect::forgettable(&*serving.kv.view(), &serving.map(), from))?;
-        serving.gone(None, page.chunks).await?;
+        let page = blocking(|| gc::forgettable(&*service.kv.view(), &service.map(), from))?;
+        service.gone(None, page.chunks).await?;
         from = page.next;
         if from.is_none() {
             *swept_at = epoch;
@@ -61,13 +61,13 @@ async fn pass(serving: &Serving, swept_at: &mut Epoch) -> Result<()> {
 
 /// A page of what lost its references and nobody may commit any more, as far as can be seen from here: both are looked
 /// at again when the command is applied.
-fn candidates(serving: &Serving, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
-    let view = serving.kv.view();
-    let mut page = collect::unreferenced(&*view, from)?;
-    let (map, open) = (serving.map(), OpenRanges::of(&*view));
+fn candidates(service: &Service, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
+    let view = service.kv.view();
+    let mut page = gc::unreferenced(&*view, from)?;
+    let (map, open) = (service.map(), OpenRanges::of(&*view));
     let mut kept = Vec::new();
     for (pool, chunk) in page.chunks {
-        if collect::standing(&map.topology, &open, pool, chunk)? == Standing::Nobodys {
+        if gc::chunk_status(&map.topology, &open, pool, chunk)? == ChunkStatus::Nobodys {
             kept.push((pool, chunk));
         }
     }
@@ -75,7 +75,7 @@ fn candidates(serving: &Serving, from: Option<(PoolId, ChunkId)>) -> Result<Chun
     Ok(page)
 }
 
-impl Serving {
+impl Service {
     async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
         if chunks.is_empty() {
             return Ok(());
@@ -128,7 +128,7 @@ impl Serving {
         self.consensus.read_barrier().await?;
         let grace = u64::try_from(self.settings.doom_grace.as_micros()).unwrap_or(u64::MAX);
         let until = Version(Nanos::now().micros().saturating_sub(grace));
-        let page = collect::due(&*self.kv.view(), &self.map(), disk, until, from)?;
+        let page = gc::due(&*self.kv.view(), &self.map(), disk, until, from)?;
         Ok(reply(page))
     }
 
@@ -154,13 +154,13 @@ impl Serving {
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, chunks.len())?;
         self.consensus.read_barrier().await?;
-        let nobodys = blocking(|| self.standing_of(&chunks, Standing::Nobodys))?;
+        let nobodys = blocking(|| self.with_status(&chunks, ChunkStatus::Nobodys))?;
         self.doom(nobodys).await?;
         let map = self.map();
-        let mut doomed = blocking(|| self.standing_of(&chunks, Standing::Doomed))?;
+        let mut doomed = blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))?;
         doomed.retain(|(pool, chunk)| {
             map.locate(*pool, *chunk)
-                .is_ok_and(|(_, row)| !collect::has_part(row, disk))
+                .is_ok_and(|(_, row)| !gc::has_part(row, disk))
         });
         Ok(reply(ChunkPage {
             chunks: doomed,
@@ -169,16 +169,16 @@ impl Serving {
     }
 
     /// Those of `chunks` that stand so.
-    fn standing_of(
+    fn with_status(
         &self,
         chunks: &[(PoolId, ChunkId)],
-        wanted: Standing,
+        wanted: ChunkStatus,
     ) -> Result<Vec<(PoolId, ChunkId)>> {
         let view = self.kv.view();
         let (map, open) = (self.map(), OpenRanges::of(&*view));
         let mut found = Vec::new();
         for (pool, chunk) in chunks {
-            if collect::standing(&map.topology, &open, *pool, *chunk)? == wanted {
+            if gc::chunk_status(&map.topology, &open, *pool, *chunk)? == wanted {
                 found.push((*pool, *chunk));
             }
         }

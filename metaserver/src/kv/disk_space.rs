@@ -11,41 +11,41 @@ const LITTLE: u64 = 1 << 30;
 /// More than this is never little: the metadata of ten million files.
 const ENOUGH: u64 = 10 << 30;
 
-/// The room of a file system in bytes.
+/// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Room {
+pub(crate) struct DiskSpace {
     total: u64,
     pub free: u64,
 }
 
-impl Room {
+impl DiskSpace {
     /// That of the file system of `path`.
-    pub fn of(path: &Path) -> io::Result<Room> {
+    pub fn of(path: &Path) -> io::Result<DiskSpace> {
         let found = rustix::fs::statvfs(path)?;
-        Ok(Room {
+        Ok(DiskSpace {
             total: found.f_blocks.saturating_mul(found.f_frsize),
             free: found.f_bavail.saturating_mul(found.f_frsize),
         })
     }
 
-    /// Whether people must be told: less than a twentieth is free.
+    /// Whether to warn: less than a twentieth is free.
     fn is_little(&self) -> bool {
         self.free < (self.total / 20).clamp(LITTLE, ENOUGH)
     }
 }
 
-impl fmt::Display for Room {
+impl fmt::Display for DiskSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [free, total] = [self.free, self.total].map(|len| len >> 20);
         write!(f, "{free} of {total} MiB are free")
     }
 }
 
-/// What to say of a directory whose disk is nearly full. One that can not be asked says so elsewhere.
+/// The warning for a directory whose disk is nearly full. A failure to query the disk is reported elsewhere.
 pub(crate) fn warning(dir: &Path) -> Option<String> {
-    let room = Room::of(dir).ok().filter(Room::is_little)?;
+    let space = DiskSpace::of(dir).ok().filter(DiskSpace::is_little)?;
     Some(format!(
-        "the disk of the metaserver's directory '{}' is nearly full, {room}: make room on it; without any this metaserver ends",
+        "the disk of the metaserver's directory '{}' is nearly full, {space}: make room on it; without any this metaserver ends",
         dir.display()
     ))
 }
@@ -109,7 +109,7 @@ mod tests {
     fn little_is_a_twentieth_and_at_least_a_gibibyte() {
         let is_little = |total: u64, free: u64| {
             let [total, free] = [total, free].map(|len| len << 30);
-            Room { total, free }.is_little()
+            DiskSpace { total, free }.is_little()
         };
         assert!(is_little(4, 0) && !is_little(4, 1));
         assert!(is_little(100, 4) && !is_little(100, 5));

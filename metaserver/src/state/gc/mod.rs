@@ -18,9 +18,9 @@ use super::command::Reply;
 use super::data_records::DoomedRecord;
 use super::keys::{self, SystemKey};
 use super::map_state;
+use super::op_error::{OpError, OpResult};
 use super::records::{ChunkRecord, NumberRecord};
 use super::session::OpenRanges;
-use super::stop::{OpResult, Stop};
 use super::txn::{Txn, load};
 use crate::kv::Family;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
@@ -29,9 +29,9 @@ use quarry_common::map::{Row, Topology, pg_of};
 use quarry_common::{Error, Result};
 use std::collections::BTreeSet;
 
-/// How a chunk stands in the state.
+/// The status of a chunk for garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Standing {
+pub enum ChunkStatus {
     /// Something refers to it.
     Referenced,
     /// A live session may still commit it.
@@ -41,48 +41,48 @@ pub enum Standing {
     /// This state never gave its id out, so it can say nothing of it: it belongs to a newer state, of which this
     /// is an older copy.
     NotGivenOut,
-    /// None of these: it may be doomed.
+    /// None of the above: it may be marked for deletion.
     Nobodys,
 }
 
-/// How a chunk stands in the state of `open`.
-pub fn standing(
+/// The status of a chunk in the state that `open` was read from.
+pub fn chunk_status(
     topology: &Topology,
     open: &OpenRanges<'_>,
     pool: PoolId,
     chunk: ChunkId,
-) -> Result<Standing> {
+) -> Result<ChunkStatus> {
     let state = open.state();
     let next = keys::system(SystemKey::NextChunk(chunk.slot()));
     let next: Option<NumberRecord> = load(state, Family::System, &next)?;
     if chunk.sequence() >= next.unwrap_or_default().0 || !topology.pools.contains_key(&pool) {
-        return Ok(Standing::NotGivenOut);
+        return Ok(ChunkStatus::NotGivenOut);
     }
     if state
         .get(Family::Doomed, &keys::doomed(pool, chunk))?
         .is_some()
     {
-        return Ok(Standing::Doomed);
+        return Ok(ChunkStatus::Doomed);
     }
     let record: Option<ChunkRecord> = load(state, Family::Chunks, &keys::chunk(pool, chunk))?;
     if record.is_some_and(|record| record.references > 0) {
-        return Ok(Standing::Referenced);
+        return Ok(ChunkStatus::Referenced);
     }
     Ok(match open.may_commit(pool, chunk)? {
-        true => Standing::Open,
-        false => Standing::Nobodys,
+        true => ChunkStatus::Open,
+        false => ChunkStatus::Nobodys,
     })
 }
 
 /// `Doom`: those of `chunks` that nothing refers to and nobody may commit. The others were candidates when somebody
 /// looked, and are not any more.
-pub fn doom(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpResult<Reply> {
+pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpResult<Reply> {
     let topology = map_state::topology(txn)?;
     let open = OpenRanges::of(txn.state());
     let mut nobodys = BTreeSet::new();
     for (pool, chunk) in chunks.iter().take(COLLECT_CHUNKS_MAX) {
-        let standing = standing(&topology, &open, *pool, *chunk);
-        if standing.map_err(Stop::Broken)? == Standing::Nobodys {
+        let chunk_status = chunk_status(&topology, &open, *pool, *chunk);
+        if chunk_status.map_err(OpError::Broken)? == ChunkStatus::Nobodys {
             nobodys.insert((*pool, *chunk));
         }
     }
@@ -142,7 +142,7 @@ fn count_doomed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
         return Ok(());
     }
     let count = txn.number(SystemKey::DoomedChunks)?;
-    let wrong = || Stop::Broken(Error::bug("there are fewer doomed chunks than none"));
+    let wrong = || OpError::Broken(Error::bug("there are fewer doomed chunks than none"));
     let count = count.checked_add_signed(change).ok_or_else(wrong)?;
     txn.set_number(SystemKey::DoomedChunks, count);
     Ok(())

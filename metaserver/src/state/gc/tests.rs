@@ -26,9 +26,9 @@ impl World {
         }
     }
 
-    pub fn standing(&self, chunk: ChunkId) -> Standing {
+    pub fn chunk_status(&self, chunk: ChunkId) -> ChunkStatus {
         let open = OpenRanges::of(&*self.kv);
-        standing(&self.map().topology, &open, POOL, chunk).unwrap()
+        chunk_status(&self.map().topology, &open, POOL, chunk).unwrap()
     }
 
     pub fn members_of(&self, chunk: ChunkId) -> Vec<DiskId> {
@@ -157,7 +157,7 @@ fn trace_r_doomread_reasons_count_when_the_command_is_applied() {
         // It is the session's still, which commits it again before the command comes.
         let inode = world.file_of("g", world.receipt(chunks[0], 5)).unwrap();
         assert_eq!(world.doom(&[chunks[0]]), 0);
-        assert_eq!(world.standing(chunks[0]), Standing::Referenced);
+        assert_eq!(world.chunk_status(chunks[0]), ChunkStatus::Referenced);
         let session = world.session;
         world.end_session(session);
         assert_eq!(world.doom(&[chunks[0]]), 0, "referred to, whoever lives");
@@ -175,13 +175,16 @@ fn trace_r_longsess_chunks_below_the_mark_of_a_live_session_are_doomed() {
         let chunks = begun(world);
         assert_eq!(world.doom(&chunks), 0, "all may still be committed");
         world.mark(ChunkId(chunks[2].0), &[chunks[1]]);
-        let standings: Vec<Standing> = chunks.iter().map(|chunk| world.standing(*chunk)).collect();
+        let standings: Vec<ChunkStatus> = chunks
+            .iter()
+            .map(|chunk| world.chunk_status(*chunk))
+            .collect();
         assert_eq!(
             standings,
-            [Standing::Nobodys, Standing::Open, Standing::Open]
+            [ChunkStatus::Nobodys, ChunkStatus::Open, ChunkStatus::Open]
         );
         assert_eq!(world.doom(&chunks), 1);
-        assert_eq!(world.standing(chunks[0]), Standing::Doomed);
+        assert_eq!(world.chunk_status(chunks[0]), ChunkStatus::Doomed);
         // Named open no more: it can not be named again.
         world.mark(ChunkId(chunks[2].0), &[]);
         world.mark(ChunkId(chunks[2].0), &[chunks[1]]);
@@ -204,7 +207,7 @@ fn a_disk_that_comes_back_with_a_forgotten_chunk_has_it_doomed_again() {
         let session = world.session;
         world.end_session(session);
         for _ in 0..2 {
-            assert_eq!(world.standing(chunk), Standing::Nobodys);
+            assert_eq!(world.chunk_status(chunk), ChunkStatus::Nobodys);
             assert_eq!(world.doom(&[chunk, chunk]), 1);
             for disk in world.members_of(chunk) {
                 assert_eq!(world.due(disk), [chunk]);
@@ -273,7 +276,7 @@ fn an_id_that_was_never_given_out_is_not_doomed() {
         world.end_session(session);
         // The state gives one id more than it says, and none beyond.
         let beyond = ChunkId(first.0 + 11);
-        assert_eq!(world.standing(beyond), Standing::NotGivenOut);
+        assert_eq!(world.chunk_status(beyond), ChunkStatus::NotGivenOut);
         assert_eq!(world.doom(&[beyond, ChunkId(u64::MAX)]), 0);
         assert_eq!(world.doom(&[ChunkId(first.0 + 9)]), 1);
         let unknown = Action::Doom(vec![(PoolId(9), first)]);

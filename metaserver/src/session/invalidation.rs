@@ -4,7 +4,7 @@
 //! the client has nothing more of it, and asks again if it wants to know. A change is answered to who made it when all have said
 //! that they were told, or their watches have ended; so is one that comes while another's of the same thing is being told.
 
-use crate::state::apply::Ran;
+use crate::state::apply::AppliedCommand;
 use crate::state::keys;
 use crate::state::txn::Touched;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
@@ -21,9 +21,9 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Changes that are remembered for reads that are under way: of a tenth of a second with as many as there can be.
 const RECENT_MAX: usize = 1 << 14;
 
-/// A watch; its number is never used again.
+/// Identifies an invalidation stream. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct WatchId(pub u64);
+pub struct InvalidationStreamId(pub u64);
 
 /// A request that changes something: whose, and its number.
 type Request = (SessionId, RequestNumber);
@@ -31,11 +31,11 @@ type Request = (SessionId, RequestNumber);
 /// An inode or a name, as a number. That two share one is rare, and costs a message.
 type Key = u64;
 
-/// Held while somebody is to be told; its receivers end when nobody is any more.
-type Telling = watch::Sender<()>;
+/// Held until a client acknowledges an invalidation. The receivers complete when the last guard is dropped.
+type AckGuard = watch::Sender<()>;
 
-/// Ends when all were told.
-pub type Told = watch::Receiver<()>;
+/// Completes when all clients have acknowledged the invalidations of a mutation.
+pub type InvalidationsAcked = watch::Receiver<()>;
 
 fn key_of_inode(inode: InodeId) -> Key {
     inode.0
@@ -45,28 +45,28 @@ fn key_of_name(dentry: &[u8]) -> Key {
     xxh3_64(dentry)
 }
 
-/// All watches and what is of interest to them.
+/// All invalidation streams, and the inodes and names that each client may have cached.
 #[derive(Debug, Default)]
-pub struct Watches {
-    watches: HashMap<WatchId, Watch>,
+pub struct InvalidationTable {
+    watches: HashMap<InvalidationStreamId, InvalidationStream>,
     last: u64,
     /// What is to be told to whom. Those that have ended are still in it for a while.
-    interests: BTreeSet<(Key, WatchId)>,
+    interests: BTreeSet<(Key, InvalidationStreamId)>,
     /// What somebody is being told of and has not said that it heard, and in how many messages.
-    untold: BTreeMap<(Key, WatchId), u32>,
+    unacked_keys: BTreeMap<(Key, InvalidationStreamId), u32>,
     /// Interests of watches that live.
     live: usize,
     /// Changes so far, and the last of them.
     changed: u64,
     recent: VecDeque<Key>,
     /// Requests that change something and are under way.
-    under_way: HashMap<Request, UnderWay>,
+    in_flight: HashMap<Request, InFlight>,
     /// Who waits for the clients of the last leader, as long as they may believe that it leads: anything may be cached there.
-    of_last_leader: Option<Vec<Telling>>,
+    of_last_leader: Option<Vec<AckGuard>>,
 }
 
 #[derive(Debug)]
-struct Watch {
+struct InvalidationStream {
     /// Wakes who sends.
     wake: Arc<Notify>,
     interests: usize,
@@ -74,40 +74,40 @@ struct Watch {
     /// What is to be sent, since when, and who waits for it.
     out: Changes,
     out_since: Option<Instant>,
-    waiting: Vec<Telling>,
+    waiting: Vec<AckGuard>,
     /// The number of the last message.
     sent: u64,
     /// Messages of which it was not said that they were heard.
-    unheard: VecDeque<Unheard>,
+    unacked: VecDeque<UnackedMessage>,
 }
 
 #[derive(Debug)]
-struct Unheard {
+struct UnackedMessage {
     number: u64,
     sent_at: Instant,
     /// What it tells of.
     keys: Vec<Key>,
     /// Until this is dropped.
-    _waiting: Vec<Telling>,
+    _waiting: Vec<AckGuard>,
 }
 
 /// A request that changes something, which may be asked again while it is under way.
 #[derive(Debug, Default)]
-struct UnderWay {
+struct InFlight {
     askers: u32,
-    watch: Option<WatchId>,
+    watch: Option<InvalidationStreamId>,
     /// The number of the last change when it had run; `None` if it did not run here.
     ran_at: Option<u64>,
     /// What it changed of what its own client was shown.
     here: Changes,
     /// The same, until the first answer: what that does not show is of no interest any more.
     left: Vec<Key>,
-    told: Option<Told>,
+    told: Option<InvalidationsAcked>,
 }
 
-impl Watch {
+impl InvalidationStream {
     fn is_overdue(&self, now: Instant) -> bool {
-        let sent = self.unheard.front().map(|unheard| unheard.sent_at);
+        let sent = self.unacked.front().map(|unacked| unacked.sent_at);
         let oldest = sent.or(self.out_since);
         oldest.is_some_and(|since| now.saturating_duration_since(since) > WATCH_PATIENCE)
     }
@@ -126,11 +126,11 @@ fn note(changes: &mut Changes, touched: &Touched) {
     }
 }
 
-impl Watches {
+impl InvalidationTable {
     /// A client watches. `wake` is notified when there is something to be sent.
-    pub fn open(&mut self, wake: Arc<Notify>) -> WatchId {
+    pub fn open(&mut self, wake: Arc<Notify>) -> InvalidationStreamId {
         self.last += 1;
-        let watch = Watch {
+        let watch = InvalidationStream {
             wake,
             interests: 0,
             pong: None,
@@ -138,17 +138,17 @@ impl Watches {
             out_since: None,
             waiting: Vec::new(),
             sent: 0,
-            unheard: VecDeque::new(),
+            unacked: VecDeque::new(),
         };
-        self.watches.insert(WatchId(self.last), watch);
-        WatchId(self.last)
+        self.watches.insert(InvalidationStreamId(self.last), watch);
+        InvalidationStreamId(self.last)
     }
 
     /// A watch has ended: nobody waits for it any more.
-    pub fn end(&mut self, watch: WatchId) {
+    pub fn end(&mut self, watch: InvalidationStreamId) {
         if let Some(ended) = self.watches.remove(&watch) {
             self.live -= ended.interests;
-            self.untold.retain(|(_, of), _| *of != watch);
+            self.unacked_keys.retain(|(_, of), _| *of != watch);
             ended.wake.notify_one();
         }
         // Not each time: it takes as long as there are many.
@@ -165,10 +165,10 @@ impl Watches {
             watch.wake.notify_one();
         }
         let (last, changed) = (self.last, self.changed);
-        *self = Watches {
+        *self = InvalidationTable {
             last,
             changed,
-            ..Watches::default()
+            ..InvalidationTable::default()
         };
     }
 
@@ -182,7 +182,7 @@ impl Watches {
         self.of_last_leader = None;
     }
 
-    /// To be asked before a state is read: for [`Watches::handle_shown`].
+    /// To be asked before a state is read: for [`InvalidationTable::handle_shown`].
     pub fn point(&self) -> u64 {
         self.changed
     }
@@ -191,7 +191,7 @@ impl Watches {
     /// since, or are not to be kept; `None` if the watch has ended.
     pub fn handle_shown(
         &mut self,
-        watch: WatchId,
+        watch: InvalidationStreamId,
         point: u64,
         shown: &[Shown<'_>],
     ) -> Option<Changes> {
@@ -201,7 +201,7 @@ impl Watches {
         let fresh: HashSet<Key> = self.recent.range(first..).copied().collect();
         let known = self.watches.get_mut(&watch)?;
         // A client takes a directory for whole whose attributes count as many names as it knows: they must not be newer than these.
-        let is_behind = !(known.out.is_empty() && known.unheard.is_empty());
+        let is_behind = !(known.out.is_empty() && known.unacked.is_empty());
         let mut changes = Changes::default();
         for thing in shown {
             let is_ahead = match thing {
@@ -237,22 +237,22 @@ impl Watches {
 
     /// Whether a request was asked several times and more than one of them is under way.
     pub fn is_asked_again(&self, request: Request) -> bool {
-        let under_way = self.under_way.get(&request);
-        under_way.is_some_and(|under_way| under_way.askers > 1)
+        let in_flight = self.in_flight.get(&request);
+        in_flight.is_some_and(|in_flight| in_flight.askers > 1)
     }
 
-    /// A request that changes something is to be proposed; [`Watches::finish`] follows.
-    pub fn begin(&mut self, watch: Option<WatchId>, request: Request) {
-        let under_way = self.under_way.entry(request).or_default();
-        under_way.askers += 1;
-        under_way.watch = watch.or(under_way.watch);
+    /// A request that changes something is to be proposed; [`InvalidationTable::finish`] follows.
+    pub fn begin(&mut self, watch: Option<InvalidationStreamId>, request: Request) {
+        let in_flight = self.in_flight.entry(request).or_default();
+        in_flight.askers += 1;
+        in_flight.watch = watch.or(in_flight.watch);
     }
 
     /// Commands have run. Those who have cached what they changed are to be told, but not who asked for it: that is told
     /// with the answer.
-    pub fn handle_ran(&mut self, ran: Vec<Ran>, now: Instant) {
-        for Ran { request, touched } in ran {
-            let mut asked = request.and_then(|request| self.under_way.get_mut(&request));
+    pub fn handle_ran(&mut self, ran: Vec<AppliedCommand>, now: Instant) {
+        for AppliedCommand { request, touched } in ran {
+            let mut asked = request.and_then(|request| self.in_flight.get_mut(&request));
             let own = asked.as_ref().and_then(|asked| asked.watch);
             let mut telling = None;
             if let Some(waiting) = self.of_last_leader.as_mut().filter(|_| !touched.is_empty()) {
@@ -265,7 +265,7 @@ impl Watches {
                     let interested = remember(
                         &mut self.changed,
                         &mut self.recent,
-                        (&self.interests, &self.untold),
+                        (&self.interests, &self.unacked_keys),
                         key,
                     );
                     for of in interested {
@@ -287,7 +287,7 @@ impl Watches {
                                     known.interests -= 1;
                                     self.live -= 1;
                                 }
-                                *self.untold.entry(of).or_default() += 1;
+                                *self.unacked_keys.entry(of).or_default() += 1;
                                 note(&mut known.out, touched);
                                 known.out_since.get_or_insert(now);
                                 let (telling, _) =
@@ -307,7 +307,12 @@ impl Watches {
     }
 
     /// Access times have changed. Others are told, and nobody waits for that; who has read it knows.
-    pub fn handle_read(&mut self, by: Option<WatchId>, inodes: &[InodeId], now: Instant) {
+    pub fn handle_read(
+        &mut self,
+        by: Option<InvalidationStreamId>,
+        inodes: &[InodeId],
+        now: Instant,
+    ) {
         if self.watches.is_empty() {
             return;
         }
@@ -316,13 +321,13 @@ impl Watches {
             let interested = remember(
                 &mut self.changed,
                 &mut self.recent,
-                (&self.interests, &self.untold),
+                (&self.interests, &self.unacked_keys),
                 key,
             );
             for of in interested.into_iter().filter(|of| by != Some(of.1)) {
                 self.end_interest(of);
                 if let Some(known) = self.watches.get_mut(&of.1) {
-                    *self.untold.entry(of).or_default() += 1;
+                    *self.unacked_keys.entry(of).or_default() += 1;
                     known.out.inodes.push(*inode);
                     known.out_since.get_or_insert(now);
                     known.wake.notify_one();
@@ -332,34 +337,34 @@ impl Watches {
     }
 
     /// Ends when all were told of what a request changed; `None` if there is nobody to tell.
-    pub fn told(&mut self, request: Request) -> Option<Told> {
-        let under_way = self.under_way.get(&request)?;
+    pub fn told(&mut self, request: Request) -> Option<InvalidationsAcked> {
+        let in_flight = self.in_flight.get(&request)?;
         match &mut self.of_last_leader {
             // The last leader had it run, and died before it could answer.
-            Some(waiting) if under_way.ran_at.is_none() => {
+            Some(waiting) if in_flight.ran_at.is_none() => {
                 let (telling, told) = watch::channel(());
                 waiting.push(telling);
                 Some(told)
             }
-            _ => under_way.told.clone(),
+            _ => in_flight.told.clone(),
         }
     }
 
     /// The inodes that a request has changed, of those that its client was shown before.
     pub fn changed_here(&self, request: Request) -> Vec<InodeId> {
-        let under_way = self.under_way.get(&request);
-        under_way.map_or_else(Vec::new, |under_way| under_way.here.inodes.clone())
+        let in_flight = self.in_flight.get(&request);
+        in_flight.map_or_else(Vec::new, |in_flight| in_flight.here.inodes.clone())
     }
 
     /// A request is answered with what is shown. What its client is to be told with it: `None` if it has no watch, or it is
     /// not known what the request changed.
     pub fn finish(&mut self, request: Request, shown: &[Shown<'_>]) -> Option<Watched> {
-        let under_way = self.under_way.get_mut(&request)?;
-        under_way.askers -= 1;
-        let (watch, ran_at, here) = (under_way.watch, under_way.ran_at, under_way.here.clone());
-        let left = take(&mut under_way.left);
-        if under_way.askers == 0 {
-            self.under_way.remove(&request);
+        let in_flight = self.in_flight.get_mut(&request)?;
+        in_flight.askers -= 1;
+        let (watch, ran_at, here) = (in_flight.watch, in_flight.ran_at, in_flight.here.clone());
+        let left = take(&mut in_flight.left);
+        if in_flight.askers == 0 {
+            self.in_flight.remove(&request);
         }
         let watch = watch?;
         for key in left {
@@ -373,7 +378,7 @@ impl Watches {
         })
     }
 
-    fn end_interest(&mut self, of: (Key, WatchId)) {
+    fn end_interest(&mut self, of: (Key, InvalidationStreamId)) {
         if self.interests.remove(&of)
             && let Some(watch) = self.watches.get_mut(&of.1)
         {
@@ -383,7 +388,7 @@ impl Watches {
     }
 
     /// What is to be sent to a watch next; `None` when it has ended.
-    pub fn next(&mut self, watch: WatchId, now: Instant) -> Option<Option<Push>> {
+    pub fn next(&mut self, watch: InvalidationStreamId, now: Instant) -> Option<Option<Push>> {
         let watch = self.watches.get_mut(&watch)?;
         if let Some(number) = watch.pong.take() {
             return Some(Some(Push::Pong(number)));
@@ -400,7 +405,7 @@ impl Watches {
         let inodes = changes.inodes.iter().map(|inode| key_of_inode(*inode));
         let names = changes.names.iter();
         let names = names.map(|(parent, name)| key_of_name(&keys::dentry(*parent, name)));
-        watch.unheard.push_back(Unheard {
+        watch.unacked.push_back(UnackedMessage {
             number: watch.sent,
             sent_at: sent_at.unwrap_or(now),
             keys: inodes.chain(names).collect(),
@@ -413,7 +418,7 @@ impl Watches {
     }
 
     /// The metaserver has shown that it leads, after a watch had asked with this number.
-    pub fn handle_alive(&mut self, watch: WatchId, number: u64) {
+    pub fn handle_alive(&mut self, watch: InvalidationStreamId, number: u64) {
         if let Some(watch) = self.watches.get_mut(&watch) {
             watch.pong = Some(number);
             watch.wake.notify_one();
@@ -421,18 +426,23 @@ impl Watches {
     }
 
     /// A client has said something. False if its watch is to end, since it does not say that it was told.
-    pub fn handle_reply(&mut self, id: WatchId, reply: PushReply, now: Instant) -> bool {
+    pub fn handle_reply(
+        &mut self,
+        id: InvalidationStreamId,
+        reply: PushReply,
+        now: Instant,
+    ) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else {
             return false;
         };
         if let PushReply::Told(number) = reply {
-            let heard = watch.unheard.partition_point(|sent| sent.number <= number);
-            for heard in watch.unheard.drain(..heard) {
+            let heard = watch.unacked.partition_point(|sent| sent.number <= number);
+            for heard in watch.unacked.drain(..heard) {
                 for key in heard.keys {
-                    if let Entry::Occupied(mut untold) = self.untold.entry((key, id)) {
-                        *untold.get_mut() -= 1;
-                        if *untold.get() == 0 {
-                            untold.remove();
+                    if let Entry::Occupied(mut unacked_keys) = self.unacked_keys.entry((key, id)) {
+                        *unacked_keys.get_mut() -= 1;
+                        if *unacked_keys.get() == 0 {
+                            unacked_keys.remove();
                         }
                     }
                 }
@@ -443,13 +453,13 @@ impl Watches {
 }
 
 /// Something that somebody has cached.
-type Interest = (Key, WatchId);
+type Interest = (Key, InvalidationStreamId);
 
 /// Notes a change for reads that are under way. Returns whose interest it is, or who has not heard of the last change yet.
 fn remember(
     changed: &mut u64,
     recent: &mut VecDeque<Key>,
-    (interests, untold): (&BTreeSet<Interest>, &BTreeMap<Interest, u32>),
+    (interests, unacked_keys): (&BTreeSet<Interest>, &BTreeMap<Interest, u32>),
     key: Key,
 ) -> BTreeSet<Interest> {
     *changed += 1;
@@ -457,10 +467,10 @@ fn remember(
     if recent.len() > RECENT_MAX {
         recent.pop_front();
     }
-    let all = (key, WatchId(0))..=(key, WatchId(u64::MAX));
+    let all = (key, InvalidationStreamId(0))..=(key, InvalidationStreamId(u64::MAX));
     let interested = interests.range(all.clone()).copied();
     interested
-        .chain(untold.range(all).map(|(of, _)| *of))
+        .chain(unacked_keys.range(all).map(|(of, _)| *of))
         .collect()
 }
 

@@ -5,7 +5,7 @@
 //! election of a group and then not until its log has everything that a leader has agreed on.
 //! The file `DIR/new` says so over restarts.
 
-use super::types::{LogId, NodeId, Types};
+use crate::raft::types::{LogId, NodeId, Types};
 use openraft::Vote;
 use openraft::raft::AppendEntriesRequest;
 use quarry_common::durable::{replace, sync_directory};
@@ -16,38 +16,38 @@ use std::sync::atomic::{AtomicBool, Ordering};
 /// The file that marks a new log.
 const NEW: &str = "new";
 
-/// What this metaserver may do with its log.
-pub(super) struct Fitness {
+/// Whether this metaserver's log is complete enough to vote with.
+pub(in crate::raft) struct VoteEligibility {
     dir: PathBuf,
     is_new: AtomicBool,
 }
 
-impl Fitness {
-    /// Of the log in `dir`, which was just opened and is empty or not.
-    pub(super) fn open(dir: &Path, is_empty: bool) -> Result<Fitness> {
+impl VoteEligibility {
+    /// Reads the marker of the log in `dir`, and creates it if the log is empty.
+    pub(in crate::raft) fn open(dir: &Path, is_empty: bool) -> Result<VoteEligibility> {
         let path = dir.join(NEW);
         let mut is_new = path.exists();
         if is_empty && !is_new {
             replace(&path, b"").map_err(|error| failed(&path, "can not be made", error))?;
             is_new = true;
         }
-        Ok(Fitness {
+        Ok(VoteEligibility {
             dir: dir.to_owned(),
             is_new: AtomicBool::new(is_new),
         })
     }
 
     /// Whether the log is new: it may lack what this metaserver has acknowledged.
-    pub(super) fn is_new(&self) -> bool {
+    pub(in crate::raft) fn is_new(&self) -> bool {
         self.is_new.load(Ordering::Acquire)
     }
 
-    /// Whether a vote may be given to a candidate whose log ends there.
+    /// Checks that this metaserver may vote for a candidate whose log ends at `candidate`.
     ///
     /// # Errors
-    /// `Overloaded` (later): not until the log has caught up.
-    pub(super) fn check_vote(&self, candidate: Option<LogId>) -> Result<()> {
-        // In the first election a candidate has the entry that names the members, and nothing else.
+    /// `Overloaded` (retry later) until the log has caught up.
+    pub(in crate::raft) fn check_vote(&self, candidate: Option<LogId>) -> Result<()> {
+        // In the first election a candidate's log holds only the membership entry.
         let is_first = candidate.is_some_and(|last| last.index == 0);
         if !self.is_new() || is_first {
             return Ok(());
@@ -58,22 +58,22 @@ impl Fitness {
         ))
     }
 
-    /// The leader's entries are in the log, synced. True if the log is as good as any from here on.
+    /// Records a synced append. Returns true if the log has just caught up.
     ///
     /// # Errors
-    /// The mark can not be removed.
-    pub(super) fn handle_appended(&self, request: &Appended) -> Result<bool> {
-        if !self.is_new() || !request.is_all_agreed() {
+    /// Fails if the marker cannot be removed.
+    pub(in crate::raft) fn handle_appended(&self, request: &Appended) -> Result<bool> {
+        if !self.is_new() || !request.has_all_committed() {
             return Ok(false);
         }
-        self.handle_fit()
+        self.mark_caught_up()
     }
 
-    /// This metaserver leads, so its log has all that was agreed on. True if it was new until now.
+    /// Removes the marker, because the log holds every committed entry. Returns true if the log was new.
     ///
     /// # Errors
-    /// The mark can not be removed.
-    pub(super) fn handle_fit(&self) -> Result<bool> {
+    /// Fails if the marker cannot be removed.
+    pub(in crate::raft) fn mark_caught_up(&self) -> Result<bool> {
         if !self.is_new() {
             return Ok(false);
         }
@@ -90,16 +90,16 @@ impl Fitness {
     }
 }
 
-/// What is known of the log after entries were appended.
-pub(super) struct Appended {
+/// The position of the log after an append.
+pub(in crate::raft) struct Appended {
     leader: Vote<NodeId>,
     last: Option<LogId>,
     leader_commit: Option<LogId>,
 }
 
 impl Appended {
-    /// After that request.
-    pub(super) fn of(request: &AppendEntriesRequest<Types>) -> Appended {
+    /// The position after `request` has been appended.
+    pub(in crate::raft) fn of(request: &AppendEntriesRequest<Types>) -> Appended {
         let last = request.entries.last().map(|entry| entry.log_id);
         Appended {
             leader: request.vote,
@@ -108,8 +108,8 @@ impl Appended {
         }
     }
 
-    /// An entry of the leader's own term is agreed on, and so is everything before it; the log has it.
-    fn is_all_agreed(&self) -> bool {
+    /// Whether the log holds a committed entry of the leader's own term, and so every earlier committed entry.
+    fn has_all_committed(&self) -> bool {
         self.leader_commit.is_some_and(|commit| {
             commit.leader_id == self.leader.leader_id
                 && self.last.is_some_and(|last| last.index >= commit.index)
@@ -133,9 +133,9 @@ mod tests {
     #[test]
     fn an_empty_log_votes_in_the_first_election_and_then_only_after_it_has_caught_up() {
         let dir = tempfile::tempdir().unwrap();
-        let fitness = Fitness::open(dir.path(), true).unwrap();
-        assert_eq!(fitness.check_vote(at(0, 0)), Ok(()));
-        assert!(fitness.check_vote(at(3, 90)).is_err());
+        let eligibility = VoteEligibility::open(dir.path(), true).unwrap();
+        assert_eq!(eligibility.check_vote(at(0, 0)), Ok(()));
+        assert!(eligibility.check_vote(at(3, 90)).is_err());
         let appended = |last, leader_commit| Appended {
             leader: Vote::new_committed(4, 2),
             last,
@@ -143,23 +143,23 @@ mod tests {
         };
         for behind in [
             appended(at(3, 50), at(4, 95)),
-            // A new leader that has agreed on nothing yet does not know how far others were.
+            // A leader that has committed nothing yet does not know how far its predecessors committed.
             appended(at(4, 95), at(3, 80)),
             appended(at(4, 95), None),
             appended(None, at(4, 95)),
         ] {
-            assert!(!fitness.handle_appended(&behind).unwrap());
+            assert!(!eligibility.handle_appended(&behind).unwrap());
         }
         // Still so after a restart, though the log is not empty any more.
-        let fitness = Fitness::open(dir.path(), false).unwrap();
-        assert!(fitness.check_vote(at(3, 90)).is_err());
+        let eligibility = VoteEligibility::open(dir.path(), false).unwrap();
+        assert!(eligibility.check_vote(at(3, 90)).is_err());
         assert!(
-            fitness
+            eligibility
                 .handle_appended(&appended(at(4, 95), at(4, 95)))
                 .unwrap()
         );
-        assert_eq!(fitness.check_vote(at(3, 90)), Ok(()));
-        let fitness = Fitness::open(dir.path(), false).unwrap();
-        assert!(!fitness.is_new());
+        assert_eq!(eligibility.check_vote(at(3, 90)), Ok(()));
+        let eligibility = VoteEligibility::open(dir.path(), false).unwrap();
+        assert!(!eligibility.is_new());
     }
 }

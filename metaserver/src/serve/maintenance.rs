@@ -1,7 +1,7 @@
 //! What the leader does by itself: ends sessions, purges orphans, places groups.
 
-use super::{Serving, lookup};
-use crate::controller::{Leaving, Life, Placement, Planner};
+use super::{Service, lookup};
+use crate::controller::{DiskLiveness, PendingReclaim, Placement, Planner};
 use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
 use crate::state::{keys, undelete};
@@ -41,38 +41,38 @@ const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 /// Leases are looked at again after this long, however much there is to purge.
 const PURGE_WITHIN: Duration = Duration::from_secs(5);
 
-/// Ends sessions whose lease is over and purges what nobody can reach, for ever. An error
-/// ends a pass, and the next one begins anew.
-pub async fn keep_house(serving: Arc<Serving>) {
+/// Ends expired sessions and purges unreachable inodes, forever. An error aborts the pass, and the next pass starts
+/// over.
+pub async fn run_maintenance(service: Arc<Service>) {
     let mut first_orphan = keys::orphans();
-    let mut leaving = Leaving::default();
+    let mut reclaim = PendingReclaim::default();
     loop {
         let begun = Instant::now();
         tokio::time::sleep(EVERY).await;
         // Who was stopped finds the renewals of that time in its socket.
         let stood_still = begun.elapsed().saturating_sub(EVERY);
         if stood_still > EVERY {
-            serving.leases().handle_standstill(stood_still);
+            service.leases().handle_standstill(stood_still);
         }
-        if let Err(error) = pass(&serving, &mut first_orphan, &mut leaving).await {
+        if let Err(error) = pass(&service, &mut first_orphan, &mut reclaim).await {
             tracing::warn!(%error, "a pass of housekeeping was given up");
         }
     }
 }
 
 async fn pass(
-    serving: &Arc<Serving>,
+    service: &Arc<Service>,
     first_orphan: &mut Vec<u8>,
-    leaving: &mut Leaving,
+    reclaim: &mut PendingReclaim,
 ) -> Result<()> {
     let begun = Instant::now();
     // Some at a time: others are renewed while these are ended.
-    while begun.elapsed() < END_WITHIN && end_expired(serving).await? {}
-    let mut room = match undelete::first(&*serving.kv)? {
+    while begun.elapsed() < END_WITHIN && end_expired(service).await? {}
+    let mut room = match undelete::first(&*service.kv)? {
         Some(_) => {
             let within =
-                serving.settings.session_lease + GC_PASSES_WITHIN + serving.settings.doom_grace;
-            leaving.missing(shortage(serving), within, Instant::now())
+                service.settings.session_lease + GC_PASSES_WITHIN + service.settings.doom_grace;
+            reclaim.missing(shortage(service), within, Instant::now())
         }
         None => 0,
     };
@@ -90,9 +90,9 @@ async fn pass(
         makes_room = room > 0 && !makes_room;
         let orphans = match makes_room {
             true => Vec::new(),
-            false => purgeable(serving, first_orphan)?,
+            false => purgeable(service, first_orphan)?,
         };
-        if orphans.is_empty() && room == 0 && !lookup::leftovers_wait(&*serving.kv, Nanos::now())? {
+        if orphans.is_empty() && room == 0 && !lookup::leftovers_wait(&*service.kv, Nanos::now())? {
             return Ok(());
         }
         let action = Action::Purge {
@@ -100,7 +100,7 @@ async fn pass(
             records_max: RECORDS_PER_COMMAND,
             room: if makes_room { room } else { 0 },
         };
-        let (purged, more, freed) = match serving.propose(Default::default(), action).await? {
+        let (purged, more, freed) = match service.propose(Default::default(), action).await? {
             Reply::Collected {
                 purged,
                 more,
@@ -111,9 +111,9 @@ async fn pass(
                 return Err(Error::bug(text));
             }
         };
-        leaving.handle_freed(freed, Instant::now());
+        reclaim.handle_freed(freed, Instant::now());
         if makes_room {
-            let some_left = undelete::first(&*serving.kv)?.is_some();
+            let some_left = undelete::first(&*service.kv)?.is_some();
             room = if some_left {
                 room.saturating_sub(freed)
             } else {
@@ -128,28 +128,28 @@ async fn pass(
 
 /// Bytes of files that are to go, so that no disk is full. Each takes the room of its copies; where pools differ the most copies count:
 /// rather too little goes than too much.
-fn shortage(serving: &Serving) -> u64 {
-    let map = serving.map();
+fn shortage(service: &Service) -> u64 {
+    let map = service.map();
     let pools = map.topology.pools.values();
     let copies = pools.map(|pool| pool.redundancy.members()).max();
-    serving.health().shortage(&map) / copies.unwrap_or(1).max(1) as u64
+    service.health().shortage(&map) / copies.unwrap_or(1).max(1) as u64
 }
 
 /// Ends sessions whose leases are over, so many at a time that their ends share entries of the log; whether there were
 /// any.
-async fn end_expired(serving: &Arc<Serving>) -> Result<bool> {
-    let expired = serving.leases().expired(Instant::now(), ENDED_AT_ONCE);
+async fn end_expired(service: &Arc<Service>) -> Result<bool> {
+    let expired = service.leases().expired(Instant::now(), ENDED_AT_ONCE);
     let mut ending = JoinSet::new();
     for session in expired {
         tracing::info!(%session, "a session was not renewed and is ended");
-        let serving = Arc::clone(serving);
+        let service = Arc::clone(service);
         ending.spawn(async move {
             let action = Action::EndSession {
                 session,
                 lost: true,
             };
-            let ended = serving.propose(Default::default(), action).await;
-            ended.and_then(|_| serving.handle_ended(session))
+            let ended = service.propose(Default::default(), action).await;
+            ended.and_then(|_| service.handle_ended(session))
         });
     }
     let some = !ending.is_empty();
@@ -163,33 +163,33 @@ async fn end_expired(serving: &Arc<Serving>) -> Result<bool> {
 }
 
 /// Orphans that nobody holds, a lease after they lost their last name.
-fn purgeable(serving: &Serving, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
-    let Some(held) = serving.leases().held(Instant::now()) else {
+fn purgeable(service: &Service, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
+    let Some(held) = service.leases().held(Instant::now()) else {
         return Ok(Vec::new());
     };
     let until = Nanos::now()
         .micros()
-        .saturating_sub(serving.settings.session_lease.as_micros() as u64);
+        .saturating_sub(service.settings.session_lease.as_micros() as u64);
     let until = Version(until);
-    lookup::orphans(&*serving.kv, first, until, &held, ORPHANS_PER_COMMAND)
+    lookup::orphans(&*service.kv, first, until, &held, ORPHANS_PER_COMMAND)
 }
 
 /// Moves disks out and back in and places groups, whenever the map or the life of a disk has changed, for ever.
-pub async fn place(serving: Arc<Serving>) {
+pub async fn place(service: Arc<Service>) {
     let mut planner = Planner::default();
     let mut planned = None;
     loop {
         // Time passes for disks too: who is silent, who has waited.
         let begun = Instant::now();
-        let _ = tokio::time::timeout(LOOK_EVERY, serving.map_changed.notified()).await;
+        let _ = tokio::time::timeout(LOOK_EVERY, service.map_changed.notified()).await;
         // Nobody was heard then, whoever spoke.
         let stood_still = begun.elapsed().saturating_sub(LOOK_EVERY);
         if stood_still > EVERY {
             let now = Instant::now();
-            serving.health().handle_standstill(stood_still, now);
+            service.health().handle_standstill(stood_still, now);
         }
-        ping_suspects(&serving).await;
-        if let Err(error) = control(&serving, &mut planner, &mut planned).await {
+        ping_suspects(&service).await;
+        if let Err(error) = control(&service, &mut planner, &mut planned).await {
             tracing::warn!(%error, "groups were not placed");
             tokio::time::sleep(EVERY).await;
         }
@@ -197,31 +197,31 @@ pub async fn place(serving: Arc<Serving>) {
 }
 
 /// Asks the dataservers that were reported whether they live.
-async fn ping_suspects(serving: &Arc<Serving>) {
-    let due = serving.health().due_pings(Instant::now());
+async fn ping_suspects(service: &Arc<Service>) {
+    let due = service.health().due_pings(Instant::now());
     let mut asked = JoinSet::new();
     for server in due {
-        let serving = Arc::clone(serving);
-        asked.spawn(async move { (server, ping(&serving, server).await) });
+        let service = Arc::clone(service);
+        asked.spawn(async move { (server, ping(&service, server).await) });
     }
     while let Some(answer) = asked.join_next().await {
         // A panic ends the process.
         if let Ok((server, answered)) = answer {
-            let (map, now) = (serving.map(), Instant::now());
-            serving.health().handle_ping(&map, server, answered, now);
+            let (map, now) = (service.map(), Instant::now());
+            service.health().handle_ping(&map, server, answered, now);
         }
     }
 }
 
 /// Whether a dataserver answers, be it with an error.
-async fn ping(serving: &Serving, server: ServerId) -> bool {
-    let map = serving.map();
+async fn ping(service: &Service, server: ServerId) -> bool {
+    let map = service.map();
     let Some(known) = map.topology.servers.get(&server) else {
         return false;
     };
     let name = PeerName::dataserver(map.topology.cluster, server);
     let ask = async {
-        let peer = serving.dial.get(&name, &known.address).await?;
+        let peer = service.dial.get(&name, &known.address).await?;
         let payload = codec::encode(&DataRequest::Ping);
         peer.requests.call(payload.into(), PING_WITHIN).await
     };
@@ -230,14 +230,14 @@ async fn ping(serving: &Serving, server: ServerId) -> bool {
 
 /// Carries out what follows from the map and the lives of its disks. `planned` is the map for which nothing was left to do.
 async fn control(
-    serving: &Serving,
+    service: &Service,
     planner: &mut Planner,
     planned: &mut Option<Epoch>,
 ) -> Result<()> {
     let now = Instant::now();
-    let map = serving.map();
+    let map = service.map();
     let (changed, states, notes) = {
-        let mut health = serving.health();
+        let mut health = service.health();
         let changed = health.advance(&map, now);
         (changed, health.states(&map, now), health.notes(&map, now))
     };
@@ -254,34 +254,34 @@ async fn control(
                 ),
             }
         }
-        serving.change_map(Action::SetDisks(states)).await?;
+        service.change_map(Action::SetDisks(states)).await?;
     }
     if !notes.is_empty() {
         let millis = |down_for: Duration| u64::try_from(down_for.as_millis()).unwrap_or(u64::MAX);
         let disks = notes.iter();
         let disks = disks.map(|(disk, down_for)| (*disk, down_for.map(millis)));
         let action = Action::NoteDown(disks.collect());
-        serving.propose(Default::default(), action).await?;
-        serving.health().handle_noted(&notes);
+        service.propose(Default::default(), action).await?;
+        service.health().handle_noted(&notes);
     }
     loop {
-        let map = serving.map();
+        let map = service.map();
         if *planned == Some(map.epoch) {
             return Ok(());
         }
-        let lives: HashMap<DiskId, Life> = {
-            let health = serving.health();
+        let lives: HashMap<DiskId, DiskLiveness> = {
+            let health = service.health();
             let disks = map.topology.disks.keys();
-            disks.map(|disk| (*disk, health.life(*disk))).collect()
+            disks.map(|disk| (*disk, health.liveness(*disk))).collect()
         };
-        let life = |disk: DiskId| lives.get(&disk).copied().unwrap_or(Life::Unheard);
-        let Some(placement) = blocking(|| planner.plan(&map, &life)) else {
+        let liveness = |disk: DiskId| lives.get(&disk).copied().unwrap_or(DiskLiveness::Unheard);
+        let Some(placement) = blocking(|| planner.plan(&map, &liveness)) else {
             *planned = Some(map.epoch);
             return Ok(());
         };
         let Placement { epoch, pool, rows } = placement;
         let groups = rows.len();
-        match serving
+        match service
             .change_map(Action::Place { epoch, pool, rows })
             .await
         {

@@ -5,10 +5,11 @@
 //! metaserver was away: then a member that is known vouches for it. What breaks the rules of Raft is refused before
 //! it comes near the log.
 
-use super::transfer::Arriving;
-use super::types::{LogId, NodeId, SnapshotMeta, Types, named, node_id, server_id};
-use super::wire::{RaftCall, RaftReply, RaftRequest, SnapshotAnswer};
-use super::{Raft, fitness::Appended};
+use super::eligibility::Appended;
+use crate::raft::Raft;
+use crate::raft::transfer::Arriving;
+use crate::raft::types::{LogId, NodeId, SnapshotMeta, Types, named, node_id, server_id};
+use crate::raft::wire::{RaftCall, RaftReply, RaftRequest, SnapshotAnswer};
 use bytes::Bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest};
 use openraft::{Snapshot, Vote};
@@ -20,43 +21,43 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// A term this far beyond ours is no term: with an election each second that is 136 years ahead.
+/// A term further ahead than this is invalid: it would take 136 years at one election per second.
 const TERM_AHEAD_MAX: u64 = u32::MAX as u64;
 
-/// Requests of one member at a time: replication has one under way, barriers and elections a few.
+/// The limit on concurrent requests from one member. Replication uses one, barriers and elections a few.
 const IN_FLIGHT_MAX: usize = 64;
 
-/// How long a word about somebody who is not known is believed.
-const VOUCHED_FOR: Duration = Duration::from_secs(2);
+/// How long the result of a membership query is cached.
+const MEMBERSHIP_TTL: Duration = Duration::from_secs(2);
 
-/// How long somebody who is asked for that word has.
-const VOUCH_WAIT: Duration = Duration::from_millis(500);
+/// How long a member has to answer a membership query.
+const MEMBERSHIP_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Words about metaservers that are not known here.
+/// Cached results of membership queries about unknown metaservers.
 #[derive(Default)]
-pub(super) struct Vouched(Mutex<HashMap<ServerId, Word>>);
+pub(in crate::raft) struct MembershipCache(Mutex<HashMap<ServerId, CachedMembership>>);
 
-/// Whether somebody is a member, and when that was asked.
-struct Word {
+/// The result of one membership query, and its time.
+struct CachedMembership {
     is_member: bool,
     at: Instant,
 }
 
-impl Vouched {
+impl MembershipCache {
     fn get(&self, peer: ServerId) -> Option<bool> {
-        let words = lock(&self.0);
-        let word = words.get(&peer)?;
-        (word.at.elapsed() < VOUCHED_FOR).then_some(word.is_member)
+        let cache = lock(&self.0);
+        let cached = cache.get(&peer)?;
+        (cached.at.elapsed() < MEMBERSHIP_TTL).then_some(cached.is_member)
     }
 
-    /// Whether it is the first time that the answer is no: the operator is told once.
+    /// Stores a result. Returns true if it is newly negative, so that the warning is logged once.
     fn set(&self, peer: ServerId, is_member: bool) -> bool {
-        let word = Word {
+        let cached = CachedMembership {
             is_member,
             at: Instant::now(),
         };
-        // Certificates of this cluster are few.
-        let before = lock(&self.0).insert(peer, word);
+        // The map stays small, because a cluster has few metaserver certificates.
+        let before = lock(&self.0).insert(peer, cached);
         !is_member && before.is_none_or(|before| before.is_member)
     }
 }
@@ -65,7 +66,7 @@ impl Raft {
     /// Answers the requests of another metaserver on a stream until it ends.
     ///
     /// # Errors
-    /// As [`net::serve`]; `WrongRole` for anybody but a metaserver: its stream was closed.
+    /// As [`net::serve`]. A peer that is not a metaserver gets `WrongRole`, and its stream is closed.
     pub async fn serve(
         self: &Arc<Self>,
         peer: &PeerName,
@@ -83,7 +84,7 @@ impl Raft {
             let raft = Arc::clone(self);
             async move {
                 let answer = match codec::decode("a request", &bytes) {
-                    Ok(request) => raft.hear(peer, request).await,
+                    Ok(request) => raft.handle_request(peer, request).await,
                     Err(error) => Err(error),
                 };
                 if let Err(error) = &answer {
@@ -95,10 +96,10 @@ impl Raft {
         net::serve(send, recv, IN_FLIGHT_MAX, handler).await
     }
 
-    /// Takes a snapshot from the leader on a stream of its own, and answers it.
+    /// Receives a snapshot from the leader on a dedicated stream, and replies.
     ///
     /// # Errors
-    /// What was wrong with it; the sender was told.
+    /// The reason why the snapshot was rejected. The sender receives it too.
     pub async fn serve_snapshot(
         &self,
         peer: &PeerName,
@@ -119,26 +120,26 @@ impl Raft {
         outcome
     }
 
-    async fn hear(&self, peer: ServerId, request: RaftRequest) -> Result<RaftReply> {
+    async fn handle_request(&self, peer: ServerId, request: RaftRequest) -> Result<RaftReply> {
         self.check_shard(request.shard)?;
         match request.call {
-            RaftCall::Append(request) => self.hear_append(peer, request).await,
+            RaftCall::Append(request) => self.handle_append(peer, request).await,
             RaftCall::Vote(request) => {
                 self.check_member(peer)?;
                 check_vote(node_id(peer), self.metrics_now().current_term, &request)?;
-                self.fitness.check_vote(request.last_log_id)?;
-                self.succession.wait_for_lease().await;
+                self.eligibility.check_vote(request.last_log_id)?;
+                self.timer.wait_for_lease().await;
                 let reply = self.inner.vote(request).await.map_err(raft_failed)?;
                 if reply.vote_granted {
-                    self.succession.handle_voted();
+                    self.timer.handle_voted();
                 }
                 Ok(RaftReply::Vote(reply))
             }
             RaftCall::WouldVote { end, gone } => {
                 self.check_member(peer)?;
-                Ok(RaftReply::WouldVote(self.succession.would_vote(end, gone)))
+                Ok(RaftReply::WouldVote(self.timer.would_vote(end, gone)))
             }
-            // Whom it is asked about is what the asker does not know: no more than names are told.
+            // No membership check: the caller asks because its own view may be outdated, and the reply holds only ids.
             RaftCall::Members => {
                 let metrics = self.metrics_now();
                 let nodes = metrics.membership_config.membership().nodes();
@@ -149,7 +150,7 @@ impl Raft {
             }
             RaftCall::Standing => {
                 self.check_member(peer)?;
-                Ok(RaftReply::Standing(self.standing()))
+                Ok(RaftReply::Standing(self.progress()))
             }
             RaftCall::Moved(address) => {
                 self.check_member(peer)?;
@@ -159,27 +160,27 @@ impl Raft {
         }
     }
 
-    async fn hear_append(
+    async fn handle_append(
         &self,
         peer: ServerId,
         request: AppendEntriesRequest<Types>,
     ) -> Result<RaftReply> {
         self.check_leader(peer).await?;
         check_append(node_id(peer), self.metrics_now().current_term, &request)?;
-        self.check_belief(peer, &request.vote).await?;
-        // Also before its entries are on disk, which may take longer than an election.
+        self.check_leader_term(peer, &request.vote).await?;
+        // Count the contact before the sync too, which may take longer than an election timeout.
         if request.vote >= self.metrics_now().vote {
-            self.succession.handle_heard();
+            self.timer.handle_heard();
         }
         let appended = Appended::of(&request);
         let reply = self.inner.append_entries(request).await;
         let reply = reply.map_err(raft_failed)?;
         if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
-            self.succession.handle_heard();
+            self.timer.handle_heard();
         }
-        if reply == AppendEntriesResponse::Success && self.fitness.handle_appended(&appended)? {
+        if reply == AppendEntriesResponse::Success && self.eligibility.handle_appended(&appended)? {
             tracing::info!("the log has caught up: this metaserver votes from now on");
-            self.succession.allow(true);
+            self.timer.allow(true);
         }
         Ok(RaftReply::Append(reply))
     }
@@ -190,29 +191,29 @@ impl Raft {
         let vote = arriving.head.vote;
         let ours = self.metrics_now().vote;
         check_leaders_vote(node_id(peer), ours.leader_id.term, &vote)?;
-        // Also one that can not be compared.
+        // A vote that is not comparable is rejected too.
         if !vote
             .partial_cmp(&ours)
             .is_some_and(std::cmp::Ordering::is_ge)
         {
             return Ok(ours);
         }
-        self.check_belief(peer, &vote).await?;
+        self.check_leader_term(peer, &vote).await?;
         let mut turn = self.arrivals.begin().await;
         let machine = self.machine()?;
         let copy = machine.receive()?;
         tracing::info!(from = %peer, bytes = arriving.head.len, "receiving a snapshot");
         turn.receive(arriving, &copy).await?;
         let meta: SnapshotMeta = arriving.head.meta.clone();
-        // Before Raft hears of it: from then on a bad one would end the process.
-        super::types::blocking(|| machine.check_received(&meta, &copy))?;
+        // Verify first: once openraft has the snapshot, a bad one would end the process.
+        crate::raft::types::blocking(|| machine.check_received(&meta, &copy))?;
         drop(machine);
         let snapshot = Snapshot {
             meta,
             snapshot: Box::new(copy),
         };
         let installed = self.inner.install_full_snapshot(vote, snapshot).await;
-        let answer = installed.map_err(super::group::failed)?;
+        let answer = installed.map_err(crate::raft::group::failed)?;
         tracing::info!(from = %peer, "a snapshot was taken over");
         Ok(answer.vote)
     }
@@ -240,41 +241,51 @@ impl Raft {
     fn check_member(&self, peer: ServerId) -> Result<()> {
         match self.is_known(peer) {
             true => Ok(()),
-            false => Err(stranger(peer)),
+            false => Err(not_a_member(peer)),
         }
     }
 
-    /// Whether somebody may speak as a leader.
+    /// Checks that `peer` may act as the leader.
     async fn check_leader(&self, peer: ServerId) -> Result<()> {
         if self.is_known(peer) {
             return Ok(());
         }
-        let vouched = match self.vouched.get(peer) {
-            Some(word) => word,
+        let is_member = match self.membership_cache.get(peer) {
+            Some(confirmed) => confirmed,
             None => {
-                let word = self.ask_about(peer).await;
-                if self.vouched.set(peer, word) {
+                let confirmed = self.query_membership(peer).await;
+                if self.membership_cache.set(peer, confirmed) {
                     let known = self.others();
                     tracing::warn!(
                         "metaserver {peer} says that it leads, and is not heard: none of those known here {known:?} answers that it is a \
                          member; if all of them were replaced while this one was away, remove it and make a new one"
                     );
                 }
-                word
+                confirmed
             }
         };
-        if vouched { Ok(()) } else { Err(stranger(peer)) }
+        if is_member {
+            Ok(())
+        } else {
+            Err(not_a_member(peer))
+        }
     }
 
-    /// Asks those who are known whether somebody became a member while this metaserver was away.
-    async fn ask_about(&self, peer: ServerId) -> bool {
+    /// Asks the known members whether `peer` joined while this metaserver was down.
+    async fn query_membership(&self, peer: ServerId) -> bool {
         let ours = self.members_at_now();
         let mut asked = tokio::task::JoinSet::new();
         for (known, address) in self.others() {
             let network = self.network.clone();
             let shard = self.shard;
             asked.spawn(async move {
-                let call = network.call(shard, known, &address, RaftCall::Members, VOUCH_WAIT);
+                let call = network.call(
+                    shard,
+                    known,
+                    &address,
+                    RaftCall::Members,
+                    MEMBERSHIP_QUERY_TIMEOUT,
+                );
                 call.await.ok()
             });
         }
@@ -303,7 +314,7 @@ fn metaserver(peer: &PeerName) -> Result<ServerId> {
     peer.server_id()
 }
 
-fn stranger(peer: ServerId) -> Error {
+fn not_a_member(peer: ServerId) -> Error {
     let text = format!(
         "metaserver {peer} is no member of this group: if it was removed, stop it; a new one is made with 'quarry metaserver add'"
     );
@@ -312,52 +323,56 @@ fn stranger(peer: ServerId) -> Error {
 
 fn raft_failed(error: openraft::error::RaftError<NodeId>) -> Error {
     match error {
-        openraft::error::RaftError::Fatal(error) => super::group::failed(error),
+        openraft::error::RaftError::Fatal(error) => crate::raft::group::failed(error),
         openraft::error::RaftError::APIError(never) => match never {},
     }
 }
 
-fn forged(what: impl std::fmt::Display) -> Error {
+fn protocol_violation(what: impl std::fmt::Display) -> Error {
     Error::malformed(format!(
         "what breaks the rules of Raft is not heard: {what}"
     ))
 }
 
-/// A vote is asked for by the candidate itself, in a term that can be.
+/// Checks that the candidate requests the vote for itself, in a plausible term.
 fn check_vote(peer: NodeId, term: u64, request: &VoteRequest<NodeId>) -> Result<()> {
     check_term(term, &request.vote)?;
     let vote = request.vote;
     if vote.committed || vote.leader_id.node_id != peer {
-        return Err(forged(format_args!(
+        return Err(protocol_violation(format_args!(
             "node {peer} asks for a vote as {vote}"
         )));
     }
     match request.last_log_id {
-        Some(last) if last.leader_id >= vote.leader_id => Err(forged(format_args!(
+        Some(last) if last.leader_id >= vote.leader_id => Err(protocol_violation(format_args!(
             "a candidate of {vote} with a log up to {last}"
         ))),
         _ => Ok(()),
     }
 }
 
-/// Whoever speaks as the leader is the leader of its vote.
+/// Checks that the sender is the elected leader that its vote names.
 fn check_leaders_vote(peer: NodeId, term: u64, vote: &Vote<NodeId>) -> Result<()> {
     check_term(term, vote)?;
     match vote.committed && vote.leader_id.node_id == peer {
         true => Ok(()),
-        false => Err(forged(format_args!("node {peer} leads as {vote}"))),
+        false => Err(protocol_violation(format_args!(
+            "node {peer} leads as {vote}"
+        ))),
     }
 }
 
 fn check_term(ours: u64, vote: &Vote<NodeId>) -> Result<()> {
     let term = vote.leader_id.term;
     match term > ours.saturating_add(TERM_AHEAD_MAX) {
-        true => Err(forged(format_args!("term {term}, ours is {ours}"))),
+        true => Err(protocol_violation(format_args!(
+            "term {term}, ours is {ours}"
+        ))),
         false => Ok(()),
     }
 }
 
-/// Entries follow each other without a gap, in the order of their leaders, none of a later one than the sender.
+/// Checks that the entries have no gaps, are ordered by leader, and come from no leader later than the sender.
 fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) -> Result<()> {
     check_leaders_vote(peer, term, &request.vote)?;
     let leader = request.vote.leader_id;
@@ -369,7 +384,7 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
         };
         let in_order = before.is_none_or(|before| before.leader_id <= entry.log_id.leader_id);
         if Some(entry.log_id.index) != next || !in_order {
-            return Err(forged(format_args!(
+            return Err(protocol_violation(format_args!(
                 "{} after {}",
                 named(Some(entry.log_id)),
                 named(before)
@@ -380,7 +395,9 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
     // Entries before the leader's own are of earlier leaders.
     for id in before.iter().chain(&request.leader_commit) {
         if id.leader_id > leader {
-            return Err(forged(format_args!("entry {id} of a leader of {leader}")));
+            return Err(protocol_violation(format_args!(
+                "entry {id} of a leader of {leader}"
+            )));
         }
     }
     Ok(())
@@ -388,8 +405,8 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
 
 #[cfg(test)]
 mod tests {
-    use super::super::types::LogEntry;
     use super::*;
+    use crate::raft::types::LogEntry;
     use openraft::{CommittedLeaderId, EntryPayload};
 
     fn id(term: u64, node: NodeId, index: u64) -> LogId {
@@ -410,7 +427,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaders_entries_are_heard() {
+    fn valid_entries_are_accepted() {
         for (prev, entries) in [
             (None, vec![id(0, 0, 0), id(1, 1, 1), id(5, 2, 2)]),
             (Some(id(4, 3, 7)), vec![id(4, 3, 8), id(5, 2, 9)]),

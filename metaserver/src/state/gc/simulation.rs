@@ -281,7 +281,7 @@ impl Simulation {
         let map = self.world.map();
         for chunk in chunks {
             let (_, row) = map.locate(POOL, chunk).unwrap();
-            if self.world.standing(chunk) == Standing::Doomed && !has_part(row, disk) {
+            if self.world.chunk_status(chunk) == ChunkStatus::Doomed && !has_part(row, disk) {
                 self.disks.get_mut(&disk).unwrap().remove(&chunk);
             }
         }

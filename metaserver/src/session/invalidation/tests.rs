@@ -22,8 +22,8 @@ fn inode(number: u64) -> Shown<'static> {
     Shown::Inode(InodeId(number), None)
 }
 
-fn ran(number: u64, touched: &[Touched]) -> Vec<Ran> {
-    vec![Ran {
+fn ran(number: u64, touched: &[Touched]) -> Vec<AppliedCommand> {
+    vec![AppliedCommand {
         request: Some(request(number)),
         touched: touched.to_vec(),
     }]
@@ -37,30 +37,35 @@ fn changed(push: Option<Option<Push>>) -> (u64, Changes) {
 }
 
 struct World {
-    watches: Watches,
+    watches: InvalidationTable,
     now: Instant,
 }
 
 impl World {
     fn new() -> World {
         World {
-            watches: Watches::default(),
+            watches: InvalidationTable::default(),
             now: Instant::now(),
         }
     }
 
-    fn open(&mut self) -> WatchId {
+    fn open(&mut self) -> InvalidationStreamId {
         self.watches.open(Arc::default())
     }
 
-    fn show(&mut self, watch: WatchId, things: &[Shown<'_>]) {
+    fn show(&mut self, watch: InvalidationStreamId, things: &[Shown<'_>]) {
         let point = self.watches.point();
         let since = self.watches.handle_shown(watch, point, things);
         assert_eq!(since, Some(Changes::default()));
     }
 
     /// A request that runs; whether its asker still has to wait.
-    fn run(&mut self, watch: Option<WatchId>, number: u64, touched: &[Touched]) -> Option<Told> {
+    fn run(
+        &mut self,
+        watch: Option<InvalidationStreamId>,
+        number: u64,
+        touched: &[Touched],
+    ) -> Option<InvalidationsAcked> {
         self.watches.begin(watch, request(number));
         self.watches.handle_ran(ran(number, touched), self.now);
         let told = self.watches.told(request(number));
@@ -147,7 +152,7 @@ fn a_second_change_waits_for_who_is_being_told_of_the_first() {
     let (number, _) = changed(world.watches.next(watch, world.now));
     assert!(world.watches.handle_reply(watch, told(number), world.now));
     assert!(second.has_changed().is_err());
-    assert!(world.watches.untold.is_empty());
+    assert!(world.watches.unacked_keys.is_empty());
     assert!(world.run(None, 3, &touched).is_none());
 }
 
@@ -180,7 +185,7 @@ fn a_request_that_is_asked_again_waits_as_well_and_one_that_ran_elsewhere_is_of_
     assert!(second.has_changed().is_ok() && first.is_some());
     assert!(world.watches.finish(request(1), &[]).is_some());
     assert!(world.watches.finish(request(1), &[]).is_some());
-    assert!(world.watches.under_way.is_empty());
+    assert!(world.watches.in_flight.is_empty());
     // Answered from what is kept.
     world.watches.begin(Some(own), request(1));
     assert!(world.watches.told(request(1)).is_none());

@@ -7,7 +7,7 @@ use super::{gone, not_done, unknown};
 use crate::kv::Family;
 use crate::state::data_records::{AnswersRecord, KeptAnswer, LostAnswersRecord};
 use crate::state::keys::{self, SessionKey, SystemKey};
-use crate::state::stop::{OpResult, Stop};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::txn::Txn;
 use bytes::Bytes;
 use quarry_common::ids::{RequestNumber, SessionId};
@@ -32,17 +32,17 @@ pub enum Admission {
 }
 
 /// The answers of a session while an entry is applied.
-pub struct Kept {
+pub struct ReplyCache {
     record: AnswersRecord,
     /// Bytes in the answers.
     len: usize,
     changed: bool,
 }
 
-impl Kept {
-    fn new(record: AnswersRecord) -> Kept {
+impl ReplyCache {
+    fn new(record: AnswersRecord) -> ReplyCache {
         let len = record.answers_len();
-        Kept {
+        ReplyCache {
             record,
             len,
             changed: false,
@@ -64,13 +64,13 @@ impl Kept {
 }
 
 /// The answers of an open session.
-fn kept<'a>(txn: &'a mut Txn<'_>, session: SessionId) -> OpResult<Option<&'a mut Kept>> {
+fn kept<'a>(txn: &'a mut Txn<'_>, session: SessionId) -> OpResult<Option<&'a mut ReplyCache>> {
     if !txn.answers.contains_key(&session) {
         let key = keys::session(session, SessionKey::Answers);
         let Some(record) = txn.get(Family::Sessions, &key)? else {
             return Ok(None);
         };
-        txn.answers.insert(session, Kept::new(record));
+        txn.answers.insert(session, ReplyCache::new(record));
     }
     Ok(txn.answers.get_mut(&session))
 }
@@ -176,7 +176,7 @@ pub fn record(
 ) -> OpResult<()> {
     let Some(kept) = kept(txn, session)? else {
         let text = format!("request {number} ended its own session {session}");
-        return Err(Stop::Broken(Error::bug(text)));
+        return Err(OpError::Broken(Error::bug(text)));
     };
     let answer = KeptAnswer {
         body_hash,

@@ -60,7 +60,7 @@ async fn a_founder_that_is_restarted_while_its_log_is_new_leads_and_succeeds_oth
         group.restart(*id).await;
     }
     assert_eq!(group.leader().await, founder);
-    assert!(!group.raft(founder).fitness.is_new());
+    assert!(!group.raft(founder).eligibility.is_new());
 
     group.wires.cut_off(founder);
     let next = group.leader_of(&others).await;
@@ -68,7 +68,7 @@ async fn a_founder_that_is_restarted_while_its_log_is_new_leads_and_succeeds_oth
     group.wires.mend(founder);
     group.wait_for(founder, "x", 2).await;
     for id in &others {
-        group.raft(*id).succession.allow(false);
+        group.raft(*id).timer.allow(false);
     }
     group.wires.cut_off(next);
     assert_eq!(group.leader_of(&group.followers(next)).await, founder);

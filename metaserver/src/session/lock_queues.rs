@@ -12,19 +12,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// Who has not asked again for so long waits no more.
+/// A waiter that has not repeated its request for this long has left the queue.
 const GONE_AFTER: Duration = LOCK_WAIT.saturating_mul(3);
 
-/// Whoever comes later lets those before it go first for so long: else readers that come and go keep a writer out for ever.
-/// Not longer, since it may have what the one before it waits for in a way that nobody knows here.
-const POLITE_FOR: Duration = Duration::from_secs(5);
+/// How long later requests yield to earlier ones, so that a stream of readers cannot starve a writer. The time is
+/// bounded because the later client may hold something that the earlier one needs, unknown to the leader.
+const FIFO_FOR: Duration = Duration::from_secs(5);
 
 /// Who waits at a time, in all: some megabytes.
 const WAITERS_MAX: usize = 65_536;
 
-/// A lock that is wanted, and by whom.
+/// A session's request for a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Wish {
+pub struct LockRequest {
     /// The client.
     pub session: SessionId,
     /// The file.
@@ -33,22 +33,22 @@ pub struct Wish {
     pub lock: Lock,
 }
 
-impl Wish {
+impl LockRequest {
     fn holder(&self) -> Holder {
         (self.session, self.lock.owner)
     }
 
-    fn line(&self) -> Line {
+    fn line(&self) -> LockQueueId {
         (self.inode, self.lock.kind)
     }
 }
 
-/// All who want locks of one kind in one file.
-pub type Line = (InodeId, LockKind);
+/// Identifies the queue for one kind of lock on one file.
+pub type LockQueueId = (InodeId, LockKind);
 
 #[derive(Debug)]
 struct Waiter {
-    wish: Wish,
+    request: LockRequest,
     since: Instant,
     asked_at: Instant,
     called: Arc<Notify>,
@@ -60,21 +60,21 @@ impl Waiter {
     }
 }
 
-/// Who waits for locks.
+/// The queues of waiting lock requests.
 #[derive(Debug, Default)]
-pub struct Waiting {
-    lines: HashMap<Line, Vec<Waiter>>,
+pub struct LockQueues {
+    lines: HashMap<LockQueueId, Vec<Waiter>>,
     count: usize,
 }
 
-impl Waiting {
+impl LockQueues {
     /// Somebody waits, from now on or since before; returns what calls it when its turn may have come. `None`: too many wait.
-    pub fn handle_asked(&mut self, wish: Wish, now: Instant) -> Option<Arc<Notify>> {
-        let line = self.lines.entry(wish.line()).or_default();
+    pub fn handle_asked(&mut self, request: LockRequest, now: Instant) -> Option<Arc<Notify>> {
+        let line = self.lines.entry(request.line()).or_default();
         let before = line.len();
         line.retain(|waiter| waiter.is_there(now));
         self.count -= before - line.len();
-        if let Some(waiter) = line.iter_mut().find(|waiter| waiter.wish == wish) {
+        if let Some(waiter) = line.iter_mut().find(|waiter| waiter.request == request) {
             waiter.asked_at = now;
             return Some(waiter.called.clone());
         }
@@ -83,7 +83,7 @@ impl Waiting {
         }
         let called = Arc::new(Notify::new());
         line.push(Waiter {
-            wish,
+            request,
             since: now,
             asked_at: now,
             called: called.clone(),
@@ -93,18 +93,18 @@ impl Waiting {
     }
 
     /// Somebody has what it waited for, or does not want it any more.
-    pub fn handle_left(&mut self, wish: &Wish) {
-        self.remove(wish.line(), |waiter| waiter.wish == *wish);
+    pub fn handle_left(&mut self, request: &LockRequest) {
+        self.remove(request.line(), |waiter| waiter.request == *request);
     }
 
     /// A session has ended.
     pub fn handle_ended(&mut self, session: SessionId) {
         for line in self.lines() {
-            self.remove(line, |waiter| waiter.wish.session == session);
+            self.remove(line, |waiter| waiter.request.session == session);
         }
     }
 
-    fn remove(&mut self, of: Line, is_it: impl Fn(&Waiter) -> bool) {
+    fn remove(&mut self, of: LockQueueId, is_it: impl Fn(&Waiter) -> bool) {
         if let Some(line) = self.lines.get_mut(&of) {
             let before = line.len();
             line.retain(|waiter| !is_it(waiter));
@@ -123,38 +123,41 @@ impl Waiting {
     }
 
     /// Where anybody waits.
-    pub fn lines(&self) -> Vec<Line> {
+    pub fn lines(&self) -> Vec<LockQueueId> {
         self.lines.keys().copied().collect()
     }
 
     /// Whether anybody waits there.
-    pub fn has_line(&self, line: Line) -> bool {
+    pub fn has_line(&self, line: LockQueueId) -> bool {
         self.lines.contains_key(&line)
     }
 
     /// Whether somebody may have a lock now, who waits or is about to; `held` are the locks in the file.
-    pub fn may_have(&self, wish: &Wish, held: &[HeldBy], now: Instant) -> bool {
-        if blocker(held, wish.holder(), &wish.lock.held()).is_some() {
+    pub fn may_have(&self, request: &LockRequest, held: &[HeldBy], now: Instant) -> bool {
+        if blocker(held, request.holder(), &request.lock.held()).is_some() {
             return false;
         }
-        let line = self.lines.get(&wish.line()).map_or(&[][..], Vec::as_slice);
-        let own = line.iter().position(|waiter| waiter.wish == *wish);
+        let line = self
+            .lines
+            .get(&request.line())
+            .map_or(&[][..], Vec::as_slice);
+        let own = line.iter().position(|waiter| waiter.request == *request);
         let since = own.map_or(now, |at| line[at].since);
         // Whoever has a part of the file already would else wait for those who wait for it.
-        let is_polite = now.saturating_duration_since(since) < POLITE_FOR
-            && held.iter().all(|lock| lock.holder != wish.holder());
+        let is_polite = now.saturating_duration_since(since) < FIFO_FOR
+            && held.iter().all(|lock| lock.holder != request.holder());
         let excludes = |waiter: &Waiter| {
-            waiter.wish.holder() != wish.holder()
+            waiter.request.holder() != request.holder()
                 && waiter.is_there(now)
-                && waiter.wish.lock.held().excludes(&wish.lock.held())
+                && waiter.request.lock.held().excludes(&request.lock.held())
         };
         !(is_polite && line[..own.unwrap_or(line.len())].iter().any(excludes))
     }
 
     /// Something was given back in a file: calls those who may have their locks now.
-    pub fn call(&self, line: Line, held: &[HeldBy], now: Instant) {
+    pub fn call(&self, line: LockQueueId, held: &[HeldBy], now: Instant) {
         let waiters = self.lines.get(&line).into_iter().flatten();
-        for waiter in waiters.filter(|waiter| self.may_have(&waiter.wish, held, now)) {
+        for waiter in waiters.filter(|waiter| self.may_have(&waiter.request, held, now)) {
             waiter.called.notify_waiters();
         }
     }
@@ -166,31 +169,31 @@ impl Waiting {
     /// Those of `held`.
     pub fn is_deadlock(
         &self,
-        wish: &Wish,
+        request: &LockRequest,
         now: Instant,
-        held: impl Fn(Line) -> Result<Vec<HeldBy>>,
+        held: impl Fn(LockQueueId) -> Result<Vec<HeldBy>>,
     ) -> Result<bool> {
-        if wish.lock.kind == LockKind::Whole {
+        if request.lock.kind == LockKind::Whole {
             return Ok(false);
         }
-        let (mut next, mut seen) = (vec![*wish], HashSet::new());
+        let (mut next, mut seen) = (vec![*request], HashSet::new());
         while let Some(one) = next.pop() {
             let wanted = one.lock.held();
             for lock in held(one.line())? {
                 if lock.holder == one.holder() || !lock.held.excludes(&wanted) {
                     continue;
                 }
-                if lock.holder == wish.holder() {
+                if lock.holder == request.holder() {
                     return Ok(true);
                 }
                 if seen.insert(lock.holder) {
                     let others = self.lines.values().flatten();
                     let its = others.filter(|waiter| {
-                        waiter.wish.holder() == lock.holder
-                            && waiter.wish.lock.kind == LockKind::Ranges
+                        waiter.request.holder() == lock.holder
+                            && waiter.request.lock.kind == LockKind::Ranges
                             && waiter.is_there(now)
                     });
-                    next.extend(its.map(|waiter| waiter.wish));
+                    next.extend(its.map(|waiter| waiter.request));
                 }
             }
         }
@@ -207,7 +210,7 @@ mod tests {
     const FILE: InodeId = InodeId(7);
 
     /// Each owner is a client of its own.
-    fn wish(owner: u64, inode: InodeId, mode: LockMode) -> Wish {
+    fn request(owner: u64, inode: InodeId, mode: LockMode) -> LockRequest {
         let lock = Lock {
             kind: LockKind::Ranges,
             owner: LockOwner(owner),
@@ -216,26 +219,26 @@ mod tests {
             mode,
             pid: 1,
         };
-        Wish {
+        LockRequest {
             session: SessionId(owner),
             inode,
             lock,
         }
     }
 
-    fn has(wish: &Wish) -> HeldBy {
+    fn has(request: &LockRequest) -> HeldBy {
         HeldBy {
-            kind: wish.lock.kind,
-            holder: wish.holder(),
-            held: wish.lock.held(),
+            kind: request.lock.kind,
+            holder: request.holder(),
+            held: request.lock.held(),
         }
     }
 
     #[test]
     fn a_writer_waits_for_the_readers_that_were_there_and_not_for_those_that_come() {
-        let (mut waiting, now) = (Waiting::default(), Instant::now());
-        let (reader, writer) = (wish(1, FILE, Shared), wish(2, FILE, Exclusive));
-        let later = wish(3, FILE, Shared);
+        let (mut waiting, now) = (LockQueues::default(), Instant::now());
+        let (reader, writer) = (request(1, FILE, Shared), request(2, FILE, Exclusive));
+        let later = request(3, FILE, Shared);
         let held = [has(&reader)];
         waiting.handle_asked(writer, now).unwrap();
         assert!(!waiting.may_have(&writer, &held, now));
@@ -265,14 +268,14 @@ mod tests {
 
     #[test]
     fn those_are_called_who_may_have_their_locks() {
-        let (mut waiting, now) = (Waiting::default(), Instant::now());
+        let (mut waiting, now) = (LockQueues::default(), Instant::now());
         let wishes = [
-            wish(1, FILE, Shared),
-            wish(2, FILE, Shared),
-            wish(3, FILE, Exclusive),
-            wish(4, FILE, Shared),
+            request(1, FILE, Shared),
+            request(2, FILE, Shared),
+            request(3, FILE, Exclusive),
+            request(4, FILE, Shared),
         ];
-        let calls = wishes.map(|wish| waiting.handle_asked(wish, now).unwrap());
+        let calls = wishes.map(|request| waiting.handle_asked(request, now).unwrap());
         let mut called: Vec<_> = calls.iter().map(|call| Box::pin(call.notified())).collect();
         called.iter_mut().for_each(|call| {
             call.as_mut().enable();
@@ -284,24 +287,28 @@ mod tests {
 
     #[test]
     fn a_circle_is_found_over_several_files_and_nothing_else_is_one() {
-        let (mut waiting, now) = (Waiting::default(), Instant::now());
+        let (mut waiting, now) = (LockQueues::default(), Instant::now());
         // Each has a file of its own and waits for the next one's.
         let file = |number: u64| InodeId(100 + number);
-        let held = |(inode, _): Line| {
+        let held = |(inode, _): LockQueueId| {
             let owner = inode.0 - 100;
-            Ok(vec![has(&wish(owner, inode, Exclusive))])
+            Ok(vec![has(&request(owner, inode, Exclusive))])
         };
-        let is_deadlock =
-            |waiting: &Waiting, wish: &Wish| waiting.is_deadlock(wish, now, held).unwrap();
+        let is_deadlock = |waiting: &LockQueues, request: &LockRequest| {
+            waiting.is_deadlock(request, now, held).unwrap()
+        };
         for last in 2..6 {
             for owner in 1..last {
-                let next = wish(owner, file(owner + 1), Shared);
+                let next = request(owner, file(owner + 1), Shared);
                 assert!(!is_deadlock(&waiting, &next), "{owner} of {last}");
                 waiting.handle_asked(next, now).unwrap();
             }
-            let closes = wish(last, file(1), Exclusive);
+            let closes = request(last, file(1), Exclusive);
             assert!(is_deadlock(&waiting, &closes), "{last}");
-            assert!(!is_deadlock(&waiting, &wish(last + 1, file(1), Exclusive)));
+            assert!(!is_deadlock(
+                &waiting,
+                &request(last + 1, file(1), Exclusive)
+            ));
             let gone = now + GONE_AFTER * 2;
             assert!(!waiting.is_deadlock(&closes, gone, held).unwrap());
             waiting.forget_gone(gone);
@@ -311,20 +318,20 @@ mod tests {
 
     #[test]
     fn two_readers_that_both_want_to_write_are_a_circle() {
-        let (mut waiting, now) = (Waiting::default(), Instant::now());
-        let [one, other] = [1, 2].map(|owner| wish(owner, FILE, Exclusive));
-        let both = |_: Line| {
+        let (mut waiting, now) = (LockQueues::default(), Instant::now());
+        let [one, other] = [1, 2].map(|owner| request(owner, FILE, Exclusive));
+        let both = |_: LockQueueId| {
             Ok(vec![
-                has(&wish(1, FILE, Shared)),
-                has(&wish(2, FILE, Shared)),
+                has(&request(1, FILE, Shared)),
+                has(&request(2, FILE, Shared)),
             ])
         };
         assert!(!waiting.is_deadlock(&one, now, both).unwrap());
         waiting.handle_asked(one, now).unwrap();
         assert!(waiting.is_deadlock(&other, now, both).unwrap());
-        let whole = |mut wish: Wish| {
-            wish.lock.kind = LockKind::Whole;
-            wish
+        let whole = |mut request: LockRequest| {
+            request.lock.kind = LockKind::Whole;
+            request
         };
         waiting.handle_asked(whole(one), now).unwrap();
         assert!(!waiting.is_deadlock(&whole(other), now, both).unwrap());

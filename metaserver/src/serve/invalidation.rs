@@ -1,9 +1,9 @@
 //! Tells clients what others change: one `Push` stream a client, its watch.
 
-use super::Serving;
+use super::Service;
 use super::caller::Peer;
-use crate::session::{WatchId, Watches};
-use crate::state::apply::{Listener, Ran};
+use crate::session::{InvalidationStreamId, InvalidationTable};
+use crate::state::apply::{AppliedCommand, Listener};
 use quarry_common::limits::WATCH_PATIENCE;
 use quarry_common::net::{BulkReader, BulkWriter, RecvStream, SendStream};
 use quarry_common::wire::meta::PushReply;
@@ -12,32 +12,32 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
-/// All watches, for who serves and for the state machine, which tells what has changed.
+/// The invalidation table, shared by the request handlers and the state machine, which reports changes.
 #[derive(Debug, Default)]
-pub struct Watching(Mutex<Watches>);
+pub struct Invalidations(Mutex<InvalidationTable>);
 
-impl Watching {
+impl Invalidations {
     /// The table. Not to be held across an await.
-    pub(super) fn table(&self) -> MutexGuard<'_, Watches> {
+    pub(super) fn table(&self) -> MutexGuard<'_, InvalidationTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Listener for Watching {
-    fn handle_ran(&self, ran: Vec<Ran>) {
+impl Listener for Invalidations {
+    fn handle_ran(&self, ran: Vec<AppliedCommand>) {
         self.table().handle_ran(ran, Instant::now());
     }
 }
 
 /// A watch that ends when this is dropped.
 struct Open<'a> {
-    watching: &'a Watching,
-    watch: WatchId,
+    invalidations: &'a Invalidations,
+    watch: InvalidationStreamId,
 }
 
 impl Drop for Open<'_> {
     fn drop(&mut self) {
-        self.watching.table().end(self.watch);
+        self.invalidations.table().end(self.watch);
     }
 }
 
@@ -45,16 +45,16 @@ fn ended(why: &str) -> Error {
     Error::new(Code::Disconnected, format!("a watch has ended: {why}"))
 }
 
-impl Serving {
+impl Service {
     /// Serves a `Push` stream until the client leaves, says nothing any more, or this metaserver does not lead any more.
     /// What answers on the same connection show from now on is of interest to it.
     pub(super) async fn push(&self, peer: &Peer, send: SendStream, recv: RecvStream) -> Result<()> {
         self.caller(peer, None, &[])?;
         self.check_leading()?;
         let wake = Arc::new(Notify::new());
-        let watch = self.watching.table().open(Arc::clone(&wake));
+        let watch = self.invalidations.table().open(Arc::clone(&wake));
         let _open = Open {
-            watching: &self.watching,
+            invalidations: &self.invalidations,
             watch,
         };
         peer.set_watch(watch);
@@ -70,7 +70,7 @@ impl Serving {
                     asks.send_replace(number);
                 }
                 let goes_on = self
-                    .watching
+                    .invalidations
                     .table()
                     .handle_reply(watch, reply, Instant::now());
                 if !goes_on {
@@ -84,13 +84,13 @@ impl Serving {
                 let number = *asked.borrow_and_update();
                 // One that was cut off must not let a client believe that it would be told.
                 self.consensus.read_barrier().await?;
-                self.watching.table().handle_alive(watch, number);
+                self.invalidations.table().handle_alive(watch, number);
             }
             Ok(())
         };
         let writing = async {
             loop {
-                let next = self.watching.table().next(watch, Instant::now());
+                let next = self.invalidations.table().next(watch, Instant::now());
                 match next {
                     Some(Some(push)) => writer.write_message(&push).await?,
                     Some(None) => wake.notified().await,

@@ -1,0 +1,154 @@
+//! The life of a disk as the leader sees it, as a table (DESIGN §4.1).
+//!
+//! Whether a disk is *in* or *out* stands in the map; the rest is soft state of the leader, begun anew by each but for the time for which a disk is down.
+
+use quarry_common::map::DiskState;
+use std::fmt;
+
+/// Whether a disk is serving, as far as the leader knows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DiskLiveness {
+    /// No heartbeat since this leader started, which was too recently to conclude anything. The disk keeps its
+    /// positions.
+    Unheard,
+    /// It serves.
+    Up,
+    /// It is not serving, and other disks take its positions.
+    Down,
+    /// It is serving again, and must stay up for a while before it is used. The wait grows each time it goes down.
+    Returning,
+}
+
+/// An observation of a disk by the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Event {
+    /// A heartbeat that says it is well.
+    Well,
+    /// It has been well for as long as it had to wait.
+    Steady,
+    /// A heartbeat that says it has failed, or does not name it.
+    Failed,
+    /// Its server was silent for too long, counted from the leader's own start at the earliest.
+    Silent,
+    /// Its server said goodbye, or was reported and did not answer the leader either.
+    Gone,
+}
+
+impl fmt::Display for DiskLiveness {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            DiskLiveness::Unheard => "not heard of yet",
+            DiskLiveness::Up => "up",
+            DiskLiveness::Down => "down",
+            DiskLiveness::Returning => "back and waits",
+        })
+    }
+}
+
+impl DiskLiveness {
+    /// Every state, for tests.
+    #[cfg(test)]
+    pub const ALL: [DiskLiveness; 4] = [
+        DiskLiveness::Unheard,
+        DiskLiveness::Up,
+        DiskLiveness::Down,
+        DiskLiveness::Returning,
+    ];
+
+    /// The state after an event.
+    pub fn after(self, event: Event) -> DiskLiveness {
+        match (self, event) {
+            (_, Event::Failed | Event::Silent | Event::Gone) => DiskLiveness::Down,
+            (DiskLiveness::Unheard | DiskLiveness::Up, Event::Well) => DiskLiveness::Up,
+            (DiskLiveness::Down | DiskLiveness::Returning, Event::Well) => DiskLiveness::Returning,
+            (DiskLiveness::Returning, Event::Steady) => DiskLiveness::Up,
+            (DiskLiveness::Unheard | DiskLiveness::Up | DiskLiveness::Down, Event::Steady) => self,
+        }
+    }
+
+    /// What becomes of a disk in the map, if anything. `long`: it has been down for `out_after`, and nothing says that
+    /// this is a failure of many at once. A disk that is *draining* is so by an operator's word.
+    pub fn state(self, state: DiskState, long: bool) -> Option<DiskState> {
+        match (state, self) {
+            (DiskState::In, DiskLiveness::Down) if long => Some(DiskState::Out),
+            (DiskState::Out, DiskLiveness::Up) => Some(DiskState::In),
+            (DiskState::In | DiskState::Out | DiskState::Draining, _) => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const EVENTS: [Event; 5] = [
+        Event::Well,
+        Event::Steady,
+        Event::Failed,
+        Event::Silent,
+        Event::Gone,
+    ];
+
+    fn every(check: impl Fn(DiskLiveness, Event, DiskLiveness)) {
+        for liveness in DiskLiveness::ALL {
+            for event in EVENTS {
+                check(liveness, event, liveness.after(event));
+            }
+        }
+    }
+
+    #[test]
+    fn who_fails_is_silent_or_goes_is_down_whatever_it_was() {
+        every(|liveness, event, after| {
+            if matches!(event, Event::Failed | Event::Silent | Event::Gone) {
+                assert_eq!(after, DiskLiveness::Down, "{liveness:?} {event:?}");
+            } else if after == DiskLiveness::Down {
+                assert_eq!((liveness, event), (DiskLiveness::Down, Event::Steady));
+            }
+        });
+    }
+
+    #[test]
+    fn only_a_sign_of_life_makes_a_disk_up_and_one_that_was_down_waits_first() {
+        every(|liveness, event, after| {
+            if after == DiskLiveness::Up && liveness != DiskLiveness::Up {
+                let first = (liveness, event) == (DiskLiveness::Unheard, Event::Well);
+                let steady = (liveness, event) == (DiskLiveness::Returning, Event::Steady);
+                assert!(first || steady, "{liveness:?} {event:?}");
+            }
+            if after == DiskLiveness::Returning {
+                assert!(matches!(
+                    liveness,
+                    DiskLiveness::Down | DiskLiveness::Returning
+                ));
+            }
+        });
+    }
+
+    #[test]
+    fn nothing_that_was_heard_of_becomes_unheard() {
+        every(|liveness, event, after| {
+            if after == DiskLiveness::Unheard {
+                assert_eq!((liveness, event), (DiskLiveness::Unheard, Event::Steady));
+            }
+        });
+    }
+
+    #[test]
+    fn only_who_is_down_for_long_goes_out_and_only_who_is_up_comes_in() {
+        for liveness in DiskLiveness::ALL {
+            for state in [DiskState::In, DiskState::Draining, DiskState::Out] {
+                for long in [false, true] {
+                    let out = state == DiskState::In && liveness == DiskLiveness::Down && long;
+                    let back = state == DiskState::Out && liveness == DiskLiveness::Up;
+                    let expected = match (out, back) {
+                        (true, _) => Some(DiskState::Out),
+                        (_, true) => Some(DiskState::In),
+                        _ => None,
+                    };
+                    assert_eq!(liveness.state(state, long), expected);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,135 @@
+//! Deprecated names of public items. Each submodule is re-exported by the module that it is named after.
+#![allow(deprecated, missing_docs)]
+
+pub(crate) mod controller {
+    use crate::controller::{DiskLiveness, Health, PendingReclaim};
+    use quarry_common::ids::DiskId;
+
+    #[deprecated(note = "renamed to `DiskLiveness`")]
+    pub type Life = DiskLiveness;
+    #[deprecated(note = "renamed to `PendingReclaim`")]
+    pub type Leaving = PendingReclaim;
+
+    impl Health {
+        #[deprecated(note = "renamed to `liveness`")]
+        pub fn life(&self, disk: DiskId) -> DiskLiveness {
+            self.liveness(disk)
+        }
+    }
+}
+
+pub(crate) mod serve {
+    use crate::serve::{self, Service};
+    use std::sync::Arc;
+
+    #[deprecated(note = "renamed to `Service`")]
+    pub type Serving = Service;
+    #[deprecated(note = "renamed to `BootstrapOptions`")]
+    pub type Founding = serve::BootstrapOptions;
+    #[deprecated(note = "renamed to `LeaderStatus`")]
+    pub type Lead = serve::LeaderStatus;
+    #[deprecated(note = "renamed to `Invalidations`")]
+    pub type Watching = serve::Invalidations;
+
+    #[deprecated(note = "renamed to `collect_garbage`")]
+    pub async fn collect(service: Arc<Service>) {
+        serve::collect_garbage(service).await;
+    }
+
+    #[deprecated(note = "renamed to `run_maintenance`")]
+    pub async fn keep_house(service: Arc<Service>) {
+        serve::run_maintenance(service).await;
+    }
+
+    #[deprecated(note = "renamed to `expire_dead_clients`")]
+    pub async fn bury_clients(service: Arc<Service>) {
+        serve::expire_dead_clients(service).await;
+    }
+
+    #[deprecated(note = "renamed to `reconcile_members`")]
+    pub async fn keep_members(service: Arc<Service>) {
+        serve::reconcile_members(service).await;
+    }
+
+    #[deprecated(note = "renamed to `run_schedules`")]
+    pub async fn keep_schedules(service: Arc<Service>) {
+        serve::run_schedules(service).await;
+    }
+}
+
+pub(crate) mod session {
+    use crate::session;
+
+    #[deprecated(note = "renamed to `ClientLiveness`")]
+    pub type Presence<C> = session::ClientLiveness<C>;
+    #[deprecated(note = "renamed to `LockQueueId`")]
+    pub type Line = session::LockQueueId;
+    #[deprecated(note = "renamed to `LockQueues`")]
+    pub type Waiting = session::LockQueues;
+    #[deprecated(note = "renamed to `LockRequest`")]
+    pub type Wish = session::LockRequest;
+    #[deprecated(note = "renamed to `InvalidationsAcked`")]
+    pub type Told = session::InvalidationsAcked;
+    #[deprecated(note = "renamed to `InvalidationTable`")]
+    pub type Watches = session::InvalidationTable;
+    #[doc(hidden)]
+    pub use crate::session::InvalidationStreamId as WatchId;
+}
+
+pub(crate) mod state {
+    #[deprecated(note = "renamed to `gc`")]
+    pub mod collect {
+        pub use crate::state::gc::{
+            ChunkPage, ChunkStatus as Standing, chunk_status as standing, due, forgettable, gone,
+            has_part, mark_for_deletion as doom, unreferenced,
+        };
+    }
+
+    #[deprecated(note = "renamed to `op_error`")]
+    pub mod stop {
+        pub use crate::state::op_error::{OpError as Stop, OpResult};
+    }
+}
+
+pub(crate) mod state_access {
+    #[doc(hidden)]
+    pub use crate::state::access::AccessMask as Want;
+}
+
+pub(crate) mod state_apply {
+    #[deprecated(note = "renamed to `AppliedCommand`")]
+    pub type Ran = crate::state::apply::AppliedCommand;
+}
+
+pub(crate) mod state_extents {
+    #[deprecated(note = "renamed to `ScanBudget`")]
+    pub type Looks = crate::state::extents::ScanBudget;
+}
+
+pub(crate) mod state_receipts {
+    use crate::kv::KvRead;
+    use quarry_common::Result;
+    use quarry_common::ids::DiskId;
+    use quarry_common::map::Topology;
+    use quarry_common::token::Receipt;
+
+    #[deprecated(note = "renamed to `check_signatures`")]
+    pub fn check_words(
+        state: &dyn KvRead,
+        topology: &Topology,
+        receipt: &Receipt,
+        disks: &[DiskId],
+    ) -> Result<Result<()>> {
+        crate::state::receipts::check_signatures(state, topology, receipt, disks)
+    }
+}
+
+pub(crate) mod state_session {
+    #[deprecated(note = "renamed to `ReplyCache`")]
+    pub type Kept = crate::state::session::ReplyCache;
+}
+
+pub(crate) mod state_txn {
+    #[deprecated(note = "renamed to `Actor`")]
+    pub type Who<'a> = crate::state::txn::Actor<'a>;
+}

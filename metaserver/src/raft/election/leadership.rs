@@ -1,0 +1,124 @@
+//! Whether this metaserver leads: what openraft says of itself, followed, and who leads instead.
+
+use super::eligibility::VoteEligibility;
+use super::timer::ElectionTimer;
+use crate::raft::Leader;
+use crate::raft::group::failed;
+use crate::raft::log::Growth;
+use crate::raft::types::{Fatal, LogId, NodeId, Types, server_id};
+use openraft::{BasicNode, RaftMetrics, ServerState};
+use quarry_common::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+/// A leader that has had no reply from a majority for this long redirects its clients. Safety does not depend on it:
+/// reads and mutations need a majority anyway.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
+
+/// Monitors openraft's metrics. It ends the process if openraft fails, triggers a snapshot when the log has grown, and
+/// publishes when this metaserver gains or loses the leadership.
+pub(in crate::raft) struct LeadershipMonitor {
+    pub(in crate::raft) inner: openraft::Raft<Types>,
+    pub(in crate::raft) growth: Arc<Growth>,
+    pub(in crate::raft) eligibility: Arc<VoteEligibility>,
+    pub(in crate::raft) timer: Arc<ElectionTimer>,
+    pub(in crate::raft) end_at_start: Option<LogId>,
+    pub(in crate::raft) leads: watch::Sender<Option<u64>>,
+    pub(in crate::raft) fatal: Fatal,
+    pub(in crate::raft) stopped: CancellationToken,
+}
+
+impl LeadershipMonitor {
+    /// Runs until Raft stops or `stopped` is cancelled.
+    pub(in crate::raft) async fn run(self) {
+        let mut metrics = self.inner.metrics();
+        loop {
+            tokio::select! {
+                () = self.stopped.cancelled() => break,
+                () = self.growth.enough.notified() => {
+                    if self.inner.trigger().snapshot().await.is_err() {
+                        break;
+                    }
+                }
+                changed = metrics.changed() => {
+                    let (state, term) = {
+                        let now = metrics.borrow_and_update();
+                        let term = is_serving_leader(&now, self.end_at_start).then_some(now.current_term);
+                        (now.running_state.clone(), term)
+                    };
+                    match state {
+                        Ok(()) if changed.is_ok() => {}
+                        Err(error) if !self.stopped.is_cancelled() => {
+                            (self.fatal)(&failed(error));
+                            break;
+                        }
+                        Ok(()) | Err(_) => break,
+                    }
+                    if term.is_some() {
+                        match self.eligibility.mark_caught_up() {
+                            Ok(true) => self.timer.allow(true),
+                            Ok(false) => {}
+                            Err(error) => {
+                                (self.fatal)(&error);
+                                break;
+                            }
+                        }
+                    }
+                    self.leads.send_if_modified(|leads| std::mem::replace(leads, term) != term);
+                }
+            }
+        }
+        self.leads.send_replace(None);
+    }
+}
+
+/// Whether this node is the leader and has applied an entry of its own term, and so every earlier committed entry.
+/// After a restart openraft may resume its previous term, and the state may hold some entries of that term while others
+/// await replay. So the state must also have reached `end_at_start`, the end of the log at startup.
+///
+/// A partitioned leader never learns of its successor, so it also stops serving when a majority is silent.
+pub(in crate::raft) fn is_serving_leader(
+    metrics: &RaftMetrics<NodeId, BasicNode>,
+    end_at_start: Option<LogId>,
+) -> bool {
+    // Two nodes can lead one after the other in the same term, so comparing terms is not enough.
+    let is_own = |applied: LogId| applied.leader_id == metrics.vote.leader_id;
+    let silence = metrics.millis_since_quorum_ack.map(Duration::from_millis);
+    metrics.state == ServerState::Leader
+        && metrics.vote.leader_id.node_id == metrics.id
+        && metrics.last_applied.is_some_and(is_own)
+        && metrics.last_applied >= end_at_start
+        && silence.is_some_and(|silence| silence < QUORUM_TIMEOUT)
+}
+
+/// The `NotLeader` error that names the current leader, if one is known.
+pub(in crate::raft) fn redirect(inner: &openraft::Raft<Types>) -> Error {
+    let metrics = inner.metrics();
+    let metrics = metrics.borrow();
+    let leader = metrics.current_leader;
+    let node = leader.and_then(|id| {
+        metrics
+            .membership_config
+            .membership()
+            .get_node(&id)
+            .cloned()
+    });
+    not_leader(metrics.id, leader, node.as_ref())
+}
+
+/// The error for a request that only the leader can serve.
+pub(in crate::raft) fn not_leader(
+    own: NodeId,
+    leader: Option<NodeId>,
+    node: Option<&BasicNode>,
+) -> Error {
+    // A leader that was partitioned or removed still holds its own vote.
+    let leader = leader.filter(|id| *id != own).zip(node);
+    let leader = leader.map(|(id, node)| Leader {
+        id: server_id(id),
+        address: node.addr.clone(),
+    });
+    crate::raft::not_leader(leader.as_ref())
+}

@@ -1,0 +1,435 @@
+//! When this metaserver asks for votes. It alone decides that: openraft's own timers are off.
+//!
+//! Who hears nothing from a leader first asks the others whether they would vote for it (the pre-vote of Ongaro's thesis,
+//! §9.6), and stands only if a majority would: so one that was paused or cut off, and comes back, deposes nobody.
+//! Silence alone does not tell a dead leader from a slow one. But a machine that runs says at once that nothing listens
+//! at an address: then the leader's process has died, and only openraft's own lease is waited for.
+
+use super::eligibility::VoteEligibility;
+use crate::raft::group::OPENRAFT_LEASE;
+use crate::raft::log::LogEnd;
+use crate::raft::network::Network;
+use crate::raft::types::{LogId, NodeId, Types, server_id};
+use crate::raft::wire::{RaftCall, RaftReply};
+use openraft::ServerState;
+use quarry_common::ids::ShardId;
+use quarry_common::{Code, Error, net};
+use rand::Rng;
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+/// The interval at which the timer runs. Silence is counted in ticks, so that a pause of this process is not mistaken
+/// for a silent leader.
+const TICK: Duration = Duration::from_millis(50);
+
+/// After this much silence, at least two missed heartbeats, the leader's address is probed.
+const PROBE_AFTER: Duration = Duration::from_millis(300);
+
+/// How long the leader's host has to report a closed port.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Pre-votes are refused for this long after contact with the leader, unless it is known to be dead.
+const LEASE: Duration = Duration::from_millis(600);
+
+/// After this much silence the leader is replaced. It may only be slow: openraft waits while its disk syncs.
+const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
+
+/// The extra delay for each candidate with a lower id, about the length of an election. It avoids split votes.
+const STAGGER: Duration = Duration::from_millis(100);
+
+/// How long the other voters have to answer a pre-vote.
+const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
+
+/// The time allowed for one election, which syncs several busy disks. No other election starts meanwhile.
+const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(350);
+
+/// The interval between warnings that other members reject this metaserver.
+const WARN_REJECTED_EVERY: Duration = Duration::from_secs(60);
+
+/// Tracks contact with the leader, and decides when to start an election.
+pub(in crate::raft) struct ElectionTimer {
+    pub(in crate::raft) inner: openraft::Raft<Types>,
+    pub(in crate::raft) network: Network,
+    pub(in crate::raft) shard: ShardId,
+    pub(in crate::raft) eligibility: Arc<VoteEligibility>,
+    pub(in crate::raft) end: LogEnd,
+    /// False while the log may lack entries that this metaserver has acknowledged.
+    pub(in crate::raft) may_campaign: AtomicBool,
+    pub(in crate::raft) contact: Mutex<LeaderContact>,
+}
+
+/// Recent contact with the leader, and recent elections.
+#[derive(Default)]
+pub(in crate::raft) struct LeaderContact {
+    /// The number of messages received from leaders, and the time of the last one.
+    heard: u64,
+    heard_at: Option<Instant>,
+    /// The last leader, if its host has reported that its port is closed.
+    gone: Option<NodeId>,
+    /// When this metaserver last campaigned or granted a vote.
+    election_at: Option<Instant>,
+    /// Set after refusing a candidate with a shorter log: this metaserver campaigns without waiting for its turn.
+    skip_stagger: bool,
+    /// When the last warning about a rejected membership was logged.
+    warned_at: Option<Instant>,
+}
+
+impl LeaderContact {
+    /// Records a message from a leader.
+    fn handle_heard(&mut self) {
+        self.heard += 1;
+        self.heard_at = Some(Instant::now());
+        self.gone = None;
+        self.skip_stagger = false;
+    }
+
+    /// Records that the leader's port is closed, unless a message has arrived since the probe started. `heard` is the
+    /// message count at that start.
+    fn handle_port_closed(&mut self, leader: NodeId, heard: u64) {
+        if self.heard == heard {
+            tracing::info!(%leader, "its machine says that it does not run");
+            self.gone = Some(leader);
+        }
+    }
+
+    /// Decides a pre-vote from the ends of both logs. `gone` is a leader that the candidate knows to be dead, and
+    /// `leader` is the one that this metaserver follows.
+    fn would_vote(
+        &mut self,
+        (theirs, ours): (Option<LogId>, Option<LogId>),
+        gone: Option<NodeId>,
+        leader: Option<NodeId>,
+    ) -> bool {
+        if gone.is_some() && gone == leader && self.silence() > Some(PROBE_AFTER) {
+            self.gone = gone;
+        }
+        if !self.is_lease_expired() {
+            return false;
+        }
+        if theirs < ours {
+            self.skip_stagger = true;
+            return false;
+        }
+        !self.is_electing()
+    }
+
+    /// The time since the last message from a leader, or `None` if there has been none.
+    fn silence(&self) -> Option<Duration> {
+        self.heard_at.map(|at| at.elapsed())
+    }
+
+    fn is_electing(&self) -> bool {
+        self.election_at
+            .is_some_and(|at| at.elapsed() < CAMPAIGN_TIMEOUT)
+    }
+
+    /// Whether the leader has been silent long enough for pre-votes to be granted.
+    fn is_lease_expired(&self) -> bool {
+        let expired = |silence| match self.gone {
+            Some(_) => silence > PROBE_AFTER,
+            None => silence > LEASE,
+        };
+        self.silence().is_none_or(expired)
+    }
+}
+
+/// This metaserver's position among the possible candidates.
+struct Candidacy {
+    /// The last leader and its address.
+    leader: Option<(NodeId, String)>,
+    /// The number of candidates that go first.
+    rank: u32,
+    /// The other voters and their addresses.
+    others: Vec<(NodeId, String)>,
+}
+
+impl ElectionTimer {
+    /// Records a message from a leader.
+    pub(in crate::raft) fn handle_heard(&self) {
+        self.contact().handle_heard();
+    }
+
+    /// Records that this metaserver granted a vote.
+    pub(in crate::raft) fn handle_voted(&self) {
+        self.contact().election_at = Some(Instant::now());
+    }
+
+    /// Allows or forbids this metaserver to campaign.
+    pub(in crate::raft) fn allow(&self, may_campaign: bool) {
+        self.may_campaign.store(may_campaign, Ordering::Release);
+    }
+
+    /// Answers the pre-vote of a candidate whose log ends at `theirs`. The candidate passes on a leader's death in
+    /// `gone`, because hosts limit their "port unreachable" messages, most to about one per second and peer.
+    pub(in crate::raft) fn would_vote(&self, theirs: Option<LogId>, gone: Option<NodeId>) -> bool {
+        let (leads, leader) = {
+            let metrics = self.inner.metrics();
+            let metrics = metrics.borrow();
+            (metrics.state == ServerState::Leader, metrics.current_leader)
+        };
+        if leads || self.eligibility.check_vote(theirs).is_err() {
+            return false;
+        }
+        let ours = self.end.get();
+        self.contact().would_vote((theirs, ours), gone, leader)
+    }
+
+    /// If the leader is known to be dead, waits for openraft's lease to expire. openraft grants no vote before that.
+    pub(in crate::raft) async fn wait_for_lease(&self) {
+        let silence = {
+            let contact = self.contact();
+            contact.silence().filter(|_| contact.gone.is_some())
+        };
+        if let Some(rest) = silence.and_then(|silence| OPENRAFT_LEASE.checked_sub(silence)) {
+            sleep(rest + Duration::from_millis(1)).await;
+        }
+    }
+
+    fn contact(&self) -> MutexGuard<'_, LeaderContact> {
+        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Runs the timer until `stopped` is cancelled.
+    pub(in crate::raft) async fn run(self: Arc<Self>, stopped: CancellationToken) {
+        stopped.run_until_cancelled(self.tick_loop()).await;
+    }
+
+    async fn tick_loop(self: &Arc<Self>) {
+        let (mut heard, mut ticks) = (0, 0);
+        let mut probe = JoinSet::new();
+        loop {
+            sleep(TICK).await;
+            while probe.try_join_next().is_some() {}
+            let Some(candidacy) = self.candidacy() else {
+                ticks = 0;
+                continue;
+            };
+            let (now, is_gone, skip_stagger) = {
+                let contact = self.contact();
+                (contact.heard, contact.gone.is_some(), contact.skip_stagger)
+            };
+            if now != heard {
+                (heard, ticks) = (now, 0);
+                continue;
+            }
+            ticks += 1;
+            let silence = TICK * ticks;
+            if let Some((leader, address)) = &candidacy.leader
+                && silence > PROBE_AFTER
+                && !is_gone
+                && probe.is_empty()
+            {
+                let (timer, leader, address) = (Arc::clone(self), *leader, address.clone());
+                probe.spawn(async move { timer.probe(leader, &address, now).await });
+            }
+            let after = match is_gone {
+                true => OPENRAFT_LEASE,
+                false => ELECTION_TIMEOUT,
+            };
+            let rank = if skip_stagger { 0 } else { candidacy.rank };
+            if silence >= after + STAGGER * rank && self.pre_vote(&candidacy.others).await {
+                self.campaign().await;
+            }
+        }
+    }
+
+    /// Checks whether the leader's port is closed. `heard` is the current message count.
+    async fn probe(&self, leader: NodeId, address: &str, heard: u64) {
+        let refused = async { Some(net::nobody_there(resolve(address).await?).await) };
+        let Ok(Some(_)) = timeout(PROBE_TIMEOUT, refused).await else {
+            return;
+        };
+        self.contact().handle_port_closed(leader, heard);
+    }
+
+    /// Returns `None` if this metaserver leads, is not a voter or may not campaign.
+    fn candidacy(&self) -> Option<Candidacy> {
+        if !self.may_campaign.load(Ordering::Acquire) {
+            return None;
+        }
+        let metrics = self.inner.metrics();
+        let metrics = metrics.borrow();
+        if metrics.state == ServerState::Leader {
+            return None;
+        }
+        let membership = metrics.membership_config.membership();
+        let leader = metrics.current_leader.filter(|id| *id != metrics.id);
+        let address = |id: NodeId| membership.get_node(&id).map(|node| (id, node.addr.clone()));
+        let mut candidates = membership.voter_ids().filter(|id| Some(*id) != leader);
+        let rank = candidates.position(|id| id == metrics.id)?;
+        let others = membership.voter_ids().filter(|id| *id != metrics.id);
+        Some(Candidacy {
+            leader: leader.and_then(address),
+            rank: rank as u32,
+            others: others.filter_map(address).collect(),
+        })
+    }
+
+    /// Whether a majority would vote for this metaserver.
+    async fn pre_vote(&self, others: &[(NodeId, String)]) -> bool {
+        let gone = {
+            let contact = self.contact();
+            if contact.is_electing() {
+                return false;
+            }
+            contact.gone
+        };
+        // This metaserver's own vote completes the majority.
+        let needed = others.len().div_ceil(2);
+        let mut yes = 0;
+        let mut asked = JoinSet::new();
+        for (id, address) in others.iter().cloned() {
+            let (network, shard, end) = (self.network.clone(), self.shard, self.end.get());
+            asked.spawn(async move {
+                let call = RaftCall::WouldVote { end, gone };
+                let call = network.call(shard, server_id(id), &address, call, PRE_VOTE_TIMEOUT);
+                (id, call.await)
+            });
+        }
+        while yes < needed
+            && let Some(answer) = asked.join_next().await
+        {
+            match answer {
+                Ok((_, Ok(RaftReply::WouldVote(true)))) => yes += 1,
+                Ok((id, Err(error))) if error.code == Code::WrongRole => {
+                    self.warn_rejected(id, &error)
+                }
+                _ => {}
+            }
+        }
+        yes >= needed
+    }
+
+    /// Warns that another member rejects this metaserver, most likely because it was removed while it was down.
+    fn warn_rejected(&self, by: NodeId, error: &Error) {
+        let mut contact = self.contact();
+        let is_told = |at: Instant| at.elapsed() < WARN_REJECTED_EVERY;
+        if !contact.warned_at.is_some_and(is_told) {
+            contact.warned_at = Some(Instant::now());
+            tracing::warn!("metaserver {by} refuses this one: {error}");
+        }
+    }
+
+    /// Requests votes and waits for the election to end.
+    async fn campaign(&self) {
+        let mut metrics = self.inner.metrics();
+        let before = metrics.borrow().current_term;
+        tracing::info!("no leader is heard: asking for votes");
+        self.contact().election_at = Some(Instant::now());
+        // If another member has a higher term, this only discovers that term.
+        if self.inner.trigger().elect().await.is_err() {
+            return;
+        }
+        let ended =
+            metrics.wait_for(|now| now.current_term > before && now.current_leader.is_some());
+        let is_over = timeout(CAMPAIGN_TIMEOUT, ended).await.is_ok();
+        if !is_over {
+            // A random delay keeps two candidates from colliding again.
+            let apart = rand::rng().random_range(0..STAGGER.as_millis() as u64);
+            sleep(Duration::from_millis(apart)).await;
+        }
+    }
+}
+
+async fn resolve(address: &str) -> Option<SocketAddr> {
+    tokio::net::lookup_host(address).await.ok()?.next()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use openraft::CommittedLeaderId;
+
+    const LEADER: NodeId = 1;
+    const OTHER: NodeId = 2;
+
+    fn end(index: u64) -> Option<LogId> {
+        Some(LogId::new(CommittedLeaderId::new(1, LEADER), index))
+    }
+
+    /// A leader was heard so long ago.
+    fn silent_for(silence: Duration) -> LeaderContact {
+        let mut contact = LeaderContact::default();
+        contact.handle_heard();
+        contact.heard_at = Instant::now().checked_sub(silence);
+        contact
+    }
+
+    fn would_vote(contact: &mut LeaderContact, gone: Option<NodeId>) -> bool {
+        contact.would_vote((end(5), end(5)), gone, Some(LEADER))
+    }
+
+    const SOON: Duration = PROBE_AFTER.saturating_sub(Duration::from_millis(100));
+    const LATER: Duration = PROBE_AFTER.saturating_add(Duration::from_millis(10));
+    const SILENT: Duration = LEASE.saturating_add(Duration::from_millis(1));
+
+    #[test]
+    fn nobody_votes_against_a_leader_that_was_just_heard() {
+        assert!(
+            would_vote(&mut LeaderContact::default(), None),
+            "none was ever heard"
+        );
+        assert!(!would_vote(&mut silent_for(Duration::ZERO), None));
+        assert!(!would_vote(&mut silent_for(LATER), None));
+        assert!(would_vote(&mut silent_for(SILENT), None));
+    }
+
+    #[test]
+    fn a_dead_leader_is_replaced_sooner_if_any_member_reports_it() {
+        let mut contact = silent_for(LATER);
+        assert!(would_vote(&mut contact, Some(LEADER)));
+        assert!(would_vote(&mut contact, None), "it is known from then on");
+        contact.handle_heard();
+        contact.heard_at = Instant::now().checked_sub(LATER);
+        assert!(!would_vote(&mut contact, None), "it was not gone");
+
+        let mut contact = silent_for(SOON);
+        assert!(!would_vote(&mut contact, Some(LEADER)));
+        contact.heard_at = Instant::now().checked_sub(LATER);
+        assert!(!would_vote(&mut contact, None), "it ran when that was said");
+        // The word was about another leader.
+        assert!(!would_vote(&mut silent_for(LATER), Some(OTHER)));
+        let mut contact = silent_for(LATER);
+        assert!(!contact.would_vote((end(5), end(5)), None, None));
+    }
+
+    #[test]
+    fn a_probe_result_is_ignored_after_new_contact() {
+        let mut contact = silent_for(LATER);
+        let heard = contact.heard;
+        contact.handle_port_closed(LEADER, heard);
+        assert!(would_vote(&mut contact, None));
+        contact.handle_heard();
+        contact.handle_port_closed(LEADER, heard);
+        contact.heard_at = Instant::now().checked_sub(LATER);
+        assert!(!would_vote(&mut contact, None));
+    }
+
+    #[test]
+    fn the_member_with_the_longer_log_campaigns() {
+        let mut contact = silent_for(SILENT);
+        assert!(!contact.would_vote((end(4), end(5)), None, Some(LEADER)));
+        assert!(contact.skip_stagger, "it need not wait for its turn");
+        assert!(contact.would_vote((end(6), end(5)), None, Some(LEADER)));
+        assert!(!contact.would_vote((None, end(5)), None, Some(LEADER)));
+        contact.handle_heard();
+        assert!(!contact.skip_stagger);
+        // No reason to stand while there is a leader.
+        assert!(!contact.would_vote((end(4), end(5)), None, Some(LEADER)));
+        assert!(!contact.skip_stagger);
+    }
+
+    #[test]
+    fn while_an_election_runs_nobody_begins_another_one() {
+        let mut contact = silent_for(SILENT);
+        contact.election_at = Some(Instant::now());
+        assert!(!would_vote(&mut contact, None));
+        contact.election_at = Instant::now().checked_sub(CAMPAIGN_TIMEOUT);
+        assert!(would_vote(&mut contact, None));
+    }
+}
