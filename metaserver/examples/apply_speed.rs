@@ -22,7 +22,7 @@ fn main() -> Result<()> {
     let dir = std::env::temp_dir().join(format!("quarry-apply-speed-{}", std::process::id()));
     let measured = measure(&dir);
     if let Err(error) = std::fs::remove_dir_all(&dir) {
-        eprintln!("{} is left: {error}", dir.display());
+        eprintln!("cannot remove {}: {error}", dir.display());
     }
     measured
 }

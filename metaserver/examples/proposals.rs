@@ -84,7 +84,7 @@ async fn main() -> Result<()> {
     std::fs::remove_dir_all(&dir).map_err(|error| {
         quarry_common::Error::new(
             quarry_common::Code::Io,
-            format!("{} was not removed", dir.display()),
+            format!("cannot remove {}", dir.display()),
         )
         .with_source(error)
     })

@@ -90,7 +90,7 @@ impl MetaserverConfig {
             Some(address) => values::check_address("advertise", address)?,
             None if self.listen.ip().is_unspecified() => {
                 return refuse(format!(
-                    "listen = '{}' is no address that others can dial: set 'advertise'",
+                    "listen = '{}' is not an address that other hosts can connect to: set 'advertise'",
                     self.listen
                 ));
             }
@@ -101,17 +101,17 @@ impl MetaserverConfig {
             (
                 "cache_mib",
                 self.cache_mib,
-                "would read every record from the disk each time: 1 or more, 256 is usual",
+                "would read every record from disk each time: expected 1 or more, typically 256",
             ),
             (
                 "doom_grace_seconds",
                 self.doom_grace_seconds,
-                "would delete data under its readers: 1 or more, 300 is usual",
+                "would delete data that clients are still reading: expected 1 or more, typically 300",
             ),
             (
                 "out_after_seconds",
                 self.out_after_seconds,
-                "would rebuild what a disk holds as soon as it is late once: 1 or more, 600 is usual",
+                "would rebuild a disk after one late heartbeat: expected 1 or more, typically 600",
             ),
         ] {
             if value == 0 {
@@ -198,14 +198,14 @@ impl ClusterSeed {
     pub fn check(&self) -> Result<()> {
         if self.metaservers.is_empty() {
             return refuse(
-                "metaservers: none is named: add metaservers = [[1, \"host:7410\"]]".into(),
+                "the list of metaservers is empty: add metaservers = [[1, \"host:7410\"]]".into(),
             );
         }
         values::check_metaservers(self.metaservers.iter().map(|(id, at)| (*id, at.as_str())))?;
         let (replicas, min_members) = (self.replicas, self.min_members);
         if !(1..=REPLICAS_MAX).contains(&usize::from(replicas)) {
             return refuse(format!(
-                "replicas = {replicas}: a chunk has 1 to {REPLICAS_MAX} copies"
+                "replicas = {replicas} is out of range: expected 1 to {REPLICAS_MAX}"
             ));
         }
         if u32::from(replicas) > self.dataservers {
@@ -214,17 +214,19 @@ impl ClusterSeed {
                 count => format!("are {count} dataservers"),
             };
             return refuse(format!(
-                "replicas = {replicas}: there {there_are}, and no two copies of a chunk are in one: fewer copies or more dataservers"
+                "replicas = {replicas}: there {there_are}, and each replica needs its own: use \
+                 fewer replicas or more dataservers"
             ));
         }
         if !(1..=replicas).contains(&min_members) {
             return refuse(format!(
-                "min_members = {min_members}: writes go on with 1 to {replicas} copies, no more than 'replicas'"
+                "min_members = {min_members} is out of range: expected 1 to {replicas}, the value of 'replicas'"
             ));
         }
         if !self.pg_count.is_power_of_two() || self.pg_count > PG_COUNT_MAX {
             return refuse(format!(
-                "pg_count = {}: a power of two up to {PG_COUNT_MAX} is wanted, so that each disk is in 50 to 100 groups",
+                "invalid pg_count = {}: expected a power of two up to {PG_COUNT_MAX} that puts \
+                 each disk in 50 to 100 placement groups",
                 self.pg_count
             ));
         }
@@ -313,14 +315,14 @@ mod tests {
         bad[8].pg_count = 1 << 21;
         let said = [
             "metaservers: metaserver 1 is named twice",
-            "metaservers: none is named",
-            "replicas = 0: a chunk has 1 to 8 copies",
-            "replicas = 9: a chunk has 1 to 8 copies",
+            "the list of metaservers is empty",
+            "replicas = 0 is out of range: expected 1 to 8",
+            "replicas = 9 is out of range: expected 1 to 8",
             "replicas = 3: there are 2 dataservers",
-            "min_members = 0: writes go on with 1 to 3",
-            "min_members = 4: writes go on with 1 to 3",
-            "pg_count = 100: a power of two",
-            "pg_count = 2097152: a power of two up to 1048576",
+            "min_members = 0 is out of range: expected 1 to 3",
+            "min_members = 4 is out of range: expected 1 to 3",
+            "invalid pg_count = 100: expected a power of two",
+            "invalid pg_count = 2097152: expected a power of two up to 1048576",
         ];
         for (seed, said) in bad.iter().zip(said) {
             let text = seed.check().unwrap_err().text;

@@ -66,7 +66,8 @@ impl Metaserver {
             Some(address) => address.clone(),
             None if config.listen.ip().is_unspecified() => {
                 let text = format!(
-                    "the metaserver listens at {}, which is no address that others can dial: set 'advertise'",
+                    "the metaserver listens on {}, which is not an address that other hosts can \
+                     connect to: set 'advertise'",
                     config.listen
                 );
                 return Err(Error::new(Code::Configuration, text));
@@ -105,7 +106,9 @@ impl Metaserver {
         if !raft.is_initialised().await? {
             match &seed {
                 Some(seed) => found(&raft, server, &address, seed).await?,
-                None if told_of > 0 => tracing::info!("waiting for the metaservers to call"),
+                None if told_of > 0 => {
+                    tracing::info!("waiting for the other metaservers to connect")
+                }
                 None => return Err(no_seed(&config.dir)),
             }
         }
@@ -170,7 +173,9 @@ async fn wait_until_leading(led: &mut watch::Receiver<LeaderStatus>) -> Result<(
         },
         Ok(Err(_)) | Err(_) => Err(Error::new(
             Code::Unreachable,
-            format!("this metaserver does not lead after {LEADING_WITHIN:?}: look into its log"),
+            format!(
+                "this metaserver did not become the leader within {LEADING_WITHIN:?}: check its log"
+            ),
         )),
     }
 }
@@ -179,13 +184,14 @@ async fn wait_until_leading(led: &mut watch::Receiver<LeaderStatus>) -> Result<(
 /// be called.
 async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed) -> Result<()> {
     if seed.metaservers.iter().map(|(id, _)| *id).min() != Some(server) {
-        tracing::info!("waiting for the first metaserver to call");
+        tracing::info!("waiting for the first metaserver to connect");
         return Ok(());
     }
     if let Some(other) = raft.find_group().await {
         let text = format!(
-            "this metaserver's directory is empty, and metaserver {other} is in a group already: if this one lost its \
-             state, remove it with 'quarry metaserver remove {server}' and make a new one with 'quarry metaserver add'"
+            "this metaserver's directory is empty, but metaserver {other} already belongs to a \
+             Raft group: if this one lost its state, remove it with 'quarry metaserver remove \
+             {server}' and add a new one with 'quarry metaserver add'"
         );
         return Err(Error::new(Code::Configuration, text));
     }
@@ -219,7 +225,7 @@ async fn announce(consensus: Arc<dyn Consensus>, address: String) {
                 tokio::time::sleep(WARN_AGAIN_AFTER).await;
             }
             Err(error) => {
-                tracing::info!(%error, "the other metaservers do not know this one's address yet");
+                tracing::info!(%error, "cannot announce this metaserver's address to the others yet");
                 tokio::time::sleep(ANNOUNCE_EVERY).await;
             }
         }
@@ -239,7 +245,8 @@ pub fn check_identity(
     let name = identity.name();
     if name.role != Role::Metaserver || name.cluster != authority.cluster() {
         return wrong(format!(
-            "{name} is no metaserver of cluster {}, whose authority it has: use the identity that 'quarry cluster init' made for it",
+            "{name} is not a metaserver of cluster {}, whose certificate authority it was given: \
+             use the identity that 'quarry cluster init' created for it",
             authority.cluster()
         ));
     }
@@ -249,13 +256,14 @@ pub fn check_identity(
     };
     if seed.cluster != name.cluster {
         return wrong(format!(
-            "the certificate is of cluster {}, the seed of cluster {}: they must come from one 'quarry cluster init'",
+            "the certificate belongs to cluster {}, but the seed to cluster {}: both must come \
+             from the same 'quarry cluster init'",
             name.cluster, seed.cluster
         ));
     }
     if !seed.metaservers.iter().any(|(id, _)| *id == server) {
         return wrong(format!(
-            "metaserver {server} is not one of those that the seed names: use the folder that 'quarry cluster init' made for it"
+            "metaserver {server} is not listed in the seed: use the folder that 'quarry cluster init' created for it"
         ));
     }
     Ok(server)
@@ -264,7 +272,7 @@ pub fn check_identity(
 fn create_directory(dir: &Path) -> Result<()> {
     std::fs::create_dir_all(dir).map_err(|error| {
         let text = format!(
-            "the metaserver's directory '{}' can not be made: check its path and rights",
+            "cannot create the metaserver directory '{}': check its path and permissions",
             dir.display()
         );
         Error::new(Code::Configuration, text).with_source(error)
@@ -287,10 +295,7 @@ pub fn has_state(dir: &Path) -> bool {
 /// state, keys and configuration, and what a file system makes by itself is nobody's.
 fn check_directory(dir: &Path) -> Result<()> {
     let failed = |error: std::io::Error| {
-        let text = format!(
-            "the metaserver's directory '{}' can not be listed",
-            dir.display()
-        );
+        let text = format!("cannot list the metaserver directory '{}'", dir.display());
         Error::new(Code::Configuration, text).with_source(error)
     };
     let mut foreign = None;
@@ -309,7 +314,8 @@ fn check_directory(dir: &Path) -> Result<()> {
         return Ok(());
     };
     let text = format!(
-        "'{}' holds '{foreign}' and nothing of a metaserver: name its own directory as 'dir', or an empty one for a new one",
+        "'{}' contains '{foreign}' and no metaserver data: set 'dir' to this metaserver's \
+         directory, or to an empty one for a new metaserver",
         dir.display()
     );
     Err(Error::new(Code::Configuration, text))
@@ -322,7 +328,8 @@ fn check_cluster(map: &ClusterMap, identity: &Identity, dir: &Path) -> Result<()
         return Ok(());
     }
     let text = format!(
-        "'{}' holds the state of cluster {found}, and the certificate is of cluster {own}: name this metaserver's own directory as 'dir'",
+        "'{}' holds the state of cluster {found}, but the certificate belongs to cluster {own}: \
+         set 'dir' to this metaserver's own directory",
         dir.display()
     );
     Err(Error::new(Code::Configuration, text))
@@ -330,7 +337,8 @@ fn check_cluster(map: &ClusterMap, identity: &Identity, dir: &Path) -> Result<()
 
 fn no_seed(dir: &Path) -> Error {
     let text = format!(
-        "'{}' holds no metaserver's state, and no seed of a new cluster was given: check 'dir', or begin with 'quarry cluster init'",
+        "'{}' holds no metaserver state, and no seed for a new cluster was given: check 'dir', \
+         or create a cluster with 'quarry cluster init'",
         dir.display()
     );
     Error::new(Code::Configuration, text)
@@ -387,7 +395,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let refused = start_with(1, dir.path(), 3).await.unwrap_err();
         assert_eq!(refused.code, Code::Configuration, "{refused}");
-        for part in ["the seed: replicas = 3", "fewer copies"] {
+        for part in ["the seed: replicas = 3", "fewer replicas"] {
             assert!(refused.text.contains(part), "{refused}");
         }
         start_with(1, dir.path(), 1).await.unwrap();

@@ -177,7 +177,7 @@ impl Health {
         let before = self.refused.insert(server, (now, why.clone()));
         // It asks again and again.
         if before.is_none_or(|(_, before)| before != why) {
-            tracing::warn!("a dataserver is not let in: {why}");
+            tracing::warn!("rejected a dataserver: {why}");
         }
     }
 
@@ -255,7 +255,7 @@ impl Health {
         // Else it was heard meanwhile.
         let asked = self.suspects.remove(&server) == Some(true);
         if asked && !answered && self.silence(server, now) >= SUSPECT_AFTER {
-            tracing::warn!(%server, "a dataserver that was reported does not answer: it is down");
+            tracing::warn!(%server, "a dataserver that was reported unreachable does not answer pings: marking it down");
             self.handle_gone(map, server, now);
         }
     }

@@ -37,10 +37,10 @@ pub enum Event {
 impl fmt::Display for DiskLiveness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            DiskLiveness::Unheard => "not heard of yet",
+            DiskLiveness::Unheard => "not seen yet",
             DiskLiveness::Up => "up",
             DiskLiveness::Down => "down",
-            DiskLiveness::Returning => "back and waits",
+            DiskLiveness::Returning => "back up and on probation",
         })
     }
 }

@@ -45,7 +45,8 @@ impl fmt::Display for DiskSpace {
 pub(crate) fn warning(dir: &Path) -> Option<String> {
     let space = DiskSpace::of(dir).ok().filter(DiskSpace::is_little)?;
     Some(format!(
-        "the disk of the metaserver's directory '{}' is nearly full, {space}: make room on it; without any this metaserver ends",
+        "the disk of the metaserver directory '{}' is nearly full ({space}): free some space, or \
+         this metaserver will exit when the disk is full",
         dir.display()
     ))
 }
@@ -67,7 +68,7 @@ fn remedy(error: &str) -> &'static str {
     let remedies = [
         (
             "Permission denied",
-            "; give the directory to the user that runs the metaserver (chown), or run it as another",
+            "; make the metaserver's user the owner of the directory (chown), or run it as another user",
         ),
         (
             "Read-only file system",
@@ -75,7 +76,7 @@ fn remedy(error: &str) -> &'static str {
         ),
         (
             "Too many open files",
-            "; raise the limit of open files (ulimit -n)",
+            "; raise the limit on open files (ulimit -n)",
         ),
     ];
     let found = remedies.iter().find(|(what, _)| error.contains(what));
@@ -97,7 +98,7 @@ pub(crate) fn rocks_error(name: &str, doing: &str, error: rocksdb::Error) -> Err
 }
 
 fn full(what: fmt::Arguments<'_>) -> Error {
-    let text = format!("{what}: its disk is full; make room on it");
+    let text = format!("{what}: its disk is full; free some space on it");
     Error::new(Code::DiskFull, text)
 }
 
@@ -119,12 +120,12 @@ mod tests {
     #[test]
     fn a_full_disk_is_named_once_with_what_to_do() {
         let error = io::Error::from(io::ErrorKind::StorageFull);
-        let error = io_error(Path::new("/d"), "can not be written", error);
+        let error = io_error(Path::new("/d"), "cannot be written", error);
         assert_eq!(error.code, Code::DiskFull);
         let text = error.clone().text;
         assert_eq!(
             text,
-            "/d can not be written: its disk is full; make room on it"
+            "/d cannot be written: its disk is full; free some space on it"
         );
     }
 }

@@ -152,7 +152,7 @@ impl Kv for Memory {
         bytes.extend_from_slice(&body);
         let failed = |error| {
             io(
-                format!("the copy {} can not be written", to.display()),
+                format!("the copy {} cannot be written", to.display()),
                 error,
             )
         };
@@ -180,7 +180,7 @@ fn read_dump(from: &Path) -> Result<Image> {
     let path = from.join(DUMP);
     let name = format!("the copy {}", path.display());
     let bytes =
-        std::fs::read(&path).map_err(|error| io(format!("{name} can not be read"), error))?;
+        std::fs::read(&path).map_err(|error| io(format!("{name} cannot be read"), error))?;
     let damaged =
         |why: &str| Error::new(Code::ChecksumMismatch, format!("{name} is damaged: {why}"));
     let Some((&version, rest)) = bytes.split_first() else {
@@ -189,21 +189,21 @@ fn read_dump(from: &Path) -> Result<Image> {
     if version != DUMP_VERSION {
         return Err(Error::new(
             Code::TooNew,
-            format!("{name} has format {version}, this program knows {DUMP_VERSION}"),
+            format!("{name} has format {version}, but this program supports {DUMP_VERSION}"),
         ));
     }
     let Some((crc, body)) = rest.split_first_chunk::<4>() else {
         return Err(damaged("it is too short"));
     };
     if Crc(u32::from_le_bytes(*crc)) != Crc::of(body) {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
     let families: Vec<(String, Vec<(Bytes, Bytes)>)> = codec::decode(&name, body)?;
     let mut image = Image::default();
     for (family, entries) in families {
         let known = Family::ALL.iter().find(|known| known.name() == family);
         let Some(known) = known else {
-            return Err(damaged("it has a family that is not known"));
+            return Err(damaged("it has an unknown column family"));
         };
         image.0[known.index()] = Arc::new(entries.into_iter().collect());
     }

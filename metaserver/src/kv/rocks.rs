@@ -68,7 +68,7 @@ impl Drop for GenerationDir {
         if self.replaced.load(Ordering::Acquire)
             && let Err(error) = fs::remove_dir_all(&self.path)
         {
-            tracing::warn!(path = %self.path.display(), %error, "a replaced state was not removed; the next start tries again");
+            tracing::warn!(path = %self.path.display(), %error, "cannot remove a replaced state directory; will retry at the next start");
         }
     }
 }
@@ -79,10 +79,10 @@ impl Rocks {
     /// Fails, rather than start with less than was flushed, when a file is missing or damaged
     /// (`ChecksumMismatch`), and when another process has it open (`Io`).
     pub fn open(dir: &Path, options: RocksOptions) -> Result<Rocks> {
-        fs::create_dir_all(dir).map_err(|error| io_error(dir, "can not be made", error))?;
+        fs::create_dir_all(dir).map_err(|error| io_error(dir, "cannot be created", error))?;
         let mut generations = Vec::new();
-        for entry in fs::read_dir(dir).map_err(|error| io_error(dir, "can not be listed", error))? {
-            let entry = entry.map_err(|error| io_error(dir, "can not be listed", error))?;
+        for entry in fs::read_dir(dir).map_err(|error| io_error(dir, "cannot be listed", error))? {
+            let entry = entry.map_err(|error| io_error(dir, "cannot be listed", error))?;
             let number = entry
                 .file_name()
                 .to_str()
@@ -104,7 +104,11 @@ impl Rocks {
         for (number, path) in generations {
             if number.is_some() || path.file_name().is_some_and(|name| name == IMPORTING) {
                 fs::remove_dir_all(&path).map_err(|error| {
-                    io_error(&path, "is left over and can not be removed", error)
+                    io_error(
+                        &path,
+                        "is left over from a crash and cannot be removed",
+                        error,
+                    )
                 })?;
             }
         }
@@ -149,12 +153,12 @@ impl Generation {
     fn family(&self, family: Family) -> Result<&ColumnFamily> {
         self.db
             .cf_handle(family.name())
-            .ok_or_else(|| Error::bug(format!("the family {} was not opened", family.name())))
+            .ok_or_else(|| Error::bug(format!("column family {} was not opened", family.name())))
     }
 
     fn error(&self, doing: &str, error: rocksdb::Error) -> Error {
         rocks_error(
-            &format!("the state {}", self.dir.path.display()),
+            &format!("the state database {}", self.dir.path.display()),
             doing,
             error,
         )
@@ -234,14 +238,15 @@ fn open_db_for(path: &Path, options: &RocksOptions, purpose: Use) -> Result<DB> 
         let said = error.to_string();
         if said.contains("While lock file") || said.contains("lock hold by current process") {
             let text = format!(
-                "the state {} is in use by another metaserver: stop that one, or name this one's own directory",
+                "the state database {} is in use by another metaserver: stop that one, or give \
+                 this one its own directory",
                 path.display()
             );
             return Error::new(Code::Configuration, text).with_source(error);
         }
         rocks_error(
-            &format!("the state {}", path.display()),
-            "can not be opened",
+            &format!("the state database {}", path.display()),
+            "cannot be opened",
             error,
         )
     })
@@ -307,7 +312,7 @@ impl Generation {
     fn get(&self, source: &impl Source, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
         source
             .value(self.family(family)?, key)
-            .map_err(|error| self.error("can not be read", error))
+            .map_err(|error| self.error("cannot be read", error))
     }
 
     fn scan(
@@ -336,7 +341,7 @@ impl Generation {
         // An iterator that met damage looks like one that met the end.
         iterator
             .status()
-            .map_err(|error| self.error("can not be scanned", error))
+            .map_err(|error| self.error("cannot be scanned", error))
     }
 
     fn last_before(
@@ -367,7 +372,7 @@ impl Generation {
             Some(found) => Ok(Some(found)),
             None => match iterator.status() {
                 Ok(()) => Ok(None),
-                Err(error) => Err(self.error("can not be scanned", error)),
+                Err(error) => Err(self.error("cannot be scanned", error)),
             },
         }
     }
@@ -381,7 +386,7 @@ impl Generation {
         options.set_wait(true);
         self.db
             .flush_cfs_opt(&families, &options)
-            .map_err(|error| self.error("can not be flushed", error))
+            .map_err(|error| self.error("cannot be flushed", error))
     }
 
     /// Reads everything once, so that damage shows.
@@ -438,7 +443,7 @@ impl Kv for Rocks {
         current
             .db
             .write_opt(changes, &options)
-            .map_err(|error| current.error("can not be written", error))
+            .map_err(|error| current.error("cannot be written", error))
     }
 
     fn flush(&self) -> Result<()> {
@@ -453,7 +458,7 @@ impl Kv for Rocks {
         Checkpoint::new(&current.db)
             .and_then(|checkpoint| checkpoint.create_checkpoint(to))
             .map_err(|error| {
-                current.error(&format!("can not be copied to {}", to.display()), error)
+                current.error(&format!("cannot be copied to {}", to.display()), error)
             })?;
         sync_parent(to)
     }
@@ -464,7 +469,7 @@ impl Kv for Rocks {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(io_error(
                     &building,
-                    "is left over and can not be removed",
+                    "is left over from a crash and cannot be removed",
                     error,
                 ));
             }
@@ -478,7 +483,7 @@ impl Kv for Rocks {
         let number = self.current().dir.number + 1;
         let place = self.dir.join(format!("{number:08}"));
         fs::rename(&building, &place)
-            .map_err(|error| io_error(&place, "can not be made", error))?;
+            .map_err(|error| io_error(&place, "cannot be created", error))?;
         sync_parent(&place)?;
         let imported = Arc::new(Generation::open(&self.dir, number, &self.options)?);
         let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
@@ -551,26 +556,26 @@ impl KvRead for View {
 /// Copies the files of `from` into the new directory `to` and makes them durable. Table files
 /// never change, so they are linked when both are on one file system.
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
-    fs::create_dir_all(to).map_err(|error| io_error(to, "can not be made", error))?;
-    for entry in fs::read_dir(from).map_err(|error| io_error(from, "can not be listed", error))? {
-        let entry = entry.map_err(|error| io_error(from, "can not be listed", error))?;
+    fs::create_dir_all(to).map_err(|error| io_error(to, "cannot be created", error))?;
+    for entry in fs::read_dir(from).map_err(|error| io_error(from, "cannot be listed", error))? {
+        let entry = entry.map_err(|error| io_error(from, "cannot be listed", error))?;
         let (source, target) = (entry.path(), to.join(entry.file_name()));
         let is_table = source
             .extension()
             .is_some_and(|extension| extension == "sst");
         if !is_table || fs::hard_link(&source, &target).is_err() {
             fs::copy(&source, &target)
-                .map_err(|error| io_error(&target, "can not be written", error))?;
+                .map_err(|error| io_error(&target, "cannot be written", error))?;
             fs::File::open(&target)
                 .and_then(|file| file.sync_all())
-                .map_err(|error| io_error(&target, "can not be synced", error))?;
+                .map_err(|error| io_error(&target, "cannot be synced", error))?;
         }
     }
     sync_dir(to)
 }
 
 fn sync_dir(dir: &Path) -> Result<()> {
-    sync_directory(dir).map_err(|error| io_error(dir, "can not be synced", error))
+    sync_directory(dir).map_err(|error| io_error(dir, "cannot be synced", error))
 }
 
 fn sync_parent(path: &Path) -> Result<()> {

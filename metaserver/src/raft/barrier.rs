@@ -52,7 +52,7 @@ impl Barrier {
         self.queue.try_send(reader).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => Error::new(
                 Code::Overloaded,
-                format!("{WAITING_MAX} reads wait already: try again later"),
+                format!("{WAITING_MAX} reads are already queued: try again later"),
             ),
             mpsc::error::TrySendError::Closed(_) => stopping(),
         })?;
@@ -80,7 +80,7 @@ pub(super) async fn pass_barrier(
         let error = match passed {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => barrier_failed(own, error),
-            Err(_) => too_few("nothing is agreed on"),
+            Err(_) => too_few("timed out waiting for a quorum"),
         };
         if error.code != Code::Unreachable || Instant::now() >= until {
             return Err(error);
@@ -108,7 +108,7 @@ fn barrier_failed(
 fn too_few(why: &str) -> Error {
     Error::new(
         Code::Unreachable,
-        format!("too few metaservers can be reached: {why}; try again"),
+        format!("too few metaservers are reachable: {why}; try again"),
     )
 }
 

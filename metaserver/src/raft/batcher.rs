@@ -64,13 +64,13 @@ impl Batcher {
             return Err(Error::new(
                 Code::TooBig,
                 format!(
-                    "a command of {} bytes; {COMMAND_LEN_MAX} are the most",
+                    "a command of {} bytes exceeds the limit of {COMMAND_LEN_MAX} bytes",
                     command.len()
                 ),
             ));
         }
         let full = || {
-            let text = "too many commands wait already: try again later";
+            let text = "too many commands are queued: try again later";
             Error::new(Code::Overloaded, text)
         };
         let room = Arc::clone(&self.room);
@@ -92,7 +92,7 @@ impl Batcher {
 fn stopping() -> Error {
     Error::new(
         Code::Stopping,
-        "this metaserver is stopping: the command may or may not be done",
+        "this metaserver is stopping: the command may or may not have been applied",
     )
 }
 
@@ -157,7 +157,7 @@ fn deliver(answer: Result<Bytes>, callers: Vec<oneshot::Sender<Result<Bytes>>>) 
         let answers = decode_answers(&answer)?;
         if answers.len() != callers.len() {
             return Err(Error::bug(format!(
-                "{} commands of an entry got {} answers",
+                "{} commands of an entry produced {} replies",
                 callers.len(),
                 answers.len()
             )));

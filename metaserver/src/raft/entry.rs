@@ -33,7 +33,7 @@ impl Entry {
 
     /// Reads what [`Entry::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
-        codec::decode("an entry of the Raft log", bytes)
+        codec::decode("a Raft log entry", bytes)
     }
 }
 
@@ -44,7 +44,7 @@ pub fn encode_answers(answers: &[Bytes]) -> Bytes {
 
 /// Reads what [`encode_answers`] wrote.
 pub fn decode_answers(bytes: &[u8]) -> Result<Vec<Bytes>> {
-    codec::decode("the answers of an entry", bytes)
+    codec::decode("the replies of a log entry", bytes)
 }
 
 #[cfg(test)]

@@ -174,7 +174,7 @@ impl Raft {
         let config = config.validate().map_err(|error| {
             Error::new(
                 Code::Configuration,
-                format!("the options of Raft can not work: {error}"),
+                format!("invalid Raft options: {error}"),
             )
         })?;
         let id = node_id(options.server);
@@ -262,11 +262,13 @@ impl Raft {
                 RaftError::APIError(InitializeError::NotAllowed(_)) => Error::new(
                     Code::Exists,
                     format!(
-                        "metaserver {} is in a group already: it is not initialised again",
+                        "cannot initialize metaserver {}: it already belongs to a Raft group",
                         self.server
                     ),
                 ),
-                RaftError::APIError(error) => Error::bug(format!("a group was not made: {error}")),
+                RaftError::APIError(error) => {
+                    Error::bug(format!("cannot initialize the Raft group: {error}"))
+                }
                 RaftError::Fatal(error) => failed(error),
             })?;
         // Who begins a group has nothing to catch up with.
@@ -321,7 +323,10 @@ impl Raft {
             Ok(Err(_)) => Err(stopping()),
             Err(_) => Err(Error::new(
                 Code::Unreachable,
-                format!("metaserver {} does not lead after {timeout:?}", self.server),
+                format!(
+                    "metaserver {} did not become the leader within {timeout:?}",
+                    self.server
+                ),
             )),
         }
     }
@@ -361,8 +366,8 @@ fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
 }
 
 /// What to do about a metaserver that has lost something.
-pub(super) const REPLACE: &str = "while the others run, remove it with 'quarry metaserver remove ID' and make a new \
-     one with 'quarry metaserver add'; if it is the only one, restore it from a backup";
+pub(super) const REPLACE: &str = "while the other metaservers are running, remove it with 'quarry metaserver remove ID' and \
+     add a new one with 'quarry metaserver add'; if it is the only one, restore it from a backup";
 
 /// Checks that log and state meet: nothing may be missing at the end of either (DESIGN §5.1).
 fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
@@ -373,7 +378,7 @@ fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
         Err(Error::new(
             Code::ChecksumMismatch,
             format!(
-                "{what}; the metaserver with its files in {} must not vote: {REPLACE}",
+                "{what}; the metaserver in {} must not vote: {REPLACE}",
                 dir.display()
             ),
         ))
@@ -381,7 +386,7 @@ fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
     // The log is purged only up to what a flush of the state holds.
     if applied < log.purged() {
         return lost(format!(
-            "the state holds up to {}, and the Raft log begins after {}: a part of the state was lost",
+            "the state ends at {}, but the Raft log starts after {}: part of the state was lost",
             index(applied),
             index(log.purged())
         ));
@@ -390,7 +395,7 @@ fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
     // state first; then the newest snapshot holds as much as the state.)
     if log.last() < applied && machine.snapshot_end() < applied {
         return lost(format!(
-            "the Raft log ends with {}, and the state holds up to {}: a part of the log was lost",
+            "the Raft log ends at {}, but the state ends at {}: part of the log was lost",
             index(log.last()),
             index(applied)
         ));
@@ -423,7 +428,7 @@ impl Propose for Proposals {
                             leader.leader_node.as_ref(),
                         )),
                         Ok(Err(ClientWriteError::ChangeMembershipError(error))) => Err(Error::bug(
-                            format!("a command was taken for a change of members: {error}"),
+                            format!("a command was treated as a membership change: {error}"),
                         )),
                         Err(_) => Err(stopping()),
                     }
@@ -435,7 +440,7 @@ impl Propose for Proposals {
                     answer = answered => answer,
                     _ = leading.wait_for(|now| *now != Some(term)) => Err(Error::new(
                         Code::Disconnected,
-                        "this metaserver does not lead any more: what was asked may or may not be done",
+                        "this metaserver is no longer the leader: the request may or may not have been applied",
                     )),
                 }
             });
@@ -448,16 +453,18 @@ pub(super) fn failed(error: openraft::error::Fatal<NodeId>) -> Error {
     match error {
         openraft::error::Fatal::Stopped => stopping(),
         openraft::error::Fatal::Panicked => Error::bug("Raft panicked"),
-        openraft::error::Fatal::StorageError(error) => {
-            Error::new(Code::Io, format!("Raft can not go on: {error}")).with_source(error)
-        }
+        openraft::error::Fatal::StorageError(error) => Error::new(
+            Code::Io,
+            format!("Raft stopped after a fatal error: {error}"),
+        )
+        .with_source(error),
     }
 }
 
 pub(super) fn stopping() -> Error {
     Error::new(
         Code::Stopping,
-        "this metaserver is stopping: what was asked may or may not be done",
+        "this metaserver is stopping: the request may or may not have been applied",
     )
 }
 

@@ -120,7 +120,7 @@ impl Machine {
             return Ok(());
         }
         let text = format!(
-            "a snapshot of the state up to {} was sent as one up to {}",
+            "the snapshot's state ends at {}, but its header says {}",
             named(applied),
             named(meta.last_log_id)
         );
@@ -201,7 +201,7 @@ impl Shared {
                 return Err(Error::new(
                     Code::ChecksumMismatch,
                     format!(
-                        "a snapshot up to {} was received as one up to {}",
+                        "the snapshot ends at {}, but was received as ending at {}",
                         named(applied),
                         named(meta.last_log_id)
                     ),
@@ -253,7 +253,7 @@ impl RaftStateMachine<Types> for Machine {
             let log_id = entry.log_id;
             let applied = blocking(|| self.shared.apply(entry));
             let answer = applied.map_err(|error| {
-                let error = error.context(format!("entry {} can not be applied", log_id.index));
+                let error = error.context(format!("cannot apply entry {}", log_id.index));
                 (self.shared.fatal)(&error);
                 StorageIOError::apply(log_id, any(error))
             })?;

@@ -171,8 +171,8 @@ impl Raft {
             && let Some(Leader { id, address }) = self.removed_by().await
         {
             let text = format!(
-                "this metaserver was removed from its cluster, which metaserver {id} at {address} belongs to: stop its process and \
-                 remove its directory"
+                "this metaserver was removed from the cluster of metaserver {id} at {address}: \
+                 stop its process and remove its directory"
             );
             return Err(Error::new(Code::WrongRole, text));
         }
@@ -232,7 +232,7 @@ impl Raft {
             Some(_) => {}
             None => return Err(unknown(id)),
         }
-        tracing::info!(metaserver = %id, %address, "a metaserver has moved");
+        tracing::info!(metaserver = %id, %address, "a metaserver changed its address");
         let nodes = BTreeMap::from([(node_id(id), BasicNode::new(address))]);
         self.change(ChangeMembers::SetNodes(nodes)).await
     }
@@ -259,7 +259,7 @@ impl Raft {
             .map(|member| member.id)
             .collect();
         if rest.is_empty() {
-            let text = "the last metaserver can not be removed: add another first";
+            let text = "cannot remove the last metaserver: add another one first";
             return Err(Error::new(Code::Busy, text));
         }
         let running = self.ask_progress().await;
@@ -270,7 +270,8 @@ impl Raft {
         let up = rest.iter().filter(|id| is_running(id)).count();
         if up * 2 <= rest.len() {
             let text = format!(
-                "without metaserver {id}, {up} of {} metaservers would run, which is no majority: start the others or add some first",
+                "without metaserver {id}, only {up} of {} metaservers would be running, which is \
+                 not a majority: start the others or add more first",
                 rest.len()
             );
             return Err(Error::new(Code::Busy, text));
@@ -285,7 +286,7 @@ impl Raft {
         if let [_, .., goal] = membership.get_joint_config().as_slice() {
             let named: Vec<String> = goal.iter().map(NodeId::to_string).collect();
             let named = named.join(", ");
-            tracing::info!("finishing a change of members: metaservers {named} will vote");
+            tracing::info!("completing a membership change: metaservers {named} will vote");
             return self
                 .change(ChangeMembers::ReplaceAllVoters(goal.clone()))
                 .await;
@@ -295,7 +296,7 @@ impl Raft {
             if has_caught_up(&metrics, learner) {
                 tracing::info!(
                     metaserver = learner,
-                    "it has caught up and votes from now on"
+                    "promoted a learner that has caught up to voter"
                 );
                 let ids = BTreeSet::from([learner]);
                 return self.change(ChangeMembers::AddVoterIds(ids)).await;
@@ -320,7 +321,8 @@ impl Raft {
             changed = changed => changed,
             _ = leading.wait_for(|now| *now != term) => Err(Error::new(
                 Code::Disconnected,
-                "this metaserver does not lead any more: look at 'quarry metaserver status' whether the change was made",
+                "this metaserver is no longer the leader: run 'quarry metaserver status' to see \
+                 whether the change was applied",
             )),
         }
     }
@@ -357,13 +359,13 @@ fn refused(raft: &Raft, error: ClientWriteError<NodeId, BasicNode>) -> Error {
     };
     let text = match error {
         ChangeMembershipError::InProgress(_) => {
-            "another change of metaservers is under way: try again in a moment".to_owned()
+            "another metaserver membership change is in progress: try again in a moment".to_owned()
         }
         ChangeMembershipError::EmptyMembership(_) => {
-            "the last metaserver can not be removed".to_owned()
+            "cannot remove the last metaserver".to_owned()
         }
         ChangeMembershipError::LearnerNotFound(_) => {
-            "it is no member, or votes: 'quarry metaserver status' shows which".to_owned()
+            "the metaserver is not a member, or is already a voter: 'quarry metaserver status' shows which".to_owned()
         }
     };
     Error::new(Code::Busy, text)

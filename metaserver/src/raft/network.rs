@@ -91,7 +91,7 @@ impl Network {
     /// The member, connected. Cancel-safe.
     pub(crate) async fn peer(&self, to: ServerId, address: &str) -> Result<Peer> {
         let Some(link) = &self.link else {
-            let text = format!("metaserver {to} can not be reached: this one has no network");
+            let text = format!("cannot reach metaserver {to}: this metaserver has no network");
             return Err(Error::new(Code::Unreachable, text));
         };
         if let Some(peer) = link.cached(to, address) {
@@ -113,7 +113,7 @@ impl Network {
             let peer = self.peer(to, address).await?;
             let request = codec::encode(&RaftRequest { shard, call });
             let answer = peer.requests.call(request.into(), timeout).await?;
-            codec::decode::<Result<RaftReply>>("the answer of a metaserver", &answer)?
+            codec::decode::<Result<RaftReply>>("a metaserver's reply", &answer)?
         };
         let answer = tokio::time::timeout(timeout, asked).await;
         let answer = answer.unwrap_or_else(|_| {
@@ -138,8 +138,8 @@ impl Link {
         };
         let datagrams = there.peer.connection.stats().udp_rx.datagrams;
         if there.is_deaf(datagrams, Instant::now()) {
-            tracing::warn!(metaserver = %to, "nothing comes from it any more: the connection is closed");
-            there.peer.connection.close("nothing comes from you");
+            tracing::warn!(metaserver = %to, "the metaserver has stopped sending packets: closing the connection");
+            there.peer.connection.close("no packets received from you");
             connected.remove(&to);
         }
     }
@@ -165,8 +165,8 @@ impl Link {
         };
         let found = tokio::net::lookup_host(address)
             .await
-            .map_err(|error| unknown(format!("can not be resolved: {error}")))?;
-        let mut last = unknown("has no entry".into());
+            .map_err(|error| unknown(format!("cannot be resolved: {error}")))?;
+        let mut last = unknown("resolves to no IP address".into());
         for found in found {
             match self.peers.get(&name, found).await {
                 Ok(peer) => {
@@ -287,7 +287,7 @@ impl Member {
 }
 
 fn other_answer() -> Error {
-    Error::malformed("a metaserver answered another question")
+    Error::malformed("a metaserver sent an unexpected reply")
 }
 
 /// Cuts entries so that they fit one request; the last one that is left, if others are not.
@@ -340,7 +340,7 @@ impl RaftNetwork<Types> for Member {
             {
                 tracing::warn!(
                     metaserver = self.node,
-                    "it has lost a part of its log: another leader is elected, which sends it everything"
+                    "a follower has lost part of its log: stepping down so that a new leader resends it"
                 );
                 let next = leader.leader_id.term.saturating_add(1);
                 Ok(AppendEntriesResponse::HigherVote(Vote::new(
@@ -393,7 +393,7 @@ impl RaftNetwork<Types> for Member {
             }
             Err(error) => {
                 let error = error.context(format!("a snapshot for metaserver {to}"));
-                tracing::warn!(%error, "it was not taken; it is sent again");
+                tracing::warn!(%error, "the snapshot was not installed; sending it again");
                 Err(Unreachable::new(&error).into())
             }
         }

@@ -52,7 +52,7 @@ impl Drop for CopyDir {
         if self.unneeded.load(Ordering::Acquire)
             && let Err(error) = remove(&self.path)
         {
-            tracing::warn!(%error, "an old snapshot was not removed; the next start tries again");
+            tracing::warn!(%error, "cannot remove an old snapshot; will retry at the next start");
         }
     }
 }
@@ -68,10 +68,10 @@ pub(crate) struct Snapshots {
 impl Snapshots {
     /// Finds the newest snapshot in `dir` and removes what a crash left over.
     pub(crate) fn open(dir: &Path) -> Result<Snapshots> {
-        fs::create_dir_all(dir).map_err(|error| io_error(dir, "can not be made", error))?;
+        fs::create_dir_all(dir).map_err(|error| io_error(dir, "cannot be created", error))?;
         let mut names = Vec::new();
-        for entry in fs::read_dir(dir).map_err(|error| io_error(dir, "can not be listed", error))? {
-            let entry = entry.map_err(|error| io_error(dir, "can not be listed", error))?;
+        for entry in fs::read_dir(dir).map_err(|error| io_error(dir, "cannot be listed", error))? {
+            let entry = entry.map_err(|error| io_error(dir, "cannot be listed", error))?;
             match entry.file_name().into_string() {
                 Ok(name) if name.starts_with(BUILDING) || name.starts_with(RECEIVING) => {
                     remove(&entry.path())?;
@@ -81,7 +81,7 @@ impl Snapshots {
                     return Err(Error::new(
                         Code::Configuration,
                         format!(
-                            "{} holds '{}', which is no snapshot: move it away",
+                            "{} contains '{}', which is not a snapshot: move it elsewhere",
                             dir.display(),
                             name.display()
                         ),
@@ -132,7 +132,8 @@ impl Snapshots {
     ) -> Result<(SnapshotMeta, SnapshotCopy)> {
         *number += 1;
         let building = self.dir.join(format!("{BUILDING}-{number}"));
-        fs::create_dir(&building).map_err(|error| io_error(&building, "can not be made", error))?;
+        fs::create_dir(&building)
+            .map_err(|error| io_error(&building, "cannot be created", error))?;
         let unfinished = SnapshotCopy::new(building.clone(), true);
 
         let mut meta = copy(&unfinished.copy_dir())?;
@@ -143,9 +144,10 @@ impl Snapshots {
         }
         write_meta(&building, &meta)?;
         let path = self.dir.join(name);
-        fs::rename(&building, &path).map_err(|error| io_error(&path, "can not be made", error))?;
+        fs::rename(&building, &path)
+            .map_err(|error| io_error(&path, "cannot be created", error))?;
         sync_directory(&self.dir)
-            .map_err(|error| io_error(&self.dir, "can not be synced", error))?;
+            .map_err(|error| io_error(&self.dir, "cannot be synced", error))?;
         // The name it had is gone: there is nothing to remove.
         unfinished.0.unneeded.store(false, Ordering::Release);
 
@@ -187,7 +189,7 @@ impl Snapshots {
         let path = self.dir.join(format!("{RECEIVING}-{number}"));
         let receiving = SnapshotCopy::new(path.clone(), true);
         fs::create_dir_all(receiving.copy_dir())
-            .map_err(|error| io_error(&path, "can not be made", error))?;
+            .map_err(|error| io_error(&path, "cannot be created", error))?;
         Ok(receiving)
     }
 }
@@ -214,12 +216,12 @@ fn write_meta(dir: &Path, meta: &SnapshotMeta) -> Result<()> {
     bytes.extend_from_slice(&body);
     let path = dir.join(META);
     quarry_common::durable::replace(&path, &bytes)
-        .map_err(|error| io_error(&path, "can not be written", error))
+        .map_err(|error| io_error(&path, "cannot be written", error))
 }
 
 fn read_meta(dir: &Path) -> Result<SnapshotMeta> {
     let path = dir.join(META);
-    let bytes = fs::read(&path).map_err(|error| io_error(&path, "can not be read", error))?;
+    let bytes = fs::read(&path).map_err(|error| io_error(&path, "cannot be read", error))?;
     let damaged = || {
         Error::new(
             Code::ChecksumMismatch,
@@ -237,7 +239,7 @@ fn read_meta(dir: &Path) -> Result<SnapshotMeta> {
         return Err(Error::new(
             Code::TooNew,
             format!(
-                "{} has format {version}, this program knows {VERSION}: use a newer quarry",
+                "{} has format {version}, but this program supports {VERSION}: use a newer quarry",
                 path.display()
             ),
         ));
@@ -251,7 +253,7 @@ fn read_meta(dir: &Path) -> Result<SnapshotMeta> {
 fn remove(path: &Path) -> Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(io_error(path, "can not be removed", error))
+            Err(io_error(path, "cannot be removed", error))
         }
         _ => Ok(()),
     }

@@ -462,10 +462,7 @@ async fn a_state_that_ends_before_the_log_begins_is_refused() {
     );
     let error = started.await.err().unwrap();
     assert_eq!(error.code, Code::ChecksumMismatch, "{error}");
-    assert!(
-        error.text.contains("a part of the state was lost"),
-        "{error}"
-    );
+    assert!(error.text.contains("part of the state was lost"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -40,7 +40,10 @@ const SPARE_LEN: u64 = 256 << 20;
 
 async fn moving<T>(step: impl Future<Output = Result<T>>) -> Result<T> {
     let stalled = |_| {
-        let text = format!("nothing moved for {} s", STALLED_AFTER.as_secs());
+        let text = format!(
+            "the transfer made no progress for {} s",
+            STALLED_AFTER.as_secs()
+        );
         Err(Error::new(Code::Disconnected, text))
     };
     tokio::time::timeout(STALLED_AFTER, step)
@@ -76,17 +79,17 @@ pub(super) async fn send(
     };
     // A receiver that refuses says why at any time, and then reads no more.
     let refused = async {
-        let answer = reader.read_message::<SnapshotAnswer>("the answer to a snapshot");
+        let answer = reader.read_message::<SnapshotAnswer>("the reply to a snapshot");
         let answer = tokio::time::timeout(INSTALLED_WITHIN, answer).await;
         let late = |_| {
             Err(Error::new(
                 Code::Disconnected,
-                "it was not taken over in time",
+                "the snapshot was not installed in time",
             ))
         };
         match answer.unwrap_or_else(late)? {
             Some(answer) => answer,
-            None => Err(Error::malformed("a snapshot was not answered")),
+            None => Err(Error::malformed("no reply to a snapshot")),
         }
     };
     tokio::pin!(refused);
@@ -106,7 +109,7 @@ pub(super) async fn send(
 
 /// The files of a copy with their names and lengths.
 fn files_of(copy: &Path) -> Result<Vec<(PathBuf, String, u64)>> {
-    let failed = |error| io_error(copy, "can not be listed", error);
+    let failed = |error| io_error(copy, "cannot be listed", error);
     let mut files = Vec::new();
     for entry in std::fs::read_dir(copy).map_err(failed)? {
         let entry = entry.map_err(failed)?;
@@ -117,7 +120,10 @@ fn files_of(copy: &Path) -> Result<Vec<(PathBuf, String, u64)>> {
             }
             _ => {
                 let what = entry.path();
-                return Err(Error::bug(format!("{} is in a snapshot", what.display())));
+                return Err(Error::bug(format!(
+                    "unexpected entry {} in a snapshot",
+                    what.display()
+                )));
             }
         }
     }
@@ -125,7 +131,7 @@ fn files_of(copy: &Path) -> Result<Vec<(PathBuf, String, u64)>> {
 }
 
 async fn send_file(writer: &mut BulkWriter, path: &Path, head: FileHead) -> Result<()> {
-    let failed = |error| io_error(path, "can not be read", error);
+    let failed = |error| io_error(path, "cannot be read", error);
     let mut file = File::open(path).map_err(failed)?;
     let mut left = head.len;
     moving(writer.write_message(&head)).await?;
@@ -187,7 +193,7 @@ impl Turn<'_> {
             biased;
             _ = self.latest.wait_for(|latest| *latest != number) => Err(Error::new(
                 Code::Overloaded,
-                "this metaserver is sent another snapshot meanwhile",
+                "this metaserver has started to receive another snapshot",
             )),
             received = arriving.receive(to) => received,
         }
@@ -209,11 +215,12 @@ impl Arriving {
     /// `Malformed`; those of the stream.
     pub(super) async fn begin(send: SendStream, recv: RecvStream) -> Result<Arriving> {
         let (writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
-        let head = moving(reader.read_message::<SnapshotHead>("the head of a snapshot")).await?;
-        let head = head.ok_or_else(|| Error::malformed("a snapshot ended before it began"))?;
+        let head = moving(reader.read_message::<SnapshotHead>("a snapshot header")).await?;
+        let head =
+            head.ok_or_else(|| Error::malformed("a snapshot stream ended before its header"))?;
         if head.files > FILES_MAX {
             return Err(Error::malformed(format!(
-                "a snapshot of {} files",
+                "a snapshot has too many files: {}",
                 head.files
             )));
         }
@@ -234,27 +241,32 @@ impl Arriving {
         check_space(&dir, self.head.len)?;
         let mut left = self.head.len;
         for _ in 0..self.head.files {
-            let head = moving(self.reader.read_message::<FileHead>("a file of a snapshot")).await?;
+            let head = moving(
+                self.reader
+                    .read_message::<FileHead>("a snapshot file header"),
+            )
+            .await?;
             let head = head.ok_or_else(|| Error::malformed("a snapshot ended early"))?;
             if !is_file_name(&head.name) {
-                let text = format!("a snapshot with a file called {:?}", head.name);
+                let text = format!("invalid file name {:?} in a snapshot", head.name);
                 return Err(Error::malformed(text));
             }
             left = left
                 .checked_sub(head.len)
-                .ok_or_else(|| Error::malformed("a snapshot longer than it said"))?;
+                .ok_or_else(|| Error::malformed("a snapshot is longer than its header says"))?;
             self.receive_file(&dir.join(&head.name), head.len).await?;
         }
         if left > 0 {
-            return Err(Error::malformed("a snapshot shorter than it said"));
+            return Err(Error::malformed(
+                "a snapshot is shorter than its header says",
+            ));
         }
         moving(self.reader.read_end()).await?;
-        blocking(|| sync_directory(&dir))
-            .map_err(|error| io_error(&dir, "can not be synced", error))
+        blocking(|| sync_directory(&dir)).map_err(|error| io_error(&dir, "cannot be synced", error))
     }
 
     async fn receive_file(&mut self, path: &Path, len: u64) -> Result<()> {
-        let failed = |error| io_error(path, "can not be written", error);
+        let failed = |error| io_error(path, "cannot be written", error);
         // Refused if it is there: two files of one name.
         let mut file = File::create_new(path).map_err(failed)?;
         let mut left = len;
@@ -271,11 +283,15 @@ impl Arriving {
             })
             .map_err(failed)?;
         }
-        let end = moving(self.reader.read_message::<FileEnd>("the end of a file")).await?;
+        let end = moving(
+            self.reader
+                .read_message::<FileEnd>("a snapshot file trailer"),
+        )
+        .await?;
         let end = end.ok_or_else(|| Error::malformed("a snapshot ended early"))?;
         if end.crc != crc {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let text = format!("the file {name} of a snapshot arrived with a wrong checksum");
+            let text = format!("snapshot file {name} arrived with a wrong checksum");
             return Err(Error::new(Code::DamagedOnTheWay, text));
         }
         // Before it is taken over: a state that was answered for must survive a power cut.
@@ -294,7 +310,7 @@ impl Arriving {
             self.writer.delivered().await
         };
         if let Err(error) = moving(told).await {
-            tracing::debug!(%error, "the sender of a snapshot did not hear how it ended");
+            tracing::debug!(%error, "cannot send the result to the sender of a snapshot");
         }
     }
 }
@@ -306,14 +322,16 @@ fn is_file_name(name: &str) -> bool {
 }
 
 fn check_space(dir: &Path, len: u64) -> Result<()> {
-    let room = DiskSpace::of(dir).map_err(|error| io_error(dir, "has no figures", error))?;
+    let room = DiskSpace::of(dir)
+        .map_err(|error| io_error(dir, "cannot be checked for free space", error))?;
     let free = room.free;
     // Twice: the state is built beside the copy when files can not be linked.
     if len.saturating_mul(2).saturating_add(SPARE_LEN) <= free {
         return Ok(());
     }
     let text = format!(
-        "a snapshot of {len} bytes needs twice that and {SPARE_LEN} bytes more in {}, where {free} are free: make room",
+        "a snapshot of {len} bytes needs twice its size plus {SPARE_LEN} bytes in {}, but only \
+         {free} bytes are free: free some space",
         dir.display()
     );
     Err(Error::new(Code::DiskFull, text))

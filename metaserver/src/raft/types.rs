@@ -27,7 +27,7 @@ pub(crate) type StorageError = openraft::StorageError<NodeId>;
 /// A boxed future of something that may fail: what an async method of an object-safe trait returns.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = quarry_common::Result<T>> + Send + 'a>>;
 
-/// Called with the reason when this metaserver must not go on: its log can not be written or
+/// Called with the reason when this metaserver must not go on: its log cannot be written or
 /// its state can not be applied. Does not return outside tests.
 pub type Fatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
@@ -49,10 +49,10 @@ pub fn end_process(dir: &Path) -> Fatal {
 /// Why a metaserver ends, and what to do.
 fn exit_message(dir: &Path, error: &Error) -> String {
     // The clone's text names the source.
-    let why = format!("this metaserver can not go on: {}", error.clone());
+    let why = format!("this metaserver cannot continue: {}", error.clone());
     match (error.code, DiskSpace::of(dir)) {
-        (Code::DiskFull, Ok(space)) => format!("{why} ({space}), and start this metaserver again"),
-        (Code::DiskFull, Err(_)) => format!("{why}, and start this metaserver again"),
+        (Code::DiskFull, Ok(space)) => format!("{why} ({space}), then restart this metaserver"),
+        (Code::DiskFull, Err(_)) => format!("{why}, then restart this metaserver"),
         _ => why,
     }
 }
@@ -103,9 +103,9 @@ mod tests {
 
     #[test]
     fn a_full_disk_ends_a_metaserver_with_what_is_free_and_what_to_do() {
-        let error = Error::new(Code::DiskFull, "the Raft log /m/log can not be written");
+        let error = Error::new(Code::DiskFull, "the Raft log /m/log cannot be written");
         let words = exit_message(Path::new("/"), &error);
-        for part in ["/m/log", "MiB are free", "start this metaserver again"] {
+        for part in ["/m/log", "MiB are free", "restart this metaserver"] {
             assert!(words.contains(part), "{part} in {words}");
         }
         let broken = Error::new(Code::Io, "a disk").with_source(std::io::Error::other("is broken"));

@@ -64,7 +64,7 @@ impl Service {
             AdminOp::RemoveMetaserver(id) => {
                 self.check_admin(peer)?;
                 self.consensus.remove_member(id).await?;
-                tracing::info!(metaserver = %id, "a metaserver was removed");
+                tracing::info!(metaserver = %id, "removed a metaserver");
                 Ok(AdminReply::Done)
             }
             AdminOp::Members => Ok(self.members_known()),
@@ -92,7 +92,7 @@ impl Service {
             return Err(Error::new(Code::NotFound, text));
         };
         let name = PeerName::user(self.map().topology.cluster, &user.name)?;
-        tracing::info!(%name, "a user gets a new certificate");
+        tracing::info!(%name, "issuing a new certificate for a user");
         self.issue(&name)
     }
 

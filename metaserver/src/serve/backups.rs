@@ -57,7 +57,7 @@ impl Ended {
     fn of(made: Result<Output>) -> Ended {
         let (backed_up, flaw) = match made {
             Ok(output) if output.status.code() == Some(INCOMPLETE) => {
-                let lacks = "its last backup lacks what could not be read";
+                let lacks = "the last backup omits files that could not be read";
                 (Ok(()), Some(complaint(&output).context(lacks)))
             }
             made => (made.and_then(succeeded), None),
@@ -109,7 +109,7 @@ impl Backups {
             };
             let Ended { backed_up, flaws } = ended;
             if let Err(error) = &backed_up {
-                tracing::warn!(directory = %key.0, %error, "a snapshot was not backed up");
+                tracing::warn!(directory = %key.0, %error, "cannot back up a snapshot");
                 self.failed.insert(key, (at, now));
             }
             news.push((key, backed_up.map(|()| at)));
@@ -117,7 +117,7 @@ impl Backups {
             if !flaws.is_empty() {
                 let texts: Vec<String> = flaws.into_iter().map(|flaw| flaw.text).collect();
                 let error = Error::new(Code::Io, texts.join("; "));
-                tracing::warn!(directory = %key.0, %error, "a snapshot was backed up, and not all went well");
+                tracing::warn!(directory = %key.0, %error, "backed up a snapshot with errors");
                 news.push((key, Err(error)));
             }
         }
@@ -125,7 +125,7 @@ impl Backups {
             if !backup.is_told && now.saturating_duration_since(backup.begun) > LONG {
                 backup.is_told = true;
                 let text = format!(
-                    "its backup to {} has not ended for a day: see whether the target answers",
+                    "the backup to {} has been running for more than a day: check that the target responds",
                     backup.target
                 );
                 news.push((*key, Err(Error::new(Code::Unreachable, text))));
@@ -235,7 +235,7 @@ impl Job {
             let words = ["prune", "--keep", keep, "--directory"].map(OsStr::new);
             let pruned = self.process(&[&words[..], &[path]].concat()).await;
             if let Err(error) = pruned.and_then(succeeded) {
-                let flaw = error.context("its old backups were not removed");
+                let flaw = error.context("cannot remove old backups");
                 ended.flaws.push(flaw);
             }
         }
@@ -260,7 +260,7 @@ impl Service {
         let admin = admin.ok_or_else(|| {
             Error::new(
                 Code::NotFound,
-                "backups are made as an admin, and there is none",
+                "scheduled backups run as an admin, but the cluster has no admin user",
             )
         })?;
         let map = self.map();
@@ -282,7 +282,7 @@ impl Service {
 /// Runs a command to its end. If this process is killed nobody reads its errors any more, and it ends for that.
 async fn run(mut command: tokio::process::Command, file: &str) -> Result<Output> {
     let failed = |error: std::io::Error| {
-        let text = format!("the program that makes backups can not be run: {error}");
+        let text = format!("cannot run the backup program: {error}");
         Error::new(Code::Io, text).with_source(error)
     };
     command.stdin(in_memory(file).map_err(failed)?);
@@ -302,7 +302,7 @@ fn succeeded(ended: Output) -> Result<()> {
 fn complaint(ended: &Output) -> Error {
     let said = String::from_utf8_lossy(&ended.stderr);
     let last = said.lines().rfind(|line| !line.trim().is_empty());
-    let last = last.unwrap_or("the backup failed and said nothing");
+    let last = last.unwrap_or("the backup failed without an error message");
     let why = last.trim_start_matches("quarry: ");
     Error::new(Code::Io, why.trim_start_matches("backup: "))
 }
@@ -372,7 +372,7 @@ exit 3
         let news: Vec<_> = news
             .map(|noted| noted.map_err(|error| error.text))
             .collect();
-        let lacks = "its last backup lacks what could not be read: /d/lost: no copy is left";
+        let lacks = "the last backup omits files that could not be read: /d/lost: no copy is left";
         assert_eq!(news, [Ok(Version(7)), Err(lacks.to_owned())]);
         assert!(backups.failed.is_empty());
     }

@@ -61,7 +61,7 @@ impl Peer {
     /// The dataserver that it is.
     pub fn dataserver(&self) -> Result<ServerId> {
         if self.name.role != Role::Dataserver {
-            return Err(refuse(self, "speak for a dataserver"));
+            return Err(refuse(self, "act as a dataserver"));
         }
         self.name.server_id()
     }
@@ -71,7 +71,7 @@ impl Peer {
         if self.name.role != Role::User {
             return Err(refuse(
                 self,
-                "use the file system: that takes a user's certificate",
+                "use the file system: a user certificate is required",
             ));
         }
         Ok(self.name.id())
@@ -91,7 +91,7 @@ impl Service {
         }
         let name = peer.user()?;
         let user = users::user(&*self.kv, name)?.ok_or_else(|| {
-            let text = format!("user '{name}' is not known to this cluster: an admin adds it with 'quarry user add {name}'");
+            let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
             Error::new(Code::AccessDenied, text)
         })?;
         Ok(peer.known.get_or_init(|| user))
@@ -119,8 +119,9 @@ impl Service {
             }),
             Some(Caller { uid: Uid(uid), .. }) => {
                 let name = &user.name;
-                let text =
-                    format!("'{name}' may not act as uid {uid}: only a member of quarry-admin may");
+                let text = format!(
+                    "'{name}' may not act as uid {uid}: only members of quarry-admin may do that"
+                );
                 Err(Error::new(Code::NotPermitted, text))
             }
         }
@@ -132,7 +133,7 @@ impl Service {
         let good = openings.iter().take(OPENINGS_MAX).filter(|opening| {
             let is_good = opening.is_good(&self.opening_key, &peer.certificate, now);
             if !is_good {
-                tracing::debug!(inode = %opening.inode, peer = %peer.name, "an opening is not good");
+                tracing::debug!(inode = %opening.inode, peer = %peer.name, "invalid open-file token");
             }
             is_good
         });
@@ -152,7 +153,7 @@ impl Service {
             return Ok(());
         }
         let text = format!(
-            "'{}' is no member of quarry-admin: use an admin's client file (--cluster FILE)",
+            "'{}' is not a member of quarry-admin: use an admin's client file (--cluster FILE)",
             user.name
         );
         Err(Error::new(Code::NotPermitted, text))

@@ -34,7 +34,7 @@ impl<'a> Introducing<'a> {
     fn begin(all: &'a BeingIntroduced, server: ServerId) -> Result<Introducing<'a>> {
         let mut known = all.lock().unwrap_or_else(PoisonError::into_inner);
         if !known.insert(server) {
-            let text = format!("dataserver {server} is being introduced already");
+            let text = format!("dataserver {server} is already connecting");
             return Err(Error::new(Code::Overloaded, text));
         }
         Ok(Introducing { all, server })
@@ -88,8 +88,9 @@ impl Service {
         let is_other = |found: Option<ProcessNumber>| found.is_some_and(|found| found != process);
         let second = |at: &str| {
             let text = format!(
-                "dataserver {server} runs already: another process with its identity answers at {at}; \
-                 stop that one, or start this one with the identity of another dataserver"
+                "dataserver {server} is already running: another process with its identity \
+                 answers at {at}; stop that process, or start this one with another dataserver's \
+                 identity"
             );
             Error::new(Code::Configuration, text)
         };
@@ -99,8 +100,9 @@ impl Service {
             (Ok(_), _) => Ok(()),
             (Err(error), _) => {
                 let text = format!(
-                    "metaserver {own} can not reach {address}, which dataserver {server} advertises: set 'advertise' in its \
-                     configuration to an address at which all others reach it, and let UDP through ({error})"
+                    "metaserver {own} cannot reach {address}, which dataserver {server} \
+                     advertises: set 'advertise' in its configuration to an address that all \
+                     hosts can reach, and allow UDP traffic to it ({error})"
                 );
                 Err(Error::new(Code::NotReached, text))
             }
@@ -135,7 +137,7 @@ impl Service {
             Reply::Registered(disks) => disks,
             other => {
                 return Err(Error::bug(format!(
-                    "a registration was answered with {other:?}"
+                    "unexpected reply to a registration: {other:?}"
                 )));
             }
         };
@@ -147,7 +149,7 @@ impl Service {
             .handle_heartbeat(&map, server, reports, Instant::now());
         let named: Vec<String> = disks.iter().map(DiskId::to_string).collect();
         tracing::info!(
-            "dataserver {server} registered, with disks {}",
+            "dataserver {server} registered with disks {}",
             named.join(", ")
         );
         let keys = keys_of(&*self.kv, server)?;
@@ -174,7 +176,7 @@ impl Service {
     /// A dataserver stops: what it was a member of gets substitutes at once.
     pub(super) fn goodbye(&self, peer: &Peer) -> Result<MetaReply> {
         let server = peer.dataserver()?;
-        tracing::info!(%server, "a dataserver says goodbye");
+        tracing::info!(%server, "a dataserver is shutting down");
         let now = Instant::now();
         self.health().handle_goodbye(&self.map(), server, now);
         self.map_changed.notify_one();
@@ -186,7 +188,7 @@ impl Service {
         peer.user()
             .map(|_| ())
             .or_else(|_| peer.dataserver().map(|_| ()))?;
-        tracing::debug!(%server, by = %peer.name, "a dataserver was reported");
+        tracing::debug!(%server, by = %peer.name, "a dataserver was reported unreachable");
         self.health().handle_suspect(&self.map(), server);
         Ok(MetaReply::Noted)
     }
@@ -200,7 +202,9 @@ impl Service {
         let server = peer.dataserver()?;
         if reports.len() > REPORTS_MAX {
             let count = reports.len();
-            let text = format!("{count} groups in one report, {REPORTS_MAX} are the most");
+            let text = format!(
+                "too many placement groups in one report: {count}, the limit is {REPORTS_MAX}"
+            );
             return Err(Error::malformed(text));
         }
         let map = self.map();
@@ -209,12 +213,12 @@ impl Service {
             disk.is_some_and(|disk| disk.server == server)
         };
         if let Some(other) = reports.iter().find(|report| !own(report)) {
-            let text = format!("disk {} is not of dataserver {server}", other.disk);
+            let text = format!("disk {} does not belong to dataserver {server}", other.disk);
             return Err(Error::new(Code::WrongRole, text));
         }
         let groups = reports.len();
         self.change_map(Action::Complete(reports)).await?;
-        tracing::info!(%server, groups, "members have everything");
+        tracing::info!(%server, groups, "backfill complete");
         Ok(MetaReply::Noted)
     }
 
@@ -231,7 +235,9 @@ impl Service {
         let map = self.map();
         let pg_count = map.pool(pool)?.pg_count;
         if pg.0 >= pg_count {
-            return Err(Error::malformed(format!("there is no group {pool}.{pg}")));
+            return Err(Error::malformed(format!(
+                "there is no placement group {pool}.{pg}"
+            )));
         }
         let view = self.kv.view();
         let (chunks, next) = blocking(|| lookup::group_chunks(&*view, pool, (pg, pg_count), from))?;

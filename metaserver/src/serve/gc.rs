@@ -30,7 +30,7 @@ pub async fn collect_garbage(service: Arc<Service>) {
             continue;
         }
         if let Err(error) = pass(&service, &mut swept_at).await {
-            tracing::warn!(%error, "a pass of collection was given up");
+            tracing::warn!(%error, "garbage collection pass aborted");
         }
     }
 }
@@ -86,10 +86,12 @@ impl Service {
         {
             Reply::Doomed(0) => Ok(()),
             Reply::Doomed(count) => {
-                tracing::info!(count, "chunks are doomed");
+                tracing::info!(count, "marked chunks for deletion");
                 Ok(())
             }
-            other => Err(Error::bug(format!("a doom was answered with {other:?}"))),
+            other => Err(Error::bug(format!(
+                "unexpected reply to marking chunks for deletion: {other:?}"
+            ))),
         }
     }
 
@@ -105,13 +107,15 @@ impl Service {
     fn check_disk(&self, peer: &Peer, disk: DiskId, chunks: usize) -> Result<()> {
         let server = peer.dataserver()?;
         if chunks > COLLECT_CHUNKS_MAX {
-            let text = format!("{chunks} chunks at once, {COLLECT_CHUNKS_MAX} are the most");
+            let text = format!(
+                "too many chunks in one request: {chunks}, the limit is {COLLECT_CHUNKS_MAX}"
+            );
             return Err(Error::malformed(text));
         }
         match self.map().topology.disks.get(&disk) {
             Some(found) if found.server == server => Ok(()),
             _ => {
-                let text = format!("disk {disk} is none of dataserver {server}'s");
+                let text = format!("disk {disk} does not belong to dataserver {server}");
                 Err(Error::new(Code::NotMember, text))
             }
         }

@@ -42,7 +42,10 @@ impl Drop for Open<'_> {
 }
 
 fn ended(why: &str) -> Error {
-    Error::new(Code::Disconnected, format!("a watch has ended: {why}"))
+    Error::new(
+        Code::Disconnected,
+        format!("the invalidation stream ended: {why}"),
+    )
 }
 
 impl Service {
@@ -62,10 +65,10 @@ impl Service {
         let (asks, mut asked) = watch::channel(0);
         let reading = async {
             loop {
-                let next = reader.read_message::<PushReply>("a word of a watch");
+                let next = reader.read_message::<PushReply>("an invalidation stream message");
                 let next = tokio::time::timeout(WATCH_PATIENCE, next).await;
-                let next = next.map_err(|_| ended("its client is silent"))??;
-                let reply = next.ok_or_else(|| ended("its client left"))?;
+                let next = next.map_err(|_| ended("the client timed out"))??;
+                let reply = next.ok_or_else(|| ended("the client disconnected"))?;
                 if let PushReply::Ping(number) = reply {
                     asks.send_replace(number);
                 }
@@ -74,7 +77,9 @@ impl Service {
                     .table()
                     .handle_reply(watch, reply, Instant::now());
                 if !goes_on {
-                    return Err::<(), _>(ended("its client does not say that it was told"));
+                    return Err::<(), _>(ended(
+                        "the client did not acknowledge an invalidation in time",
+                    ));
                 }
             }
         };
@@ -94,7 +99,11 @@ impl Service {
                 match next {
                     Some(Some(push)) => writer.write_message(&push).await?,
                     Some(None) => wake.notified().await,
-                    None => return Err::<(), _>(ended("too much is cached, or another leads")),
+                    None => {
+                        return Err::<(), _>(ended(
+                            "too many entries are cached, or the leader has changed",
+                        ));
+                    }
                 }
             }
         };

@@ -65,7 +65,7 @@ pub async fn lead(
         let Ok(term) = begun else { return };
         let elected_at = Instant::now();
         if let Err(error) = service.begin_leading(&bootstrap_options).await {
-            tracing::warn!(%error, "this metaserver leads and can not serve yet");
+            tracing::warn!(%error, "this metaserver was elected leader but cannot serve yet");
             service.end_leading();
             lead.send_replace(LeaderStatus::Failed(error));
             if !stop.sleep(AGAIN_AFTER).await {
@@ -73,7 +73,7 @@ pub async fn lead(
             }
             continue;
         }
-        tracing::info!(term, "this metaserver leads");
+        tracing::info!(term, "this metaserver is the leader");
         lead.send_replace(LeaderStatus::Yes);
         let part = stop.part();
         part.spawn_cancellable("housekeeping", run_maintenance(Arc::clone(&service)));
@@ -91,7 +91,7 @@ pub async fn lead(
         service.end_leading();
         lead.send_replace(LeaderStatus::No);
         part.stop().await;
-        tracing::info!(term, "this metaserver does not lead any more");
+        tracing::info!(term, "this metaserver is no longer the leader");
     }
 }
 

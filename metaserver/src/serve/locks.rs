@@ -81,7 +81,8 @@ impl Service {
             if !*waits || self.waiting().may_have(&wanted, &held, Instant::now()) {
                 return Ok(None);
             }
-            let text = format!("inode {inode}: others have waited for a lock before");
+            let text =
+                format!("inode {inode}: earlier requests are waiting for a conflicting lock");
             Ok(Some(Error::new(Code::Locked, text)))
         };
         if look()?.is_none() {
@@ -180,7 +181,7 @@ impl Service {
                 // As with a renewal.
                 return Err(not_leader(None));
             }
-            let text = format!("session {session} has ended, and with it what it waited for");
+            let text = format!("session {session} has ended, which cancels its lock request");
             return Err(Error::new(Code::SessionLost, text));
         }
         let until = Instant::now() + LOCK_WAIT;
@@ -204,7 +205,8 @@ impl Service {
             if is_deadlock {
                 self.waiting().handle_left(&wanted);
                 let text = format!(
-                    "inode {inode}: whoever has the lock waits, itself or through others, for process {} of session {session}",
+                    "inode {inode}: deadlock: the lock holder is waiting, directly or \
+                     indirectly, for process {} of session {session}",
                     lock.pid
                 );
                 return Err(Error::new(Code::Deadlock, text));
@@ -248,14 +250,14 @@ pub async fn expire_dead_clients(service: Arc<Service>) {
                     .handle_refused(session, address, now);
                 continue;
             }
-            tracing::info!(%session, "a client that had locks has died and is ended: {gone}");
+            tracing::info!(%session, "ending the session of a dead client that held locks: {gone}");
             let action = Action::EndSession {
                 session,
                 lost: true,
             };
             let ended = service.propose(Default::default(), action).await;
             if let Err(error) = ended.and_then(|_| service.handle_ended(session)) {
-                tracing::warn!(%session, %error, "a client that died could not be ended");
+                tracing::warn!(%session, %error, "cannot end the session of a dead client");
             }
         }
     }

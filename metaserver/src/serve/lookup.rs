@@ -64,7 +64,9 @@ pub fn group_chunks(
     let (first, end) = keys::chunks_of_pg(pool, pg, pg_count);
     let start = from.map_or(first.clone(), |chunk| keys::chunk(pool, chunk));
     if start < first || end.as_ref().is_some_and(|end| start >= *end) {
-        let text = format!("a page of group {pool}.{pg} can not begin with a chunk of another");
+        let text = format!(
+            "a page of placement group {pool}.{pg} cannot start at a chunk of another group"
+        );
         return Err(Error::new(Code::Invalid, text));
     }
     let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);

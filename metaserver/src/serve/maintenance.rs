@@ -55,7 +55,7 @@ pub async fn run_maintenance(service: Arc<Service>) {
             service.leases().handle_standstill(stood_still);
         }
         if let Err(error) = pass(&service, &mut first_orphan, &mut reclaim).await {
-            tracing::warn!(%error, "a pass of housekeeping was given up");
+            tracing::warn!(%error, "maintenance pass aborted");
         }
     }
 }
@@ -79,7 +79,7 @@ async fn pass(
     if room > 0 {
         tracing::warn!(
             bytes = room,
-            "disks are full: the oldest removed files go before their time"
+            "disks are full: purging the oldest deleted files before their undelete period ends"
         );
     }
     // Removed trees and truncated files are emptied too, so there may be work without orphans.
@@ -107,7 +107,7 @@ async fn pass(
                 freed,
             } => (purged, more, freed),
             other => {
-                let text = format!("a purge was answered with {other:?}");
+                let text = format!("unexpected reply to a purge: {other:?}");
                 return Err(Error::bug(text));
             }
         };
@@ -141,7 +141,7 @@ async fn end_expired(service: &Arc<Service>) -> Result<bool> {
     let expired = service.leases().expired(Instant::now(), ENDED_AT_ONCE);
     let mut ending = JoinSet::new();
     for session in expired {
-        tracing::info!(%session, "a session was not renewed and is ended");
+        tracing::info!(%session, "ending a session whose lease has expired");
         let service = Arc::clone(service);
         ending.spawn(async move {
             let action = Action::EndSession {
@@ -190,7 +190,7 @@ pub async fn place(service: Arc<Service>) {
         }
         ping_suspects(&service).await;
         if let Err(error) = control(&service, &mut planner, &mut planned).await {
-            tracing::warn!(%error, "groups were not placed");
+            tracing::warn!(%error, "cannot update placement groups");
             tokio::time::sleep(EVERY).await;
         }
     }
@@ -247,10 +247,12 @@ async fn control(
     if !states.is_empty() {
         for (disk, state) in &states {
             match state {
-                DiskState::In => tracing::info!("disk {disk} takes part in placement again"),
-                DiskState::Draining => tracing::info!("disk {disk} is drained"),
+                DiskState::In => {
+                    tracing::info!("disk {disk} is back in and takes part in placement")
+                }
+                DiskState::Draining => tracing::info!("disk {disk} is draining"),
                 DiskState::Out => tracing::warn!(
-                    "disk {disk} has been down for too long and is out: its data is rebuilt on other disks"
+                    "disk {disk} has been down for too long and is out: its data will be rebuilt on other disks"
                 ),
             }
         }
@@ -285,7 +287,7 @@ async fn control(
             .change_map(Action::Place { epoch, pool, rows })
             .await
         {
-            Ok(_) => tracing::info!(%pool, groups, "placed groups"),
+            Ok(_) => tracing::info!(%pool, groups, "updated placement groups"),
             // The map moved on meanwhile: plan again.
             Err(error) if error.code == Code::OldMap => {}
             Err(error) => return Err(error),

@@ -22,7 +22,7 @@ pub async fn reconcile_members(service: Arc<Service>) {
             service.follow_members().await
         };
         if let Err(error) = settled.await {
-            tracing::debug!(%error, "the members are looked after later");
+            tracing::debug!(%error, "cannot update the membership; will retry");
         }
     }
 }
@@ -33,7 +33,8 @@ impl Service {
         let members = self.consensus.members();
         if let Some(there) = members.iter().find(|member| member.address == address) {
             let text = format!(
-                "metaserver {} is at {address} already: if it was not started yet, remove it first with 'quarry metaserver remove {}'",
+                "metaserver {} already uses {address}: if it was never started, remove it first \
+                 with 'quarry metaserver remove {}'",
                 there.id, there.id
             );
             return Err(Error::new(Code::Exists, text));
@@ -42,7 +43,7 @@ impl Service {
         let mut servers = map.topology.servers.iter();
         if let Some((server, _)) = servers.find(|(_, server)| server.address == address) {
             let text = format!(
-                "dataserver {server} is at {address}: a metaserver needs an address of its own"
+                "dataserver {server} already uses {address}: a metaserver needs its own address"
             );
             return Err(Error::new(Code::Exists, text));
         }
@@ -50,14 +51,16 @@ impl Service {
             .propose(Default::default(), Action::NumberMetaserver)
             .await?;
         let Reply::Metaserver(id) = numbered else {
-            return Err(Error::bug("a number for a metaserver was asked for"));
+            return Err(Error::bug(
+                "unexpected reply to a request for a metaserver id",
+            ));
         };
         let name = PeerName::metaserver(self.authority.cluster(), id);
         let identity = self
             .authority
             .issue(&name, SERVER_VALID, SystemTime::now())?;
         self.consensus.add_member(id, address.clone()).await?;
-        tracing::info!(metaserver = %id, %address, "a metaserver was invited");
+        tracing::info!(metaserver = %id, %address, "added a metaserver as a learner");
         Ok(AdminReply::NewMetaserver(Box::new(NewMetaserver {
             id,
             identity: identity.to_pem().to_owned(),

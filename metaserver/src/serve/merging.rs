@@ -59,7 +59,7 @@ pub async fn merge(service: Arc<Service>) {
         let done = pass(&service, &mut after, &mut ids).await;
         let ended = ids.give_back(&service).await;
         if let Err(error) = done.and(ended) {
-            tracing::warn!(%error, "a fragmented file could not be merged yet");
+            tracing::warn!(%error, "cannot merge the extents of a fragmented file; will retry");
             tokio::time::sleep(AFTER_FAILURE).await;
         }
     }
@@ -194,7 +194,7 @@ async fn pause_after(begun: Instant, renew_every: Duration) {
 }
 
 fn unexpected(reply: &Reply) -> Error {
-    Error::bug(format!("merging was answered with {reply:?}"))
+    Error::bug(format!("unexpected reply during extent merging: {reply:?}"))
 }
 
 impl Service {
@@ -220,7 +220,7 @@ impl Service {
             from = job.runs.first().map_or(0, |run| run.start);
             let (runs, extents) = (job.runs.len(), job.parts.len());
             match self.merge_job(inode, job, ids).await {
-                Ok(()) => tracing::debug!(%inode, extents, runs, "a range was merged"),
+                Ok(()) => tracing::debug!(%inode, extents, runs, "merged a range"),
                 // Whoever writes to it comes first.
                 Err(error) if matches!(error.code, Code::Changed | Code::Stale) => return Ok(None),
                 Err(error) => return Err(error.context(format!("inode {inode}"))),
@@ -249,7 +249,7 @@ impl Service {
         };
         let pool = job.parts.iter().find_map(of_chunk);
         let pool = pool.or_else(|| map.topology.pools.keys().next().copied());
-        let pool = pool.ok_or_else(|| Error::bug("there are files and no pool"))?;
+        let pool = pool.ok_or_else(|| Error::bug("there are files but no pool"))?;
         let (session, chunk) = ids.take(self, pool).await?;
         let runs = job.runs.iter();
         // No run is longer than a window.
@@ -281,7 +281,7 @@ impl Service {
         match renewed {
             true => Ok(()),
             false => {
-                let text = "the session of a pass of merging was lost";
+                let text = "the extent merging session has expired";
                 Err(Error::new(Code::SessionLost, text))
             }
         }
@@ -304,7 +304,7 @@ impl Service {
                     .map_or(1, |pool| pool.redundancy.min_members())
         });
         let head = head.ok_or_else(|| {
-            let text = format!("the group of chunk {chunk} has too few disks");
+            let text = format!("the placement group of chunk {chunk} has too few disks");
             Error::new(Code::TooFewDisks, text)
         })?;
         let epoch = row.epoch;
@@ -321,7 +321,7 @@ impl Service {
         };
         let made = self.ask_disk(map, head, request, MAKE_WITHIN).await?;
         let DataReply::Merged { len, crc, word } = made else {
-            return Err(Error::malformed("the answer to another question"));
+            return Err(Error::malformed("a dataserver sent an unexpected reply"));
         };
         let durable = Durable {
             pool,
@@ -338,7 +338,7 @@ impl Service {
         }
         let mut words = vec![word];
         while let Some(word) = copying.join_next().await {
-            let word = word.map_err(|error| Error::bug(format!("a task was lost: {error}")))?;
+            let word = word.map_err(|error| Error::bug(format!("a task failed: {error}")))?;
             words.push(word?);
         }
         Ok(durable.receipt(words))

@@ -153,7 +153,7 @@ impl Service {
     pub(crate) async fn propose(&self, seen: Version, action: Action) -> Result<Reply> {
         let bytes = codec::encode(&Command { seen, action });
         let answer = self.consensus.propose(bytes.into()).await?;
-        codec::decode::<Answer>("the answer of a command", &answer)?
+        codec::decode::<Answer>("a command's reply", &answer)?
     }
 
     /// Proposes a command that changes the map, and takes the new map over.
@@ -188,7 +188,7 @@ impl Service {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone();
-        key.ok_or_else(|| Error::bug("the state has no key for capabilities"))
+        key.ok_or_else(|| Error::bug("the state has no capability key"))
     }
 
     pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {

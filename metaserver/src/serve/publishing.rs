@@ -91,7 +91,8 @@ impl Service {
             }
             Ok(known) => known,
             Err(_) => {
-                let text = "the members of the chunks' groups have changed and still fetch what they are to confirm: try again";
+                let text = "the chunks' placement groups have new members, which are still fetching the \
+                     chunks to confirm them: try again";
                 Err(Error::new(Code::NotYet, text))
             }
         }
@@ -112,7 +113,7 @@ impl Service {
         for receipt in old {
             let (pg, row) = map.locate(receipt.pool, receipt.chunk)?;
             self.check_own_signatures(map, &receipt)?;
-            tracing::debug!(pool = %receipt.pool, %pg, chunk = %receipt.chunk, "a receipt is of former members");
+            tracing::debug!(pool = %receipt.pool, %pg, chunk = %receipt.chunk, "a receipt was signed by former members");
             let durable = Durable {
                 epoch: row.epoch,
                 ..receipt.durable()
@@ -142,7 +143,7 @@ impl Service {
                         failed = Some(error);
                     }
                 }
-                Some(Err(error)) => return Err(Error::bug(format!("a task was lost: {error}"))),
+                Some(Err(error)) => return Err(Error::bug(format!("a task failed: {error}"))),
             }
         }
         failed.map_or(Ok(confirmed), Err)
@@ -167,10 +168,12 @@ impl Service {
         };
         let reply = self.ask_disk(map, disk, request, CONFIRM_WITHIN).await?;
         let DataReply::Written { macs } = reply else {
-            return Err(Error::malformed("the answer to another question"));
+            return Err(Error::malformed("a dataserver sent an unexpected reply"));
         };
         let word = macs.into_iter().find(|word| word.disk == disk);
-        let word = word.ok_or_else(|| Error::malformed("no word of the disk that was asked"))?;
+        let word = word.ok_or_else(|| {
+            Error::malformed("the reply lacks the signature of the requested disk")
+        })?;
         self.check_signature(map, disk, durable, &word)?;
         Ok(word)
     }
@@ -189,7 +192,7 @@ impl Service {
             let peer = self.dial.get(&name, &server.address).await?;
             let request = codec::encode(&request(&peer)?);
             let answer = peer.requests.call(request.into(), within).await?;
-            codec::decode::<Result<DataReply>>("a dataserver's answer", &answer)?
+            codec::decode::<Result<DataReply>>("a dataserver's reply", &answer)?
         };
         asked.await.inspect_err(|error| {
             if matches!(
@@ -224,7 +227,8 @@ impl Service {
         let min = map.pool(receipt.pool)?.redundancy.min_members();
         if disks.len() < min {
             let text = format!(
-                "the receipt for chunk {} of pool {} has the words of {} disks, {min} are needed: write its bytes again to a new chunk",
+                "the receipt for chunk {} of pool {} is signed by {} disks, but {min} are \
+                 required: write the data again to a new chunk",
                 receipt.chunk,
                 receipt.pool,
                 disks.len()
@@ -242,13 +246,15 @@ fn refused(receipt: &Receipt, disk: DiskId, error: Error) -> Error {
     match error.code {
         Code::ChunkMissing | Code::ChecksumMismatch => {
             let text = format!(
-                "the members of chunk {chunk} of pool {pool} have changed, and disk {disk} can get it from nobody ({error}): write its bytes again to a new chunk"
+                "the members for chunk {chunk} of pool {pool} have changed, and disk {disk} \
+                 cannot fetch it from any replica ({error}): write the data again to a new chunk"
             );
             Error::new(Code::BadReceipt, text)
         }
         _ => {
             let text = format!(
-                "the members of chunk {chunk} of pool {pool} have changed, and disk {disk} has not confirmed it yet: {error}"
+                "the members for chunk {chunk} of pool {pool} have changed, and disk {disk} has \
+                 not confirmed it yet: {error}"
             );
             Error::new(Code::NotYet, text)
         }

@@ -30,7 +30,7 @@ impl Service {
                 ..
             }) if bytes.len() > MUTATION_LEN_MAX => {
                 let text = format!(
-                    "a request of {} bytes; {MUTATION_LEN_MAX} are the most that change something",
+                    "a request of {} bytes exceeds the limit of {MUTATION_LEN_MAX} bytes for a mutation",
                     bytes.len()
                 );
                 Err(Error::new(Code::TooBig, text))
@@ -121,7 +121,7 @@ impl Service {
                 match reply {
                     Reply::Op(reply) => Ok(MetaReply::Done(self.complete(peer, reply)?)),
                     other => Err(Error::bug(format!(
-                        "a mutation was answered with {other:?}"
+                        "unexpected reply to a mutation: {other:?}"
                     ))),
                 }
             }
@@ -155,7 +155,7 @@ impl Service {
                         Ok(MetaReply::Noted)
                     }
                     other => Err(Error::bug(format!(
-                        "`NoteRead` was answered with {other:?}"
+                        "unexpected reply to `NoteRead`: {other:?}"
                     ))),
                 }
             }
@@ -192,7 +192,7 @@ impl Service {
             match read::attrs(&*self.kv.view(), &changed) {
                 Ok(attrs) => after = attrs,
                 // They are asked for then, and the state will not be served for long.
-                Err(error) => tracing::warn!(%error, "changed inodes can not be read"),
+                Err(error) => tracing::warn!(%error, "cannot read the changed inodes"),
             }
             // Who has removed something does not want to hear of its end.
             after.retain(|attr| attr.links > 0);
@@ -295,7 +295,7 @@ impl Service {
             return Ok(true);
         }
         let text = format!(
-            "{here} of {} dataservers have registered: start the others, then the first file can be written",
+            "only {here} of {} dataservers have registered: start the others before writing the first file",
             self.settings.dataservers_wanted
         );
         Err(Error::new(Code::TooFewDisks, text))

@@ -43,7 +43,7 @@ pub async fn run_schedules(service: Arc<Service>) {
     loop {
         tokio::time::sleep(EVERY).await;
         if let Err(error) = pass(&service, &mut backups).await {
-            tracing::warn!(%error, "schedules were not looked at");
+            tracing::warn!(%error, "cannot check the snapshot schedules");
         }
     }
 }
@@ -111,7 +111,7 @@ fn last_before(when: &When, now: Nanos) -> Result<Option<Nanos>> {
         When::Cron(text) => {
             let refuse = |error: croner::errors::CronError| {
                 let text = format!(
-                    "'{text}' is no cron expression ({error}): '30 2 * * *' would be half past two each day, UTC"
+                    "invalid cron expression '{text}' ({error}): for example, '30 2 * * *' means 02:30 UTC every day"
                 );
                 Error::new(Code::Invalid, text)
             };
@@ -131,19 +131,20 @@ fn check_when(when: &When) -> Result<()> {
     match when {
         When::Every(seconds) if *seconds < EVERY_LEAST => {
             return refuse(format!(
-                "a schedule runs every {EVERY_LEAST} seconds at most, not every {seconds}"
+                "invalid interval of {seconds} seconds: a schedule can run at most every {EVERY_LEAST} seconds"
             ));
         }
         When::Cron(text) if text.split_whitespace().count() > 5 => {
             return refuse(format!(
-                "'{text}' has more than five fields: a schedule is told minute, hour, day, month and day of the week, and no seconds"
+                "invalid cron expression '{text}': it has more than five fields; expected \
+                 minute, hour, day, month and day of the week, without seconds"
             ));
         }
         When::Every(_) | When::Cron(_) => {}
     }
     match last_before(when, Nanos::now())? {
         Some(_) => Ok(()),
-        None => refuse("a schedule for times that never come would not run".to_owned()),
+        None => refuse("the schedule would never run: no future time matches it".to_owned()),
     }
 }
 
@@ -172,7 +173,7 @@ impl Service {
         let mut lens = kept.iter().map(|keep| keep.len()).chain([when_len]);
         if lens.any(|len| len > TEXT_LEN_MAX) {
             let text = format!(
-                "when a schedule runs and what it keeps is said in {TEXT_LEN_MAX} bytes each"
+                "a schedule's times and its retention rule are limited to {TEXT_LEN_MAX} bytes each"
             );
             return refuse(Code::TooBig, &text);
         }
@@ -180,7 +181,7 @@ impl Service {
             keep.parse::<Retention>()?;
         }
         if plan.keep_backups.is_some() && plan.backup.is_none() {
-            let text = "a schedule without a target makes no backups that could be kept";
+            let text = "a retention rule for backups requires a backup target";
             return refuse(Code::Invalid, text);
         }
         check_when(&plan.when)?;
@@ -188,11 +189,11 @@ impl Service {
             && !target.starts_with('/')
             && !target.contains("://")
         {
-            let text = "a target of scheduled backups is a URL, or a directory on the machines of the metaservers, which begins with /";
+            let text = "invalid target for scheduled backups: expected a URL, or an absolute path on the metaservers' hosts";
             return refuse(Code::Invalid, text);
         }
         if plan.backup.is_some() && self.settings.program.is_none() {
-            return refuse(Code::NotSupported, "this metaserver can not make backups");
+            return refuse(Code::NotSupported, "this metaserver cannot run backups");
         }
         Ok(())
     }
@@ -335,7 +336,7 @@ mod tests {
         assert_eq!(last("soon").unwrap_err().code, Code::Invalid);
         assert_eq!(last("0 0 30 2 *").unwrap(), None);
         let refused = |when| check_when(&when).unwrap_err().text;
-        assert!(refused(When::Cron("0 0 30 2 *".into())).contains("never come"));
+        assert!(refused(When::Cron("0 0 30 2 *".into())).contains("would never run"));
         assert_eq!(
             name(at("2026-11-20T10:00:00Z")),
             b"auto-2026-11-20T10-00-00"

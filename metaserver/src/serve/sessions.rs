@@ -24,7 +24,7 @@ impl Service {
         };
         match certificate {
             Some(certificate) if certificate != peer.certificate => {
-                let text = format!("session {session} is another client's");
+                let text = format!("session {session} belongs to another client");
                 Err(Error::new(Code::SessionLost, text))
             }
             _ => Ok(()),
@@ -53,7 +53,7 @@ impl Service {
                 })
             }
             other => Err(Error::bug(format!(
-                "opening a session was answered with {other:?}"
+                "unexpected reply to opening a session: {other:?}"
             ))),
         }
     }
@@ -67,7 +67,7 @@ impl Service {
         } = renewal;
         if open.len() > OPEN_INODES_MAX {
             let text = format!(
-                "the session has {} files open, {OPEN_INODES_MAX} are the most: close some",
+                "the session has {} open files, the limit is {OPEN_INODES_MAX}: close some",
                 open.len()
             );
             return Err(Error::new(Code::TooBig, text));
@@ -83,9 +83,8 @@ impl Service {
             return Err(not_leader(None));
         }
         if !renewed {
-            let text = format!(
-                "session {session} has ended: what it had not committed is to be written again"
-            );
+            let text =
+                format!("session {session} has ended: its uncommitted data must be written again");
             return Err(Error::new(Code::SessionLost, text));
         }
         self.handle_renewed(peer, session)?;

@@ -63,8 +63,9 @@ impl Leases {
         let count = self.counts.entry(certificate).or_default();
         if *count >= SESSIONS_PER_CERTIFICATE_MAX {
             let text = format!(
-                "{SESSIONS_PER_CERTIFICATE_MAX} sessions of this certificate are open: end some clients, or wait until those that \
-                 were killed have lost theirs, after {} s; let others use certificates of their own",
+                "this certificate already has {SESSIONS_PER_CERTIFICATE_MAX} open sessions: stop \
+                 some clients, or wait {} s for the sessions of killed clients to expire; give \
+                 other users their own certificates",
                 self.length.as_secs()
             );
             return Err(Error::new(Code::Overloaded, text));
@@ -119,8 +120,8 @@ impl Leases {
         let others = self.open - lease.open.len();
         if others + open.len() > OPEN_INODES_IN_ALL_MAX {
             let text = format!(
-                "{OPEN_INODES_IN_ALL_MAX} files are open in the cluster: what is opened now may go when its last name is removed; \
-                 close some"
+                "the cluster has reached its limit of {OPEN_INODES_IN_ALL_MAX} open files: a \
+                 file opened now may be deleted when its last name is removed; close some files"
             );
             return Err(Error::new(Code::Overloaded, text));
         }
@@ -216,7 +217,7 @@ mod tests {
         }
         let refused = leases.begin_opening(ONE).unwrap_err();
         assert_eq!(refused.code, Code::Overloaded);
-        assert!(refused.text.contains("4096 sessions"), "{refused}");
+        assert!(refused.text.contains("4096 open sessions"), "{refused}");
         leases.begin_opening([2; 32]).unwrap();
         // One that ended makes room for one, and so does one that was not opened after all.
         leases.handle_ended(SessionId(5));

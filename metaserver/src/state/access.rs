@@ -97,7 +97,7 @@ pub fn check(
         AccessMask::READ => "read",
         AccessMask::WRITE => "write",
         AccessMask::SEARCH => "search",
-        _ => "change the names in",
+        _ => "modify",
     };
     Err(Error::new(
         Code::AccessDenied,
@@ -106,7 +106,7 @@ pub fn check(
             caller.uid,
             shown(record),
             record.mode,
-            if acl.is_some() { " and a list" } else { "" },
+            if acl.is_some() { " with an ACL" } else { "" },
             record.uid,
             record.gid
         ),
@@ -129,7 +129,7 @@ pub fn check_owner(caller: &Caller, record: &InodeRecord, doing: &str) -> Result
     Err(Error::new(
         Code::NotPermitted,
         format!(
-            "only user {}, its owner, may {doing} {}",
+            "only the owner, user {}, may {doing} {}",
             record.uid,
             shown(record)
         ),
@@ -144,7 +144,7 @@ pub fn check_sticky(caller: &Caller, directory: &InodeRecord, victim: &InodeReco
     Err(Error::new(
         Code::NotPermitted,
         format!(
-            "user {} owns neither {} nor the directory, whose sticky bit then forbids it",
+            "user {} owns neither {} nor its directory, which has the sticky bit set",
             caller.uid,
             shown(victim)
         ),
@@ -159,7 +159,7 @@ pub fn shown(record: &InodeRecord) -> String {
     }
     match (record.name.is_empty(), record.is_directory()) {
         (true, true) => "'/'".to_owned(),
-        (true, false) => "a file without a name".to_owned(),
+        (true, false) => "an unnamed file".to_owned(),
         (false, _) => format!("'{}'", quoted(&record.name)),
     }
 }

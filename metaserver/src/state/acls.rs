@@ -33,7 +33,8 @@ fn kept(
         None => None,
     };
     let missing = || {
-        let text = format!("inode {inode} is said to have an access control list, and has none");
+        let text =
+            format!("inode {inode} is flagged as having an access control list, but has none");
         Error::bug(text)
     };
     acl.ok_or_else(missing).map(Some)
@@ -65,12 +66,15 @@ pub fn check(
 /// Refuses who may not change the lists of an inode, and what has none.
 pub fn check_may_set(actor: &Actor<'_>, record: &InodeRecord, name: &[u8]) -> Result<()> {
     if record.kind == FileKind::Symlink {
-        let text = format!("{} is a symbolic link, which has no lists", shown(record));
+        let text = format!(
+            "{} is a symbolic link, which cannot have an access control list",
+            shown(record)
+        );
         return Err(Error::new(Code::NotSupported, text));
     }
     if name == DEFAULT && !record.is_directory() {
         let text = format!(
-            "{} is no directory, in which something could be made",
+            "{} is not a directory, so it cannot have a default access control list",
             shown(record)
         );
         return Err(Error::new(Code::AccessDenied, text));
@@ -88,7 +92,7 @@ pub fn set(
     value: &[u8],
 ) -> OpResult<()> {
     if value.len() > LEN_MAX {
-        let text = format!("an access control list has at most {LEN_MAX} bytes");
+        let text = format!("an access control list is limited to {LEN_MAX} bytes");
         return Err(Error::new(Code::TooBig, text).into());
     }
     let acl = Acl::parse(value)?;

@@ -275,7 +275,7 @@ fn whole<T>(
 fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
     match action {
         Action::Mutate { .. } | Action::MutateConfirmed { .. } => Err(OpError::Broken(Error::bug(
-            "a mutation is run by its own function",
+            "a mutation reached the dispatcher for other commands",
         ))),
         Action::OpenSession { user, certificate } => {
             Ok(Reply::Session(session::open(txn, user, certificate)?))

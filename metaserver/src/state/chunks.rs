@@ -30,7 +30,8 @@ pub fn commit(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId, len: u32, crc: Cr
         },
         Some(known) if known.len == len && known.crc != crc => {
             let text = format!(
-                "the receipt for chunk {chunk} of pool {pool} says CRC {crc:?} over {len} bytes, committed were bytes with {:?}: write them again to another chunk",
+                "the receipt for chunk {chunk} of pool {pool} has CRC {crc:?} over {len} bytes, \
+                 but the committed data has {:?}: write the data again to a new chunk",
                 known.crc
             );
             return Err(Error::new(Code::BadReceipt, text).into());
@@ -54,12 +55,13 @@ pub fn refer(
         return Ok(());
     }
     let damaged = |what: &str| {
-        let text =
-            format!("chunk {chunk} of pool {pool} {what}: the counts in the state are wrong");
+        let text = format!(
+            "chunk {chunk} of pool {pool} {what}: the reference counts in the state are wrong"
+        );
         OpError::Broken(Error::bug(text))
     };
     let mut record =
-        find(txn, pool, chunk)?.ok_or_else(|| damaged("is referred to and not known"))?;
+        find(txn, pool, chunk)?.ok_or_else(|| damaged("is referenced but has no record"))?;
     let before = record.references;
     record.references = before
         .checked_add_signed(references)
@@ -103,8 +105,9 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
             txn.delete(Family::Chunks, keys::chunk(pool, chunk));
         }
         Some(_) => {
-            let text =
-                format!("chunk {chunk} of pool {pool} is referred to and was to be forgotten");
+            let text = format!(
+                "cannot drop the record of chunk {chunk} of pool {pool}: it is still referenced"
+            );
             return Err(Error::bug(text).into());
         }
     }
@@ -114,7 +117,7 @@ pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
 /// Counts those on the list.
 fn count_listed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
     let count = txn.number(SystemKey::UnreferencedChunks)?;
-    let wrong = || OpError::Broken(Error::bug("there are fewer unreferenced chunks than none"));
+    let wrong = || OpError::Broken(Error::bug("the count of unreferenced chunks is negative"));
     let count = count.checked_add_signed(change).ok_or_else(wrong)?;
     txn.set_number(SystemKey::UnreferencedChunks, count);
     Ok(())

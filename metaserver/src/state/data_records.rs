@@ -48,7 +48,7 @@ impl AnswersRecord {
 }
 
 impl Record for AnswersRecord {
-    const WHAT: &'static str = "the answers of a session";
+    const WHAT: &'static str = "a session's reply cache";
 }
 
 /// The answer to one request.
@@ -89,7 +89,7 @@ pub struct LostSessionRecord {
 }
 
 impl Record for LostSessionRecord {
-    const WHAT: &'static str = "a session that was lost";
+    const WHAT: &'static str = "an expired session";
 }
 
 /// `system`: the answers that a lost session had not taken up.
@@ -102,7 +102,7 @@ pub struct LostAnswersRecord {
 }
 
 impl Record for LostAnswersRecord {
-    const WHAT: &'static str = "the answers of a lost session";
+    const WHAT: &'static str = "an expired session's reply cache";
 }
 
 /// `map`: servers, disks and pools.
@@ -155,7 +155,7 @@ pub struct DoomedRecord {
 }
 
 impl Record for DoomedRecord {
-    const WHAT: &'static str = "a doomed chunk";
+    const WHAT: &'static str = "a chunk pending deletion";
 }
 
 /// `locks`: a range that is locked. The key has its first byte and whose it is.

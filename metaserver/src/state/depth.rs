@@ -26,7 +26,8 @@ pub fn check(txn: &mut Txn<'_>, directory: InodeId, levels: usize) -> OpResult<(
         return Ok(());
     }
     let text = format!(
-        "directory {directory} is too deep in the tree: {DIRECTORY_DEPTH_MAX} levels are the most, use fewer or move it up"
+        "directory {directory} is nested too deeply: the limit is {DIRECTORY_DEPTH_MAX} levels; \
+         use fewer levels or move it up"
     );
     Err(Error::new(Code::NameTooLong, text).into())
 }

@@ -52,7 +52,7 @@ impl<'a> Parser<'a> {
 
     fn wrong(&self) -> Error {
         Error::malformed(format!(
-            "a key of {} is damaged or of a newer format",
+            "the key of {} is damaged or has a newer format",
             self.what
         ))
     }

@@ -104,7 +104,7 @@ pub fn change(
     }
     if after.len() > before.len() && all.len() - before.len() + after.len() > LOCKS_PER_FILE_MAX {
         let text = format!(
-            "inode {inode} has {} locks, {LOCKS_PER_FILE_MAX} are the most: lock longer ranges",
+            "inode {inode} has {} locks, the limit is {LOCKS_PER_FILE_MAX}: lock fewer, longer ranges",
             all.len()
         );
         return Err(Error::new(Code::TooManyLocks, text).into());
@@ -141,7 +141,7 @@ fn count(txn: &mut Txn<'_>, session: SessionId, less: usize, more: usize) -> OpR
     let after = (before.0 + more as u64).saturating_sub(less as u64);
     if after > before.0 && after > LOCKS_PER_SESSION_MAX {
         let text = format!(
-            "this client has {} locks, {LOCKS_PER_SESSION_MAX} are the most: give some back",
+            "this client has {} locks, the limit is {LOCKS_PER_SESSION_MAX}: release some",
             before.0
         );
         return Err(Error::new(Code::TooManyLocks, text).into());

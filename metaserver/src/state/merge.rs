@@ -47,7 +47,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         let span = span.filter(|span| !span.is_empty() && !span.crosses_window());
         let end = base.checked_add(*len).filter(|end| *end <= receipt.len);
         let (Some(span), Some(end)) = (span, end) else {
-            let text = format!("{len} bytes at offset {offset} can not be merged");
+            let text = format!("cannot merge {len} bytes at offset {offset}");
             return Err(Error::new(Code::Invalid, text).into());
         };
         let source = |at: ChunkOffset| ExtentSource::Chunk {
@@ -59,7 +59,7 @@ pub fn merge(txn: &mut Txn<'_>, session: SessionId, merged: &Merged) -> OpResult
         base = end;
     }
     if !is_there {
-        let text = format!("inode {inode} was written over while it was merged");
+        let text = format!("inode {inode} was overwritten while its extents were being merged");
         return Err(Error::new(Code::Changed, text).into());
     }
     edit.finish()?;

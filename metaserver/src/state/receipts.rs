@@ -38,22 +38,22 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     } = *receipt;
     let refuse = |what: &str| {
         let text =
-            format!("chunk {chunk} of pool {pool} {what}: write its bytes again to a new chunk");
+            format!("chunk {chunk} of pool {pool} {what}: write the data again to a new chunk");
         Err(OpError::Refused(Error::new(Code::BadReceipt, text)))
     };
     let topology = map_state::topology(txn)?;
     let Some(in_pool) = topology.pools.get(&pool) else {
-        return refuse("is of a pool that does not exist");
+        return refuse("belongs to a pool that does not exist");
     };
     session::check_own(txn, actor.session, pool, chunk)?;
     if txn
         .get_bytes(Family::Doomed, &keys::doomed(pool, chunk))?
         .is_some()
     {
-        return refuse("was given up and waits for its deletion");
+        return refuse("is pending deletion");
     }
     if len == 0 || len > in_pool.chunk_len_max {
-        return refuse("is empty or longer than a chunk of this pool can be");
+        return refuse("is empty or exceeds the pool's chunk size");
     }
     let pg = pg_of(chunk, in_pool.pg_count);
     let row = map_state::row(txn, pool, pg)?;
@@ -69,7 +69,8 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     };
     let Some(receipt) = of_now else {
         let text = format!(
-            "the receipt for chunk {chunk} is of epoch {epoch}, group {pool}.{pg} has other members since epoch {}, and they have not confirmed it: try again",
+            "the receipt for chunk {chunk} is from epoch {epoch}, but placement group \
+             {pool}.{pg} changed members at epoch {}, and they have not confirmed it: try again",
             row.epoch
         );
         return Err(Error::new(Code::OldReceipt, text).into());
@@ -77,7 +78,8 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     let (present, min) = (row.present(), in_pool.redundancy.min_members());
     if present < min {
         let text = format!(
-            "group {pool}.{pg} has {present} members, {min} are needed: start more dataservers of pool '{}'",
+            "placement group {pool}.{pg} has {present} members, but {min} are required: start \
+             more dataservers for pool '{}'",
             in_pool.name
         );
         return Err(Error::new(Code::TooFewDisks, text).into());

@@ -31,7 +31,7 @@ pub trait Record: Serialize + DeserializeOwned {
         Err(Error::new(
             Code::TooNew,
             format!(
-                "{} has {} bytes more than this program knows: use a newer quarry",
+                "{} has {} bytes that this program does not understand: use a newer quarry",
                 Self::WHAT,
                 bytes.len()
             ),
@@ -181,7 +181,7 @@ pub struct Trim {
 }
 
 impl Record for InodeRecord {
-    const WHAT: &'static str = "an inode's record";
+    const WHAT: &'static str = "an inode record";
     const VERSION: u8 = 2;
 
     fn unknown(&self) -> &[u8] {
@@ -406,7 +406,7 @@ pub struct ChunkRecord {
 }
 
 impl Record for ChunkRecord {
-    const WHAT: &'static str = "a chunk's record";
+    const WHAT: &'static str = "a chunk record";
 }
 
 /// `usage`: what is below a directory.
@@ -433,7 +433,7 @@ impl Record for UsageRecord {
 pub struct NumberRecord(pub u64);
 
 impl Record for NumberRecord {
-    const WHAT: &'static str = "a number of the system";
+    const WHAT: &'static str = "a system counter";
 }
 
 /// `system`: that an inode is an orphan. The key says which and since when.

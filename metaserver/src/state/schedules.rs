@@ -83,13 +83,13 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
     let record = txn.directory(dir)?;
     check_owner(actor.caller, &record, "schedule snapshots of")?;
     if plan.backup.is_some() && !actor.caller.superuser {
-        let text = "only an admin may let the metaservers make backups";
+        let text = "only an admin may schedule backups";
         return Err(Error::new(Code::NotPermitted, text).into());
     }
     let others = schedules(txn.state(), Some(dir)).map_err(OpError::Broken)?;
     if others.len() >= SCHEDULES_PER_DIRECTORY_MAX {
         let text = format!(
-            "the directory has {SCHEDULES_PER_DIRECTORY_MAX} schedules, which are the most: remove one first"
+            "the directory has reached the limit of {SCHEDULES_PER_DIRECTORY_MAX} schedules: remove one first"
         );
         return Err(Error::new(Code::TooBig, text).into());
     }
@@ -99,8 +99,9 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
             && other.keep_backups != plan.keep_backups
     };
     if others.iter().any(|(.., other)| is_other(&other.plan)) {
-        let text = "another schedule of the directory keeps other backups in the same target, and each would remove those of the other: \
-                    let both keep the same, or name another target";
+        let text = "another schedule of the directory uses the same target with a different retention \
+             rule, so each would remove the other's backups: use the same rule, or another \
+             target";
         return Err(Error::new(Code::Invalid, text).into());
     }
     let others = others.iter().map(|(.., other)| &*other.plan.keep);
@@ -133,10 +134,10 @@ fn check_keep<'a>(keep: &str, others: impl Iterator<Item = &'a str>) -> Result<(
     }
     let besides = match others {
         0 => String::new(),
-        others => format!(", and the other schedules of the directory {others}"),
+        others => format!(", and the directory's other schedules keep {others}"),
     };
     let text = format!(
-        "'{keep}' keeps up to {own} snapshots{besides}: {most} are the most that the schedules of a directory can keep"
+        "'{keep}' keeps up to {own} snapshots{besides}: the schedules of a directory can keep at most {most}"
     );
     Err(Error::new(Code::TooBig, text))
 }
@@ -290,7 +291,7 @@ mod tests {
         for keep in ["5000h", "4096h", "18446744073709551615h,1d"] {
             let refused = add(home, keep).unwrap_err();
             assert_eq!(refused.code, Code::TooBig, "{keep}");
-            assert!(refused.text.contains("4095 are the most"), "{refused}");
+            assert!(refused.text.contains("at most 4095"), "{refused}");
         }
         add(home, "4000h").unwrap();
         add(home, "24h,7d,4w,12m,3y").unwrap();

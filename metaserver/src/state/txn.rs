@@ -113,10 +113,7 @@ pub fn attr(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<
 
 /// That an inode is gone, as an answer.
 pub fn stale(inode: InodeId) -> Error {
-    Error::new(
-        Code::Stale,
-        format!("inode {inode} does not exist any more"),
-    )
+    Error::new(Code::Stale, format!("inode {inode} no longer exists"))
 }
 
 impl<'a> Txn<'a> {
@@ -534,7 +531,7 @@ impl<'a> Txn<'a> {
 
     fn check_sequence(&self, sequence: u64, count: u64, what: &str) -> OpResult<()> {
         if sequence.saturating_add(count) >= 1 << 48 {
-            let text = format!("all {what} of this part of the namespace are used up");
+            let text = format!("all {what} of this shard are used up");
             return Err(Error::new(Code::ClusterFull, text).into());
         }
         Ok(())

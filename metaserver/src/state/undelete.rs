@@ -206,7 +206,7 @@ pub fn forget(
     txn.delete(Family::Removed, key.to_vec());
     record.removed_names = record.removed_names.checked_sub(1).ok_or_else(|| {
         let text = format!(
-            "inode {} has more removed names than it counts",
+            "inode {} has more removed names than its record counts",
             removed.inode
         );
         OpError::Broken(Error::bug(text))
@@ -224,7 +224,7 @@ pub fn forget(
 }
 
 fn find(txn: &Txn<'_>, key: &[u8]) -> OpResult<RemovedRecord> {
-    let missing = || OpError::Broken(Error::bug("a removed name is listed and not there"));
+    let missing = || OpError::Broken(Error::bug("a removed name is listed but missing"));
     txn.get(Family::Removed, key)?.ok_or_else(missing)
 }
 

@@ -317,7 +317,7 @@ async fn a_dataserver_is_let_in_where_it_is_reached_and_only_one_process_of_it()
     for address in [&elsewhere, &at] {
         let refused = introduce(&second, &link, address).await.unwrap_err();
         assert_eq!(refused.code, Code::Configuration, "{refused}");
-        for part in ["dataserver 1 runs already", &at, "stop that one"] {
+        for part in ["dataserver 1 is already running", &at, "stop that process"] {
             assert!(refused.text.contains(part), "{part} in {refused}");
         }
         assert_eq!(cluster.warnings().await, [refused.text]);

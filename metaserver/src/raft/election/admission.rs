@@ -88,7 +88,7 @@ impl Raft {
                     Err(error) => Err(error),
                 };
                 if let Err(error) = &answer {
-                    tracing::debug!(%peer, %error, "a metaserver was refused");
+                    tracing::debug!(%peer, %error, "rejected a request from a metaserver");
                 }
                 codec::encode(&answer).into()
             }
@@ -179,7 +179,7 @@ impl Raft {
             self.timer.handle_heard();
         }
         if reply == AppendEntriesResponse::Success && self.eligibility.handle_appended(&appended)? {
-            tracing::info!("the log has caught up: this metaserver votes from now on");
+            tracing::info!("the log has caught up: this metaserver can vote");
             self.timer.allow(true);
         }
         Ok(RaftReply::Append(reply))
@@ -214,7 +214,7 @@ impl Raft {
         };
         let installed = self.inner.install_full_snapshot(vote, snapshot).await;
         let answer = installed.map_err(crate::raft::group::failed)?;
-        tracing::info!(from = %peer, "a snapshot was taken over");
+        tracing::info!(from = %peer, "installed a snapshot");
         Ok(answer.vote)
     }
 
@@ -223,7 +223,7 @@ impl Raft {
             true => Ok(()),
             false => Err(Error::new(
                 Code::WrongRole,
-                format!("shard {shard} has no member here"),
+                format!("this metaserver is not a member of shard {shard}"),
             )),
         }
     }
@@ -257,8 +257,10 @@ impl Raft {
                 if self.membership_cache.set(peer, confirmed) {
                     let known = self.others();
                     tracing::warn!(
-                        "metaserver {peer} says that it leads, and is not heard: none of those known here {known:?} answers that it is a \
-                         member; if all of them were replaced while this one was away, remove it and make a new one"
+                        "ignoring metaserver {peer}, which claims to be the leader: none of the \
+                         known members {known:?} confirms that it is a member; if all of them \
+                         were replaced while this metaserver was down, remove this one and add a \
+                         new one"
                     );
                 }
                 confirmed
@@ -308,7 +310,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 fn metaserver(peer: &PeerName) -> Result<ServerId> {
     if peer.role != Role::Metaserver {
         let text =
-            format!("{peer} may not take part in Raft: that takes a metaserver's certificate");
+            format!("{peer} may not take part in Raft: a metaserver certificate is required");
         return Err(Error::new(Code::WrongRole, text));
     }
     peer.server_id()
@@ -316,7 +318,8 @@ fn metaserver(peer: &PeerName) -> Result<ServerId> {
 
 fn not_a_member(peer: ServerId) -> Error {
     let text = format!(
-        "metaserver {peer} is no member of this group: if it was removed, stop it; a new one is made with 'quarry metaserver add'"
+        "metaserver {peer} is not a member of this Raft group: if it was removed, stop it; add a \
+         new one with 'quarry metaserver add'"
     );
     Error::new(Code::WrongRole, text)
 }
@@ -330,7 +333,7 @@ fn raft_failed(error: openraft::error::RaftError<NodeId>) -> Error {
 
 fn protocol_violation(what: impl std::fmt::Display) -> Error {
     Error::malformed(format!(
-        "what breaks the rules of Raft is not heard: {what}"
+        "rejected a message that violates the Raft protocol: {what}"
     ))
 }
 
@@ -340,12 +343,12 @@ fn check_vote(peer: NodeId, term: u64, request: &VoteRequest<NodeId>) -> Result<
     let vote = request.vote;
     if vote.committed || vote.leader_id.node_id != peer {
         return Err(protocol_violation(format_args!(
-            "node {peer} asks for a vote as {vote}"
+            "node {peer} requests a vote as {vote}"
         )));
     }
     match request.last_log_id {
         Some(last) if last.leader_id >= vote.leader_id => Err(protocol_violation(format_args!(
-            "a candidate of {vote} with a log up to {last}"
+            "candidate {vote} has a log that ends at {last}"
         ))),
         _ => Ok(()),
     }
@@ -357,7 +360,7 @@ fn check_leaders_vote(peer: NodeId, term: u64, vote: &Vote<NodeId>) -> Result<()
     match vote.committed && vote.leader_id.node_id == peer {
         true => Ok(()),
         false => Err(protocol_violation(format_args!(
-            "node {peer} leads as {vote}"
+            "node {peer} claims to lead as {vote}"
         ))),
     }
 }
@@ -366,7 +369,7 @@ fn check_term(ours: u64, vote: &Vote<NodeId>) -> Result<()> {
     let term = vote.leader_id.term;
     match term > ours.saturating_add(TERM_AHEAD_MAX) {
         true => Err(protocol_violation(format_args!(
-            "term {term}, ours is {ours}"
+            "term {term} is too far ahead of the current term {ours}"
         ))),
         false => Ok(()),
     }
@@ -385,7 +388,7 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
         let in_order = before.is_none_or(|before| before.leader_id <= entry.log_id.leader_id);
         if Some(entry.log_id.index) != next || !in_order {
             return Err(protocol_violation(format_args!(
-                "{} after {}",
+                "{} cannot follow {}",
                 named(Some(entry.log_id)),
                 named(before)
             )));
@@ -396,7 +399,7 @@ fn check_append(peer: NodeId, term: u64, request: &AppendEntriesRequest<Types>) 
     for id in before.iter().chain(&request.leader_commit) {
         if id.leader_id > leader {
             return Err(protocol_violation(format_args!(
-                "entry {id} of a leader of {leader}"
+                "entry {id} is newer than its sender, leader {leader}"
             )));
         }
     }

@@ -28,7 +28,7 @@ impl VoteEligibility {
         let path = dir.join(NEW);
         let mut is_new = path.exists();
         if is_empty && !is_new {
-            replace(&path, b"").map_err(|error| failed(&path, "can not be made", error))?;
+            replace(&path, b"").map_err(|error| failed(&path, "cannot be created", error))?;
             is_new = true;
         }
         Ok(VoteEligibility {
@@ -54,7 +54,7 @@ impl VoteEligibility {
         }
         Err(Error::new(
             Code::Overloaded,
-            "this metaserver began with an empty log: it votes when it has caught up with a leader",
+            "this metaserver started with an empty log: it cannot vote until it has caught up with a leader",
         ))
     }
 
@@ -80,11 +80,11 @@ impl VoteEligibility {
         let path = self.dir.join(NEW);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(&path, "can not be removed", error));
+                return Err(failed(&path, "cannot be removed", error));
             }
             _ => {}
         }
-        sync_directory(&self.dir).map_err(|error| failed(&self.dir, "can not be synced", error))?;
+        sync_directory(&self.dir).map_err(|error| failed(&self.dir, "cannot be synced", error))?;
         self.is_new.store(false, Ordering::Release);
         Ok(true)
     }

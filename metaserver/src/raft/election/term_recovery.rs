@@ -53,7 +53,7 @@ impl Raft {
             return Ok(());
         }
         let Ok(mut accepted) = self.term_recovery.0.try_lock() else {
-            return Err(not_yet("asks the others for their terms".to_owned()));
+            return Err(not_yet("is asking the others for their terms".to_owned()));
         };
         if *accepted == Some(*vote) {
             return Ok(());
@@ -97,7 +97,8 @@ impl Raft {
         match is_first_leader {
             true => Ok(()),
             false => Err(not_yet(format!(
-                "follows no leader before {needed} others whose logs are not new have told their terms; {answered} have: start them"
+                "cannot follow a leader until {needed} others with established logs have \
+                 reported their terms; {answered} have: start the others"
             ))),
         }
     }
@@ -106,7 +107,7 @@ impl Raft {
 fn not_yet(what: String) -> Error {
     Error::new(
         Code::Overloaded,
-        format!("this metaserver began with an empty log and {what}"),
+        format!("this metaserver started with an empty log and {what}"),
     )
 }
 

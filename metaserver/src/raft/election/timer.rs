@@ -92,7 +92,7 @@ impl LeaderContact {
     /// message count at that start.
     fn handle_port_closed(&mut self, leader: NodeId, heard: u64) {
         if self.heard == heard {
-            tracing::info!(%leader, "its machine says that it does not run");
+            tracing::info!(%leader, "the leader's host reports that its port is closed");
             self.gone = Some(leader);
         }
     }
@@ -311,7 +311,7 @@ impl ElectionTimer {
         let is_told = |at: Instant| at.elapsed() < WARN_REJECTED_EVERY;
         if !contact.warned_at.is_some_and(is_told) {
             contact.warned_at = Some(Instant::now());
-            tracing::warn!("metaserver {by} refuses this one: {error}");
+            tracing::warn!("metaserver {by} rejects this metaserver: {error}");
         }
     }
 
@@ -319,7 +319,7 @@ impl ElectionTimer {
     async fn campaign(&self) {
         let mut metrics = self.inner.metrics();
         let before = metrics.borrow().current_term;
-        tracing::info!("no leader is heard: asking for votes");
+        tracing::info!("no contact with a leader: starting an election");
         self.contact().election_at = Some(Instant::now());
         // If another member has a higher term, this only discovers that term.
         if self.inner.trigger().elect().await.is_err() {

@@ -153,7 +153,7 @@ impl LogStore {
     ) -> Result<LogStore> {
         let name = format!("the Raft log {}", dir.display());
         let db = open_db(dir)
-            .map_err(|error| refused(&name, rocks_error("it", "can not be opened", error)))?;
+            .map_err(|error| refused(&name, rocks_error("it", "cannot be opened", error)))?;
         let db = Arc::new(db);
         let ends = check(&db, &name, owner).map_err(|error| refused(&name, error))?;
         let given = read_meta(&db, VOTE).map_err(|error| refused(&name, error))?;
@@ -203,15 +203,15 @@ impl LogEnd {
 /// The remedy stands in the error, since a damaged log is not repaired but replaced.
 fn refused(name: &str, error: Error) -> Error {
     let remedy = match error.code {
-        Code::ChecksumMismatch => format!(
-            "; it is not used, since a metaserver that lost part of its log must not vote: {REPLACE}"
-        ),
+        Code::ChecksumMismatch => {
+            format!("; a metaserver that has lost part of its log must not vote: {REPLACE}")
+        }
         _ => String::new(),
     };
     let Error { code, text, source } = error;
     Error {
         code,
-        text: format!("{name} can not be used: {text}{remedy}"),
+        text: format!("cannot use {name}: {text}{remedy}"),
         source,
     }
 }
@@ -251,8 +251,8 @@ fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
             return Err(Error::new(
                 Code::Configuration,
                 format!(
-                    "it belongs to metaserver {server}, shard {shard}, and this is metaserver {}, \
-                     shard {}: every server needs a directory of its own",
+                    "it belongs to metaserver {server}, shard {shard}, but this is metaserver \
+                     {}, shard {}: every server needs its own directory",
                     owner.0, owner.1
                 ),
             ));
@@ -262,7 +262,7 @@ fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
             let mut options = rocksdb::WriteOptions::default();
             options.set_sync(true);
             db.put_cf_opt(column(db, META)?, OWNER, record, &options)
-                .map_err(|error| rocks_error(name, "can not be written", error))?;
+                .map_err(|error| rocks_error(name, "cannot be written", error))?;
         }
     }
     let purged = read_meta::<LogId>(db, PURGED)?;
@@ -274,7 +274,7 @@ fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
         let expected = last.map_or(0, |last| last.index + 1);
         if entry.log_id.index != expected {
             return Err(record::damaged(format!(
-                "entry {} follows where entry {expected} must be",
+                "found entry {} where entry {expected} was expected",
                 entry.log_id.index
             )));
         }
@@ -283,7 +283,7 @@ fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
     }
     entries
         .status()
-        .map_err(|error| rocks_error(name, "can not be read", error))?;
+        .map_err(|error| rocks_error(name, "cannot be read", error))?;
     Ok(Ends {
         purged,
         last,
@@ -294,7 +294,7 @@ fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
 fn column<'a>(db: &'a DB, name: &str) -> Result<&'a ColumnFamily> {
     db.cf_handle(name).ok_or_else(|| {
         Error::bug(format!(
-            "the column family {name} of the Raft log was not opened"
+            "column family {name} of the Raft log was not opened"
         ))
     })
 }
@@ -303,7 +303,7 @@ fn read_meta<T: DeserializeOwned>(db: &DB, key: &[u8]) -> Result<Option<T>> {
     let what = String::from_utf8_lossy(key);
     let record = db
         .get_pinned_cf(column(db, META)?, key)
-        .map_err(|error| rocks_error(&format!("its {what}"), "can not be read", error))?;
+        .map_err(|error| rocks_error(&format!("its {what}"), "cannot be read", error))?;
     match record {
         Some(record) => {
             let (value, _) = codec::decode_record(&format!("its {what}"), META_VERSION, &record)?;
@@ -351,7 +351,7 @@ impl Shared {
         }
         entries
             .status()
-            .map_err(|error| rocks_error(&self.name, "can not be read", error))?;
+            .map_err(|error| rocks_error(&self.name, "cannot be read", error))?;
         Ok(found)
     }
 
@@ -377,7 +377,7 @@ impl Shared {
         let dropped = column(&self.db, ENTRIES).and_then(|entries| {
             self.db
                 .delete_file_in_range_cf(entries, record::key(0), record::key(log_id.index))
-                .map_err(|error| rocks_error(&self.name, "can not be purged", error))
+                .map_err(|error| rocks_error(&self.name, "cannot be purged", error))
         });
         dropped.map_err(refuse)?;
         self.ends().owed = None;

@@ -29,7 +29,7 @@ pub(super) fn encode(entry: &LogEntry) -> Vec<u8> {
 /// Reads the entry at `key`; what does not match its checksum or place is damaged.
 pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Result<LogEntry> {
     let Ok(place) = <[u8; 8]>::try_from(key) else {
-        return Err(damaged(format!("a key of {} bytes", key.len())));
+        return Err(damaged(format!("invalid key of {} bytes", key.len())));
     };
     let index = u64::from_be_bytes(place);
     match bytes.first() {
@@ -38,11 +38,15 @@ pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Result<LogEntry> {
             return Err(Error::new(
                 Code::TooNew,
                 format!(
-                    "entry {index} has format {version}, this program knows {VERSION}: use a newer quarry"
+                    "entry {index} has format {version}, but this program supports {VERSION}: use a newer quarry"
                 ),
             ));
         }
-        Some(found) => return Err(damaged(format!("entry {index} begins with {found}"))),
+        Some(found) => {
+            return Err(damaged(format!(
+                "entry {index} has the invalid version byte {found}"
+            )));
+        }
         None => return Err(damaged(format!("entry {index} is empty"))),
     }
     let Some((head, body)) = bytes.split_first_chunk::<HEAD_LEN>() else {
@@ -60,7 +64,7 @@ pub(super) fn decode(key: &[u8], bytes: &[u8]) -> Result<LogEntry> {
     let entry: LogEntry = codec::decode(&format!("entry {index}"), body)?;
     if entry.log_id.index != index {
         return Err(damaged(format!(
-            "entry {} stands at {index}",
+            "entry {} is stored at index {index}",
             entry.log_id.index
         )));
     }

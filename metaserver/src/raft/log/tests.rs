@@ -206,7 +206,9 @@ async fn a_hole_in_the_log_is_refused() {
     drop(log);
     let error = open(&path).err().expect("a log with a hole was opened");
     assert!(
-        error.text.contains("entry 7 follows where entry 6 must be"),
+        error
+            .text
+            .contains("found entry 7 where entry 6 was expected"),
         "{error}"
     );
 }
@@ -311,7 +313,7 @@ async fn a_log_that_can_not_be_written_ends_the_process_and_answers_nothing_more
     );
     let seen = seen.lock().unwrap();
     assert!(
-        seen.len() == 1 && seen[0].contains("the Raft log can not be written"),
+        seen.len() == 1 && seen[0].contains("the Raft log cannot be written"),
         "{seen:?}"
     );
 }

@@ -58,11 +58,7 @@ impl Writer {
             .name("raft-log".to_owned())
             .spawn(move || run(&db, &name, &fatal, &waiting))
             .map_err(|error| {
-                Error::new(
-                    Code::Io,
-                    "the thread that writes the Raft log can not be started",
-                )
-                .with_source(error)
+                Error::new(Code::Io, "cannot start the Raft log writer thread").with_source(error)
             })?;
         Ok(Writer {
             jobs: Some(jobs),
@@ -91,7 +87,7 @@ impl Drop for Writer {
         if let Some(thread) = self.thread.take()
             && thread.join().is_err()
         {
-            tracing::error!("the thread that writes the Raft log panicked");
+            tracing::error!("the Raft log writer thread panicked");
         }
     }
 }
@@ -137,5 +133,5 @@ fn write(db: &DB, name: &str, group: &mut [Job]) -> Result<()> {
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
     db.write_opt(batch, &options)
-        .map_err(|error| rocks_error(name, "can not be written", error))
+        .map_err(|error| rocks_error(name, "cannot be written", error))
 }

@@ -109,7 +109,7 @@ impl<'t, 'a> Edit<'t, 'a> {
         .map_err(OpError::Broken)?;
         if full {
             let text = format!(
-                "this would overwrite more than {OVERWRITTEN_MAX} small ranges of the file at once: write it in smaller parts"
+                "the write would overwrite more than {OVERWRITTEN_MAX} extents at once: write it in smaller parts"
             );
             return Err(Error::new(Code::TooBig, text).into());
         }

@@ -83,8 +83,8 @@ pub struct TooMany;
 impl From<TooMany> for Error {
     fn from(_: TooMany) -> Error {
         let text = format!(
-            "this looks at more than {} small ranges of files at once: ask for less, or try again when what was cut off the \
-             files has been removed",
+            "the operation would scan more than {} extents: request a smaller range, or try \
+             again when truncated data has been purged",
             ScanBudget::OF_A_COMMAND.0
         );
         Error::new(Code::TooBig, text)

@@ -47,7 +47,7 @@ impl Edit<'_, '_> {
         trims.sort_by_key(|trim| (trim.from, trim.at));
         self.purge_trims(PURGED_AT_ONCE)?;
         if self.file.trims.len() > TRIMS_MAX {
-            let text = "the file was truncated so often that its old contents are still being removed: try again";
+            let text = "the file has too many truncations whose old contents are still being purged: try again";
             return Err(Error::new(Code::Overloaded, text).into());
         }
         let key = keys::system(SystemKey::Trimmed(self.inode));

@@ -142,7 +142,11 @@ fn count_doomed(txn: &mut Txn<'_>, change: i64) -> OpResult<()> {
         return Ok(());
     }
     let count = txn.number(SystemKey::DoomedChunks)?;
-    let wrong = || OpError::Broken(Error::bug("there are fewer doomed chunks than none"));
+    let wrong = || {
+        OpError::Broken(Error::bug(
+            "the count of chunks pending deletion is negative",
+        ))
+    };
     let count = count.checked_add_signed(change).ok_or_else(wrong)?;
     txn.set_number(SystemKey::DoomedChunks, count);
     Ok(())

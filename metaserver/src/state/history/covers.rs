@@ -35,7 +35,7 @@ pub fn of(txn: &mut Txn<'_>, list: &Arc<[Version]>, count: usize) -> OpResult<Co
     }
     let Some(newest) = snapshots.last().copied() else {
         return Err(OpError::Broken(Error::bug(
-            "nothing is kept for no snapshot",
+            "cannot keep history for an empty list of snapshots",
         )));
     };
     let mut hasher = Xxh3::new();
@@ -73,7 +73,11 @@ pub fn find(txn: &Txn<'_>, id: CoverId) -> OpResult<Option<CoverRecord>> {
 pub fn count_bytes(txn: &mut Txn<'_>, id: CoverId, oldest: Version, change: i64) -> OpResult<()> {
     let key = keys::cover(CoverKey::Bytes(oldest, id));
     let kept: Option<NumberRecord> = txn.get(Family::Covers, &key)?;
-    let wrong = || OpError::Broken(Error::bug("fewer bytes are kept for snapshots than none"));
+    let wrong = || {
+        OpError::Broken(Error::bug(
+            "the count of bytes kept for snapshots is negative",
+        ))
+    };
     let bytes = kept.unwrap_or_default().0;
     match bytes.checked_add_signed(change).ok_or_else(wrong)? {
         0 if bytes > 0 => txn.delete(Family::Covers, key),

@@ -21,7 +21,7 @@ pub struct HistoryRecord {
 }
 
 impl Record for HistoryRecord {
-    const WHAT: &'static str = "an older value";
+    const WHAT: &'static str = "a history record";
 }
 
 /// `covers`: snapshots for which something is kept.

@@ -111,12 +111,16 @@ fn release_one(
 
 fn miscounted() -> OpError {
     OpError::Broken(Error::bug(
-        "bytes are counted for a deleted snapshot that nobody shows",
+        "bytes are counted for a deleted snapshot, but no snapshot holds them",
     ))
 }
 
 fn cover(txn: &Txn<'_>, id: CoverId) -> OpResult<CoverRecord> {
-    let missing = || OpError::Broken(Error::bug(format!("cover {id:?} is used and not known")));
+    let missing = || {
+        OpError::Broken(Error::bug(format!(
+            "cover {id:?} is in use but has no record"
+        )))
+    };
     covers::find(txn, id)?.ok_or_else(missing)
 }
 
@@ -160,7 +164,7 @@ fn free(txn: &mut Txn<'_>, history: &[u8]) -> OpResult<i64> {
     if new_name.is_some() {
         return Ok(0);
     }
-    let missing = || OpError::Broken(Error::bug("an older value is listed and not there"));
+    let missing = || OpError::Broken(Error::bug("a history record is listed but missing"));
     let record: HistoryRecord = txn.get(Family::History, history)?.ok_or_else(missing)?;
     txn.delete(Family::History, history.to_vec());
     let (family, key, _) = keys::parse_history(history).map_err(OpError::Broken)?;

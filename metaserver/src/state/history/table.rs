@@ -137,7 +137,7 @@ pub fn list(
 pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRecord> {
     let found = load(state, Family::Snapshots, &keys::snapshot(dir, at))?;
     found.ok_or_else(|| {
-        let text = format!("directory {dir} has no snapshot {at} any more");
+        let text = format!("directory {dir} no longer has snapshot {at}");
         Error::new(Code::Stale, text)
     })
 }
@@ -145,8 +145,8 @@ pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRec
 /// That a directory has snapshots, which keep it from being removed.
 pub fn has_snapshots(name: &[u8], count: usize) -> Error {
     let text = format!(
-        "directory '{}' has {count} snapshot{}: delete them first (quarry snapshot delete), or remove it with them (quarry rm -r \
-         --snapshots)",
+        "directory '{}' has {count} snapshot{}: delete them first (quarry snapshot delete), or \
+         remove them with the directory (quarry rm -r --snapshots)",
         quoted(name),
         if count == 1 { "" } else { "s" }
     );

@@ -26,7 +26,7 @@ pub fn touched(
     }
     let newer = newer.unwrap_or(Version(u64::MAX));
     if older > newer {
-        let text = format!("snapshot {older} is newer than {newer}: name the older one first");
+        let text = format!("snapshot {older} is newer than {newer}: give the older one first");
         return Err(Error::new(Code::Invalid, text));
     }
     let (mut touched, mut looked, mut next) = (Vec::new(), 0, None);

@@ -60,7 +60,7 @@ pub fn parse_new_name(key: &[u8]) -> Result<Option<(&[u8], Version)>> {
 
 /// Reads [`history`].
 pub fn parse_history(key: &[u8]) -> Result<(Family, &[u8], Version)> {
-    let wrong = || Parser::new("an older value", key).wrong();
+    let wrong = || Parser::new("a history record", key).wrong();
     let (tag, rest) = key.split_first().ok_or_else(wrong)?;
     let known = KEPT.iter().find(|(_, known)| known == tag);
     let (family, _) = *known.ok_or_else(wrong)?;
@@ -163,7 +163,7 @@ pub fn dead_of(cover: CoverId) -> Vec<u8> {
 
 /// Reads [`dead`].
 pub fn parse_dead(key: &[u8]) -> Result<(CoverId, Version, &[u8])> {
-    let mut parser = Parser::new("an older value's place", key);
+    let mut parser = Parser::new("a history index entry", key);
     Ok((
         parse_cover_id(&mut parser)?,
         Version(parser.u64()?),

@@ -180,7 +180,7 @@ pub fn expiries() -> Vec<u8> {
 
 /// Reads [`expiry`].
 pub fn parse_expiry(key: &[u8]) -> Result<(Nanos, &[u8])> {
-    let mut parser = Parser::after(EXPIRY, "a time to go", key)?;
+    let mut parser = Parser::after(EXPIRY, "an expiry time", key)?;
     let until = Nanos(parser.u64()?.cast_signed());
     Ok((until, parser.rest))
 }
@@ -209,7 +209,7 @@ pub fn periods() -> Vec<u8> {
 
 /// Reads the key of a directory that says how long what is removed from it is kept.
 pub fn parse_period(key: &[u8]) -> Result<InodeId> {
-    let mut parser = Parser::after(PERIOD, "a directory with a period", key)?;
+    let mut parser = Parser::after(PERIOD, "a directory with an undelete period", key)?;
     let dir = InodeId(parser.u64()?);
     parser.end(dir)
 }
@@ -233,7 +233,7 @@ pub fn lost_sessions() -> Vec<u8> {
 
 /// Reads the key of a session that was lost.
 pub fn parse_lost_session(key: &[u8]) -> Result<SessionId> {
-    let mut parser = Parser::after(LOST_SESSION, "a lost session", key)?;
+    let mut parser = Parser::after(LOST_SESSION, "an expired session", key)?;
     let session = SessionId(parser.u64()?);
     parser.end(session)
 }

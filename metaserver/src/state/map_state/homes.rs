@@ -56,7 +56,7 @@ fn directory(
     if let Some(found) = txn.dentry(parent, name)? {
         if found.kind != FileKind::Directory {
             let text = format!(
-                "/home or what is to be a user's directory in it is no directory ({}): rename it",
+                "/home or the user's home directory is not a directory ({}): rename it",
                 found.inode
             );
             return Err(Error::new(Code::Exists, text).into());

@@ -69,7 +69,7 @@ pub(super) fn ensure_receipt_key(
     let used_up = || {
         OpError::Refused(Error::new(
             Code::ClusterFull,
-            "all numbers of receipt keys are used up",
+            "all receipt key numbers are used up",
         ))
     };
     let number = KeyNumber(u32::try_from(next).map_err(|_| used_up())?);
@@ -105,7 +105,7 @@ pub fn add_capability_key(txn: &mut Txn<'_>, key: Key, forget_below: KeyNumber) 
             .map_or(1, |last| last.number.0.saturating_add(1));
         if key.number.0 != next {
             let text = format!(
-                "the next key of capabilities has number {next}, not {}",
+                "the next capability key must have number {next}, not {}",
                 key.number
             );
             return Err(Error::new(Code::Invalid, text).into());

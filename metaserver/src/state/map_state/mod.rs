@@ -56,7 +56,7 @@ pub fn load(state: &dyn KvRead) -> Result<ClusterMap> {
 
 fn read_row(map: &mut ClusterMap, key: &[u8], value: &[u8]) -> Result<()> {
     let MapKey::Row(pool, pg) = state_keys::parse_map(key)? else {
-        return Err(Error::malformed("a key of the cluster map is out of place"));
+        return Err(Error::malformed("unexpected key in the cluster map"));
     };
     let row = <RowRecord as super::records::Record>::from_bytes(value)?.0;
     let count = map
@@ -67,7 +67,7 @@ fn read_row(map: &mut ClusterMap, key: &[u8], value: &[u8]) -> Result<()> {
         .filter(|count| pg.0 < *count);
     let Some(count) = count else {
         return Err(Error::malformed(format!(
-            "there is a row of group {pool}.{pg}, which the topology does not have"
+            "the map has a row for placement group {pool}.{pg}, which is not in the topology"
         )));
     };
     let table = map.rows.entry(pool).or_default();
@@ -155,7 +155,7 @@ pub fn set_metaservers(txn: &mut Txn<'_>, metaservers: Vec<(ServerId, String)>) 
 pub fn number_metaserver(txn: &mut Txn<'_>) -> OpResult<Reply> {
     check_begun(txn)?;
     let next = next_metaserver(txn)?;
-    let exhausted = || Error::bug("the number of the next metaserver is out of range");
+    let exhausted = || Error::bug("the next metaserver id is out of range");
     let id = u32::try_from(next).map_err(|_| OpError::Broken(exhausted()))?;
     txn.set_number(SystemKey::NextMetaserver, next + 1);
     Ok(Reply::Metaserver(ServerId(id)))
@@ -178,7 +178,7 @@ pub fn register(
     let before = topology(txn)?;
     let mut after = Topology::clone(&*before);
     let next = txn.number(SystemKey::NextDisk)?.max(1);
-    let exhausted = || OpError::Broken(Error::bug("the number of the next disk is out of range"));
+    let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
     let ids: Vec<DiskId> = register::register(&mut after, &mut fresh, server, registration)?;
     txn.set_number(SystemKey::NextDisk, u64::from(fresh));
@@ -201,7 +201,7 @@ pub fn place(
     let now = current_epoch(txn)?;
     if computed_at != now {
         let text = format!(
-            "the members were computed from the map of epoch {computed_at}, which is {now} now: compute them again"
+            "the placement was computed at map epoch {computed_at}, but the current epoch is {now}: compute it again"
         );
         return Err(Error::new(Code::OldMap, text).into());
     }
@@ -287,7 +287,8 @@ pub fn raise_feature_level(txn: &mut Txn<'_>, level: u32) -> OpResult<Reply> {
     let level = u64::from(level);
     if level > FEATURE_LEVEL {
         let text = format!(
-            "the cluster goes on to feature level {level}, this program knows {FEATURE_LEVEL}: use a newer quarry"
+            "the cluster is moving to feature level {level}, but this program supports \
+             {FEATURE_LEVEL}: use a newer quarry"
         );
         return Err(OpError::Broken(Error::new(Code::TooNew, text)));
     }

@@ -22,7 +22,7 @@ pub fn check(
     let refuse = |what: String| {
         Err(Error::new(
             Code::Invalid,
-            format!("group {id}.{pg} can not be placed: {what}"),
+            format!("cannot place group {id}.{pg}: {what}"),
         ))
     };
     if pg.0 >= pool.pg_count {
@@ -30,7 +30,7 @@ pub fn check(
     }
     if members.len() != pool.redundancy.members() {
         return refuse(format!(
-            "{} positions, the pool has {}",
+            "{} positions were given, but the pool has {}",
             members.len(),
             pool.redundancy.members()
         ));
@@ -42,7 +42,9 @@ pub fn check(
             Some(found) if found.state == DiskState::Out => {
                 return refuse(format!("disk {disk} is out"));
             }
-            Some(_) if !seen.insert(*disk) => return refuse(format!("disk {disk} twice")),
+            Some(_) if !seen.insert(*disk) => {
+                return refuse(format!("disk {disk} is listed twice"));
+            }
             Some(_) => {}
         }
     }

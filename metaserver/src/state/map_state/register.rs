@@ -117,7 +117,7 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
         if text.len() > TEXT_LEN_MAX {
             let len = text.len();
             return Err(refuse(format!(
-                "the {what} of dataserver {server} has {len} bytes, {TEXT_LEN_MAX} are the most"
+                "the {what} of dataserver {server} has {len} bytes, the limit is {TEXT_LEN_MAX}"
             )));
         }
     }
@@ -134,7 +134,8 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
     if disks.len() > DISKS_PER_SERVER_MAX {
         let count = disks.len();
         return Err(refuse(format!(
-            "dataserver {server} has {count} data directories, {DISKS_PER_SERVER_MAX} are the most: start a second one"
+            "dataserver {server} has {count} data directories, the limit is \
+             {DISKS_PER_SERVER_MAX}: start a second dataserver"
         )));
     }
     let mut paths = BTreeSet::new();
@@ -143,7 +144,7 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
         if !paths.insert(&report.path) {
             let path = &report.path;
             return Err(refuse(format!(
-                "dataserver {server} names its data directory {path} twice: name it once"
+                "dataserver {server} lists the data directory {path} twice: list it once"
             )));
         }
         if let Some(disk) = report.disk
@@ -151,7 +152,8 @@ fn check_texts(server: ServerId, registration: &Registration) -> Result<()> {
         {
             let path = &report.path;
             return Err(refuse(format!(
-                "two data directories of dataserver {server} are disk {disk}, one of them {path}: one is a copy; take the copy out of the configuration"
+                "two data directories of dataserver {server}, including {path}, are both disk \
+                 {disk}: one is a copy; remove the copy from the configuration"
             )));
         }
     }
@@ -163,15 +165,17 @@ fn known(topology: &Topology, server: ServerId, report: &DiskReport, disk: DiskI
     let path = &report.path;
     let Some(recorded) = topology.disks.get(&disk) else {
         return Err(refuse(format!(
-            "{path} of dataserver {server} says it is disk {disk}, which this cluster never made: it is of another cluster or newer than the metaservers' state; \
-             name an empty directory instead, or restore the metaservers' newer state"
+            "{path} of dataserver {server} claims to be disk {disk}, which this cluster never \
+             created: it belongs to another cluster or is newer than the metaservers' state; use \
+             an empty directory instead, or restore the metaservers' newer state"
         )));
     };
     if recorded.server != server {
         let (owner, there) = (recorded.server, &recorded.path);
         return Err(refuse(format!(
-            "{path} of dataserver {server} is disk {disk} of dataserver {owner} ({there} there): it was copied to a second server or moved; \
-             remove the copy and name an empty directory, or start the disk under dataserver {owner}"
+            "{path} of dataserver {server} is disk {disk} of dataserver {owner} (at {there}): it \
+             was copied or moved to a second server; remove the copy and use an empty directory, \
+             or start the disk under dataserver {owner}"
         )));
     }
     let known = recorded.open_number;
@@ -180,8 +184,10 @@ fn known(topology: &Topology, server: ServerId, report: &DiskReport, disk: DiskI
         known == OpenNumber(0) || known == report.previous_open || known == report.open_number;
     if !follows {
         return Err(refuse(format!(
-            "disk {disk} in {path} of dataserver {server} was last opened as {}, the cluster recorded {known}: it was rolled back to an older copy or is a clone; \
-             mount the original there, or, if it is lost, name an empty directory and say that the disk is lost (--replace-disk): its data is on other disks",
+            "disk {disk} in {path} of dataserver {server} was last opened as {}, but the cluster \
+             recorded {known}: it was rolled back to an older copy or is a clone; mount the \
+             original there, or, if it is lost, use an empty directory and pass --replace-disk: \
+             its data is on other disks",
             report.previous_open
         )));
     }
@@ -232,8 +238,9 @@ fn unused(
         Some(disk) if !report.replaces_lost => {
             let path = &report.path;
             Err(refuse(format!(
-                "{path} of dataserver {server} is empty, but disk {disk} was there: mount its file system and start again; \
-                 if the disk is gone for good, say so (--replace-disk), and the directory becomes a new disk"
+                "{path} of dataserver {server} is empty, but it held disk {disk}: mount its file \
+                 system and start again; if the disk is permanently lost, pass --replace-disk to \
+                 use the directory as a new disk"
             )))
         }
         _ => Ok(Empty::New {
@@ -369,7 +376,7 @@ mod tests {
                 "/x",
                 "dataserver 2",
                 "dataserver 1",
-                "copied to a second server"
+                "copied or moved to a second server"
             ]
             .iter()
             .all(|word| text.contains(word)),

@@ -43,7 +43,8 @@ pub fn check_name(name: &str) -> Result<()> {
     Err(Error::new(
         Code::Invalid,
         format!(
-            "'{shown}' can not be a user's name: it is made of letters, digits, '_', '-' and '.', does not begin with '-' or '.', and has {USER_NAME_LEN_MAX} letters at most"
+            "invalid user name '{shown}': expected at most {USER_NAME_LEN_MAX} letters, digits, \
+             '_', '-' and '.', not starting with '-' or '.'"
         ),
     ))
 }
@@ -57,7 +58,7 @@ pub fn add_user(txn: &mut Txn<'_>, user: User) -> OpResult<Reply> {
     let name = &user.name;
     if user.gids.len() > GROUPS_MAX {
         let text = format!(
-            "user '{name}' has {} groups, {GROUPS_MAX} are the most",
+            "user '{name}' has {} groups, the limit is {GROUPS_MAX}",
             user.gids.len()
         );
         return Err(Error::new(Code::Invalid, text).into());
@@ -68,11 +69,12 @@ pub fn add_user(txn: &mut Txn<'_>, user: User) -> OpResult<Reply> {
         }
         let taken = match (other.name == user.name, other.uid == user.uid) {
             (true, _) => format!(
-                "there is a user '{name}' already (uid {}): choose another name, or give this one a new client file with 'quarry user renew {name}'",
+                "user '{name}' already exists (uid {}): choose another name, or issue a new \
+                 client file with 'quarry user renew {name}'",
                 other.uid
             ),
             (_, true) => format!(
-                "uid {} is user '{}': choose another uid for '{name}'",
+                "uid {} belongs to user '{}': choose another uid for '{name}'",
                 user.uid, other.name
             ),
             _ => continue,

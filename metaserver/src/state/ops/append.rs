@@ -30,7 +30,7 @@ pub fn append(
     if pieces.iter().any(|piece| piece.goes_beyond(end)) {
         return Err(Error::new(
             Code::Invalid,
-            format!("an extent goes beyond the {len} bytes that are appended"),
+            format!("an extent ends beyond the {len} appended bytes"),
         )
         .into());
     }

@@ -28,7 +28,7 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
     if range.view == View::Live && range.from == range.to && from.common(to).is_some() {
         return Err(Error::new(
             Code::Invalid,
-            "a range of a file can not be cloned onto a part of itself",
+            "cannot clone a range of a file onto an overlapping range",
         )
         .into());
     }
@@ -94,7 +94,7 @@ fn pieces(
     }
     if more || pieces.len() > EXTENTS_PER_COMMAND_MAX {
         let text = format!(
-            "the range has more than {EXTENTS_PER_COMMAND_MAX} extents, the most that are cloned at once: ask for it in smaller parts"
+            "cannot clone more than {EXTENTS_PER_COMMAND_MAX} extents at once: clone the range in smaller parts"
         );
         return Err(Error::new(Code::TooBig, text).into());
     }

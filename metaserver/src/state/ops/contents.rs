@@ -102,7 +102,7 @@ pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
         }
         _ => {
             let text = format!(
-                "{} ({inode}) is no regular file: it has no contents",
+                "{} ({inode}) is not a regular file, so it has no contents",
                 shown(record)
             );
             Err(Error::new(Code::Invalid, text))
@@ -145,7 +145,7 @@ pub fn accept(
     session::check_open(txn, actor.session)?;
     if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
         let text = format!(
-            "{} extents in one operation, {EXTENTS_PER_COMMAND_MAX} are the most: commit them in parts",
+            "too many extents in one operation: {}, the limit is {EXTENTS_PER_COMMAND_MAX}; commit them in parts",
             extents.len().max(receipts.len())
         );
         return Err(Error::new(Code::TooBig, text).into());
@@ -156,7 +156,7 @@ pub fn accept(
         let span = place(base, extent)?;
         if !split && !matches!(extent.source, Source::Hole | Source::Punch) && span.crosses_window()
         {
-            return Err(refuse(extent, "crosses a multiple of 64 MiB: send it as two").into());
+            return Err(refuse(extent, "crosses a multiple of 64 MiB: split it there").into());
         }
         let source = source(extent, receipts)?;
         if let Source::Chunk { receipt, .. } = extent.source {
@@ -219,7 +219,7 @@ fn place(base: u64, extent: &NewExtent) -> Result<Span> {
 pub fn too_long() -> Error {
     Error::new(
         Code::FileTooBig,
-        format!("a file has at most {FILE_LEN_MAX} bytes"),
+        format!("a file is limited to {FILE_LEN_MAX} bytes"),
     )
 }
 
@@ -231,7 +231,7 @@ fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSourc
                 return Err(refuse(
                     extent,
                     &format!(
-                        "has {} bytes in it: as many as it is long are needed, {INLINE_LEN_MAX} at most",
+                        "has {} bytes of inline data: expected as many as its length, and at most {INLINE_LEN_MAX}",
                         bytes.len()
                     ),
                 ));
@@ -244,13 +244,13 @@ fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSourc
         } => {
             let receipt = receipts
                 .get(*receipt as usize)
-                .ok_or_else(|| refuse(extent, "names a receipt that was not sent"))?;
+                .ok_or_else(|| refuse(extent, "refers to a receipt that was not sent"))?;
             let end = u64::from(*chunk_offset).checked_add(extent.len);
             if end.is_none_or(|end| end > u64::from(receipt.len)) {
                 return Err(refuse(
                     extent,
                     &format!(
-                        "ends beyond the {} bytes that the receipt of its chunk confirms",
+                        "ends beyond the {} bytes that its chunk's receipt confirms",
                         receipt.len
                     ),
                 ));

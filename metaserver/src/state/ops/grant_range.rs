@@ -26,9 +26,8 @@ pub fn grant_range(
 ) -> OpResult<OpReply> {
     session::check_open(txn, actor.session)?;
     if count == 0 || count > RANGE_CHUNKS_MAX {
-        let text = format!(
-            "a range of {count} chunk ids was asked for: 1 to {RANGE_CHUNKS_MAX} are possible"
-        );
+        let text =
+            format!("invalid request for {count} chunk ids: expected 1 to {RANGE_CHUNKS_MAX}");
         return Err(Error::new(Code::Invalid, text).into());
     }
     let topology = map_state::topology(txn)?;
@@ -86,7 +85,9 @@ pub fn too_few(topology: &Topology, pool: &Pool) -> Error {
     };
     let min = pool.redundancy.min_members();
     let text = format!(
-        "pool '{}' can not be written yet: each of its groups needs disks of {min} hosts, and {known}; start dataservers on more hosts, or wait until those that started have been placed",
+        "pool '{}' is not writable yet: each placement group needs disks on {min} hosts, and \
+         {known}; start dataservers on more hosts, or wait until the running ones have been \
+         placed",
         pool.name
     );
     Error::new(Code::TooFewDisks, text)

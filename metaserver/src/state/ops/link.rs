@@ -28,13 +28,17 @@ pub fn link(
     names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, 0)?;
     if record.is_directory() {
-        let text = format!("{} is a directory, which has one name only", shown(&record));
+        let text = format!(
+            "{} is a directory, which cannot have hard links",
+            shown(&record)
+        );
         return Err(Error::new(Code::NotPermitted, text).into());
     }
     if record.links == 0 {
         let held = keys::session(actor.session, SessionKey::Unnamed(inode));
         if txn.get_bytes(Family::Sessions, &held)?.is_none() {
-            let text = format!("inode {inode} has no name left, and this session does not hold it");
+            let text =
+                format!("inode {inode} has no names left, and this session does not hold it");
             return Err(Error::new(Code::NotFound, text).into());
         }
         txn.delete(Family::Sessions, held);

@@ -43,14 +43,14 @@ pub fn list(
     };
     if ops.len() > ops_max || expectations.len() > ops_max {
         let text = format!(
-            "a list has {} operations and {} expectations, {ops_max} of each are the most: make several",
+            "the list has {} operations and {} expectations, the limit is {ops_max} of each: split it",
             ops.len(),
             expectations.len()
         );
         return Err(Error::new(Code::TooBig, text).into());
     }
     if ops.iter().any(|op| matches!(op, Op::List { .. })) {
-        return Err(Error::new(Code::Invalid, "a list can not be in a list").into());
+        return Err(Error::new(Code::Invalid, "operation lists cannot be nested").into());
     }
     for expectation in expectations {
         check(txn, actor, expectation)?;
@@ -64,7 +64,7 @@ pub fn list(
         )
     };
     if ops.iter().any(stands_alone) {
-        let text = "ranges are not granted in a list, and snapshots neither taken, changed nor scheduled: ask for that by itself";
+        let text = "a list cannot grant chunk ranges or take, change or schedule snapshots: send that operation on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
     let before = txn.mark();
@@ -72,7 +72,8 @@ pub fn list(
     for (at, op) in ops.iter().enumerate() {
         if txn.names_seen() > NAMES_MAX {
             let text = format!(
-                "the first {at} operations of the list look at more than {NAMES_MAX} names and directories: make several lists"
+                "the first {at} operations of the list examine more than {NAMES_MAX} names and \
+                 directories: split the list"
             );
             return Err(Error::new(Code::TooBig, text).into());
         }
@@ -85,7 +86,7 @@ pub fn list(
         replies.push(reply);
         if txn.changes_since(before) > changes_max {
             let text = format!(
-                "the first {} operations of the list change more than {changes_max} records: make several lists",
+                "the first {} operations of the list change more than {changes_max} records: split the list",
                 at + 1
             );
             return Err(Error::new(Code::TooBig, text).into());
@@ -97,7 +98,7 @@ pub fn list(
 /// `Changed` if it does not hold. Whether contents have changed is told to those who may read them or have them open: else `AccessDenied`.
 fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpResult<()> {
     let changed = |what: String| {
-        Err(Error::new(Code::Changed, format!("{what} has changed meanwhile")).into())
+        Err(Error::new(Code::Changed, format!("{what} changed concurrently")).into())
     };
     match expectation {
         Expectation::Inode { inode, modified_at } => match txn.find_inode(*inode)? {
@@ -138,7 +139,7 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
             };
             match holds {
                 true => Ok(()),
-                false => changed(format!("inode {inode} from byte {offset} on")),
+                false => changed(format!("inode {inode} from byte {offset} onward")),
             }
         }
     }

@@ -16,7 +16,7 @@ fn check(kind: LockKind, range: &Range<u64>) -> Result<()> {
         LockKind::Ranges => range.start < range.end && range.end <= END,
     };
     if !is_good {
-        let text = format!("bytes {} to {} can not be locked", range.start, range.end);
+        let text = format!("invalid lock range: bytes {} to {}", range.start, range.end);
         return Err(Error::new(Code::Invalid, text));
     }
     Ok(())
@@ -30,11 +30,13 @@ pub fn refused(inode: InodeId, by: &HeldBy) -> Error {
     };
     let what = match by.kind {
         LockKind::Whole => "the whole file".to_owned(),
-        LockKind::Ranges if by.held.end == END => format!("all from byte {} on", by.held.start),
+        LockKind::Ranges if by.held.end == END => {
+            format!("everything from byte {} onward", by.held.start)
+        }
         LockKind::Ranges => format!("bytes {} to {}", by.held.start, by.held.end - 1),
     };
     let text = format!(
-        "inode {inode} is locked: process {} of session {} has {what} ({how})",
+        "inode {inode} is locked: process {} of session {} holds {what} ({how})",
         by.held.pid, by.holder.0
     );
     Error::new(Code::Locked, text)

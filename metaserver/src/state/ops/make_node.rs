@@ -24,7 +24,7 @@ pub fn make_node(
         NodeKind::BlockDevice(device) => (FileKind::BlockDevice, Some(device)),
     };
     if device.is_some() && !actor.caller.superuser {
-        let text = format!("only a superuser may make the device '{}'", quoted(name));
+        let text = format!("only a superuser may create the device '{}'", quoted(name));
         return Err(Error::new(Code::NotPermitted, text).into());
     }
     make::make(txn, actor, parent, name, kind, mode, |record| {

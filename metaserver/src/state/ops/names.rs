@@ -29,12 +29,12 @@ pub fn check_name(name: &[u8]) -> Result<()> {
     let refuse = |why: &str| {
         Err(Error::new(
             Code::Invalid,
-            format!("'{}' can not be a name: {why}", quoted(name)),
+            format!("invalid name '{}': {why}", quoted(name)),
         ))
     };
     if name.len() > NAME_LEN_MAX {
         let text = format!(
-            "'{}...' can not be a name: it has {} bytes, {NAME_LEN_MAX} are the most",
+            "invalid name '{}...': it has {} bytes, the limit is {NAME_LEN_MAX}",
             quoted(&name[..32]),
             name.len()
         );
@@ -42,10 +42,10 @@ pub fn check_name(name: &[u8]) -> Result<()> {
     }
     match name {
         b"" => refuse("it is empty"),
-        b"." | b".." => refuse("it means a directory that exists"),
+        b"." | b".." => refuse("it refers to an existing directory"),
         RESERVED => refuse("it is reserved for snapshots"),
-        _ if name.contains(&b'/') => refuse("it has a '/'"),
-        _ if name.contains(&0) => refuse("it has a NUL"),
+        _ if name.contains(&b'/') => refuse("it contains a '/'"),
+        _ if name.contains(&0) => refuse("it contains a NUL byte"),
         _ => Ok(()),
     }
 }
@@ -63,7 +63,7 @@ pub fn not_found(record: &InodeRecord, name: &[u8]) -> Error {
 /// That a directory has such a name already.
 pub fn exists(record: &InodeRecord, name: &[u8]) -> Error {
     let text = format!(
-        "there is a '{}' in directory {} already",
+        "'{}' already exists in directory {}",
         quoted(name),
         shown(record)
     );
@@ -93,7 +93,7 @@ pub fn check_may_add(
 ) -> OpResult<()> {
     acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
     if record.links == 0 {
-        let text = format!("directory {parent} was removed: nothing can be made in it");
+        let text = format!("directory {parent} was removed: nothing can be created in it");
         return Err(Error::new(Code::NotFound, text).into());
     }
     Ok(())
@@ -122,7 +122,7 @@ pub fn insert(
 ) -> OpResult<()> {
     if record.links >= LINKS_MAX {
         let text = format!(
-            "{} has {LINKS_MAX} names, which are the most",
+            "{} has reached the limit of {LINKS_MAX} hard links",
             shown(record)
         );
         return Err(Error::new(Code::TooManyLinks, text).into());
@@ -342,7 +342,7 @@ fn count(
 
 fn miscounted(inode: InodeId) -> OpError {
     OpError::Broken(Error::bug(format!(
-        "inode {inode} has more names or entries than it counts"
+        "inode {inode} has more names or entries than its record counts"
     )))
 }
 
@@ -417,7 +417,7 @@ mod tests {
         let error = world.unlink(&root(), dir, "b").unwrap_err();
         assert_eq!(error.text, "there is no 'b' in directory 'd'");
         let error = world.mkdir(&root(), InodeId::ROOT, "d", 0o755).unwrap_err();
-        assert_eq!(error.text, "there is a 'd' in directory '/' already");
+        assert_eq!(error.text, "'d' already exists in directory '/'");
         let error = world.unlink(&root(), InodeId::ROOT, "b").unwrap_err();
         assert_eq!(error.text, "there is no 'b' in directory '/'");
     }

@@ -28,7 +28,7 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     if let Some(dentry) = dentry {
         if dentry.kind == FileKind::Directory {
             let text = format!(
-                "'{}' is a directory, which a file does not replace",
+                "'{}' is a directory and cannot be replaced by a file",
                 quoted(name)
             );
             return Err(Error::new(Code::IsDirectory, text).into());
@@ -101,7 +101,7 @@ fn fill(
     if pieces.iter().any(|piece| piece.goes_beyond(size)) {
         return Err(Error::new(
             Code::Invalid,
-            format!("an extent goes beyond the {size} bytes of the file"),
+            format!("an extent ends beyond the {size} bytes of the file"),
         )
         .into());
     }
@@ -123,7 +123,7 @@ fn take(
     let unnamed = record.links == 0 && record.orphaned_at.is_none();
     if !unnamed || !session::holds(txn, actor.session, inode)? {
         return Err(stale(inode)
-            .context("only a file without a name that the session made can be published")
+            .context("only an unnamed file that this session created can be published")
             .into());
     }
     session::release(txn, actor.session, inode);

@@ -23,7 +23,10 @@ pub fn remove_tree(
 ) -> OpResult<OpReply> {
     let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if !actor.caller.superuser {
-        let text = format!("only a superuser may remove '{}' as a whole", quoted(name));
+        let text = format!(
+            "only a superuser may remove the tree '{}' in one operation",
+            quoted(name)
+        );
         return Err(Error::new(Code::NotPermitted, text).into());
     }
     let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;

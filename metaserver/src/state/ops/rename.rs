@@ -94,7 +94,7 @@ fn replace(
         check_directory(&target.record)?;
     } else if target.record.is_directory() {
         let text = format!(
-            "{} is a directory, which a file can not replace",
+            "{} is a directory and cannot be replaced by a file",
             shown(&target.record)
         );
         return Err(Error::new(Code::IsDirectory, text).into());
@@ -198,7 +198,7 @@ pub fn check_may_hold(
     loop {
         txn.see_names(1);
         if at == moved {
-            let text = format!("directory '{}' can not be moved into itself", quoted(name));
+            let text = format!("cannot move directory '{}' into itself", quoted(name));
             return Err(Error::new(Code::Invalid, text).into());
         }
         let record = txn.referred_inode(at)?;

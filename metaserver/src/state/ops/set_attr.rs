@@ -103,13 +103,13 @@ fn check_owners(actor: &Actor<'_>, record: &InodeRecord, set: &SetAttr) -> Resul
     let refuse = |text: String| Err(Error::new(Code::NotPermitted, text));
     if uid.is_some_and(|uid: Uid| uid != record.uid) {
         return refuse(format!(
-            "only a superuser may give {} to another user",
+            "only a superuser may change the owner of {}",
             shown(record)
         ));
     }
     if gid.is_some_and(|gid: Gid| gid != record.gid && !in_group(actor.caller, gid)) {
         return refuse(format!(
-            "user {} is not in the group that {} is to have",
+            "user {} is not a member of the new group of {}",
             actor.caller.uid,
             shown(record)
         ));
@@ -124,7 +124,7 @@ fn check_mode(actor: &Actor<'_>, record: &InodeRecord, mode: Option<u16>) -> Res
     check_owner(actor.caller, record, "change the mode of")?;
     if record.kind == FileKind::Symlink {
         let text = format!(
-            "{} is a symbolic link, which has no mode of its own",
+            "{} is a symbolic link, whose mode cannot be changed",
             shown(record)
         );
         return Err(Error::new(Code::NotSupported, text));
@@ -158,15 +158,12 @@ fn check_size(
     match record.kind {
         FileKind::File => {}
         FileKind::Directory => {
-            let text = format!(
-                "{} is a directory, which has no length to set",
-                shown(record)
-            );
+            let text = format!("{} is a directory and cannot be truncated", shown(record));
             return Err(Error::new(Code::IsDirectory, text).into());
         }
         _ => {
             let text = format!(
-                "{} is not a regular file, only these have a length",
+                "{} is not a regular file and cannot be truncated",
                 shown(record)
             );
             return Err(Error::new(Code::Invalid, text).into());
@@ -177,7 +174,7 @@ fn check_size(
     }
     if size > FILE_LEN_MAX {
         let text = format!(
-            "{} can not have {size} bytes, {FILE_LEN_MAX} are the most",
+            "cannot resize {} to {size} bytes: the limit is {FILE_LEN_MAX}",
             shown(record)
         );
         return Err(Error::new(Code::FileTooBig, text).into());

@@ -59,7 +59,7 @@ fn check_may_have_more(
     let others = all(txn, dir)?;
     if others.len() >= SNAPSHOTS_PER_DIRECTORY_MAX {
         let text = format!(
-            "directory {} has {} snapshots, which are the most: delete some first",
+            "directory {} has reached the limit of {} snapshots: delete some first",
             shown(record),
             others.len()
         );
@@ -104,7 +104,7 @@ fn check_free(
         return Ok(());
     }
     let text = format!(
-        "directory {} has a snapshot '{}' already",
+        "directory {} already has a snapshot '{}'",
         shown(record),
         quoted(name)
     );
@@ -123,7 +123,7 @@ pub fn change(
     check_owner(actor.caller, &record, "change snapshots of")?;
     let key = keys::snapshot(dir, at);
     let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
-        let text = format!("directory {} has no such snapshot any more", shown(&record));
+        let text = format!("directory {} no longer has that snapshot", shown(&record));
         return Err(Error::new(Code::NotFound, text).into());
     };
     match change {
@@ -142,7 +142,7 @@ pub fn change(
         SnapshotChange::LetGo(word) => {
             if !snapshot.holds.contains(word) {
                 let text = format!(
-                    "nobody holds snapshot '{}' as '{word}'",
+                    "snapshot '{}' has no hold named '{word}'",
                     quoted(&snapshot.name)
                 );
                 return Err(Error::new(Code::NotFound, text).into());
@@ -152,7 +152,7 @@ pub fn change(
         SnapshotChange::LockUntil(until) => {
             if *until < snapshot.locked_until {
                 let text = format!(
-                    "snapshot '{}' is locked for longer than that, and no lock is set back",
+                    "snapshot '{}' is already locked for longer, and a lock cannot be shortened",
                     quoted(&snapshot.name)
                 );
                 return Err(Error::new(Code::NotPermitted, text).into());
@@ -172,12 +172,12 @@ pub fn change(
 
 fn hold(snapshot: &mut SnapshotRecord, word: &str) -> Result<()> {
     if word.is_empty() || word.len() > usize::from(u8::MAX) {
-        let text = "who holds a snapshot is said in 1 to 255 bytes";
+        let text = "invalid hold name: expected 1 to 255 bytes";
         return Err(Error::new(Code::Invalid, text));
     }
     if snapshot.holds.len() >= SNAPSHOT_HOLDS_MAX {
         let text = format!(
-            "snapshot '{}' is held by {SNAPSHOT_HOLDS_MAX} already, which are the most",
+            "snapshot '{}' has reached the limit of {SNAPSHOT_HOLDS_MAX} holds",
             quoted(&snapshot.name)
         );
         return Err(Error::new(Code::TooBig, text));
@@ -194,8 +194,8 @@ fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> 
         return Ok(());
     }
     let text = format!(
-        "a snapshot can be locked for {SNAPSHOT_LOCK_DAYS_MAX} days from now at most: nobody could free its room before; an admin can lock it for \
-         longer"
+        "a snapshot can be locked for at most {SNAPSHOT_LOCK_DAYS_MAX} days from now, because \
+         its space cannot be freed until then; an admin can lock it for longer"
     );
     Err(Error::new(Code::NotPermitted, text))
 }
@@ -205,8 +205,8 @@ fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
     let name = quoted(&snapshot.name);
     if let Some(word) = snapshot.holds.first() {
         let text = format!(
-            "snapshot '{name}' is held by '{word}': it can be deleted when that lets it go, or by force after 'quarry snapshot hold --release \
-             DIR \"{name}\" \"{word}\"'"
+            "snapshot '{name}' is held by '{word}': wait until the hold is released, or release \
+             it with 'quarry snapshot hold --release DIR \"{name}\" \"{word}\"'"
         );
         return Err(Error::new(Code::Busy, text));
     }
@@ -220,7 +220,7 @@ fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
         };
         let left = seconds / len;
         let text = format!(
-            "snapshot '{name}' is locked for {left} more {unit}: nobody can delete it before"
+            "snapshot '{name}' is locked for {left} more {unit} and cannot be deleted until then"
         );
         return Err(Error::new(Code::NotPermitted, text));
     }

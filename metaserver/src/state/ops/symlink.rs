@@ -21,7 +21,7 @@ pub fn symlink(
 ) -> OpResult<OpReply> {
     names::check_name(name)?;
     let refuse = |code, why: String| {
-        Err(Error::new(code, format!("'{}' can not be made: {why}", quoted(name))).into())
+        Err(Error::new(code, format!("cannot create '{}': {why}", quoted(name))).into())
     };
     match target.len() {
         0 => return refuse(Code::NotFound, "a symbolic link needs a target".to_owned()),
@@ -29,13 +29,13 @@ pub fn symlink(
             return refuse(
                 Code::NameTooLong,
                 format!(
-                    "its target has {len} bytes, {} are the most",
+                    "its target has {len} bytes, the limit is {}",
                     PATH_LEN_MAX - 1
                 ),
             );
         }
         _ if target.contains(&0) => {
-            return refuse(Code::Invalid, "its target has a NUL".to_owned());
+            return refuse(Code::Invalid, "its target contains a NUL byte".to_owned());
         }
         _ => {}
     }

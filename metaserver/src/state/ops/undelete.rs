@@ -26,7 +26,7 @@ pub fn undelete(
     let key = keys::removed(from.parent, from.name, at);
     let Some(removed) = txn.get::<RemovedRecord>(Family::Removed, &key)? else {
         let text = format!(
-            "'{}' can not be had back: it was not removed from directory {}, or too long ago",
+            "cannot undelete '{}': it was not removed from directory {}, or its undelete period has ended",
             quoted(from.name),
             shown(&directory)
         );
@@ -74,9 +74,9 @@ pub fn set_period(
     seconds: Option<u32>,
 ) -> OpResult<OpReply> {
     let mut record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "set the policy of")?;
+    check_owner(actor.caller, &record, "set the undelete policy of")?;
     if dir == InodeId::ROOT && seconds.is_none() {
-        let text = "there is nothing above / that it could inherit from: say how long";
+        let text = "/ has no parent to inherit a policy from: specify a period";
         return Err(Error::new(Code::Invalid, text).into());
     }
     undelete::set_period(txn, dir, &mut record, seconds);

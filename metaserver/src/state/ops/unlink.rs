@@ -20,7 +20,7 @@ pub fn unlink(
     let mut record = txn.referred_inode(dentry.inode)?;
     names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
     if record.is_directory() {
-        let text = format!("{} is a directory: remove it as one", shown(&record));
+        let text = format!("{} is a directory: remove it with rmdir", shown(&record));
         return Err(Error::new(Code::IsDirectory, text).into());
     }
     names::remove(

@@ -49,7 +49,7 @@ pub fn set(
     check_may_set(txn, actor, inode, record, name)?;
     if value.len() > XATTR_LEN_MAX {
         let text = format!(
-            "attribute '{}' can not have {} bytes, {XATTR_LEN_MAX} are the most",
+            "attribute '{}' cannot have {} bytes: the limit is {XATTR_LEN_MAX}",
             quoted(name),
             value.len()
         );
@@ -85,7 +85,7 @@ pub fn keep(
     match (mode, is_there) {
         (XattrMode::Create, true) => {
             let text = format!(
-                "{} has an attribute '{}' already",
+                "{} already has an attribute '{}'",
                 shown(record),
                 quoted(name)
             );
@@ -98,7 +98,7 @@ pub fn keep(
         let names_len = record.xattr_names_len as usize + listed_len(name);
         if names_len > XATTR_LEN_MAX {
             let text = format!(
-                "{} has too many attributes: their names do not fit a list",
+                "{} has too many attributes: their names exceed the size limit of a listing",
                 shown(record)
             );
             return Err(Error::new(Code::TooBig, text).into());
@@ -163,7 +163,7 @@ pub fn forget(
     txn.delete(Family::Xattrs, key);
     let miscounted = || {
         OpError::Broken(Error::bug(format!(
-            "inode {inode} has more attributes than it counts"
+            "inode {inode} has more attributes than its record counts"
         )))
     };
     let left = (record.xattr_names_len as usize)
@@ -232,13 +232,16 @@ enum Namespace {
 fn namespace(name: &[u8]) -> Result<Namespace> {
     if name.len() > NAME_LEN_MAX {
         let text = format!(
-            "the name of an attribute has {} bytes, {NAME_LEN_MAX} are the most",
+            "the attribute name has {} bytes, the limit is {NAME_LEN_MAX}",
             name.len()
         );
         return Err(Error::new(Code::OutOfRange, text));
     }
     if name.contains(&0) {
-        let text = format!("'{}' can not name an attribute: it has a NUL", quoted(name));
+        let text = format!(
+            "invalid attribute name '{}': it contains a NUL byte",
+            quoted(name)
+        );
         return Err(Error::new(Code::Invalid, text));
     }
     if let ACCESS | DEFAULT = name {
@@ -253,7 +256,7 @@ fn namespace(name: &[u8]) -> Result<Namespace> {
         match name.strip_prefix(prefix) {
             Some(b"") => {
                 let text = format!(
-                    "'{}' can not name an attribute: nothing follows the dot",
+                    "invalid attribute name '{}': nothing follows the dot",
                     quoted(name)
                 );
                 return Err(Error::new(Code::Invalid, text));
@@ -263,7 +266,7 @@ fn namespace(name: &[u8]) -> Result<Namespace> {
         }
     }
     let text = format!(
-        "there are no attributes like '{}': names begin with user., trusted. or security.",
+        "unsupported attribute name '{}': expected the prefix 'user.', 'trusted.' or 'security.'",
         quoted(name)
     );
     Err(Error::new(Code::NotSupported, text))
@@ -279,7 +282,7 @@ fn check_may_set(
     let caller = actor.caller;
     let refuse = |why: &str| {
         let text = format!(
-            "attribute '{}' of {} can not be set: {why}",
+            "cannot set attribute '{}' of {}: {why}",
             quoted(name),
             shown(record)
         );
@@ -287,18 +290,18 @@ fn check_may_set(
     };
     match namespace(name)? {
         Namespace::Trusted | Namespace::Security if !caller.superuser => {
-            refuse("only a superuser may")
+            refuse("only a superuser may set it")
         }
         Namespace::Trusted | Namespace::Security => Ok(()),
         Namespace::Acl => Ok(acls::check_may_set(actor, record, name)?),
         Namespace::User => match record.kind {
             FileKind::Directory if record.mode & 0o1000 != 0 && !owns(caller, record) => {
-                refuse("only the owner may, of a directory with the sticky bit")
+                refuse("only the owner may set it on a directory with the sticky bit")
             }
             FileKind::File | FileKind::Directory => {
                 acls::check(txn, actor, inode, record, AccessMask::WRITE)
             }
-            _ => refuse("only files and directories have attributes of users"),
+            _ => refuse("only regular files and directories can have user attributes"),
         },
     }
 }

@@ -81,7 +81,7 @@ impl Reader<'_> {
     fn chunk(&self, pool: PoolId, chunk: ChunkId) -> Result<ChunkRecord> {
         let missing = || {
             Error::bug(format!(
-                "chunk {chunk} of pool {pool} is referred to and not known"
+                "chunk {chunk} of pool {pool} is referenced but has no record"
             ))
         };
         load(self.state, Family::Chunks, &keys::chunk(pool, chunk))?.ok_or_else(missing)

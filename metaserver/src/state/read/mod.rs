@@ -205,7 +205,7 @@ impl Reader<'_> {
         self.check(parent, record, AccessMask::SEARCH)?;
         if name.len() > NAME_LEN_MAX {
             let text = format!(
-                "a name of {} bytes is too long, {NAME_LEN_MAX} are the most",
+                "a name of {} bytes is too long: the limit is {NAME_LEN_MAX}",
                 name.len()
             );
             return Err(Error::new(Code::NameTooLong, text));
@@ -231,7 +231,7 @@ impl Reader<'_> {
     fn stat(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
         if inodes.len() > PAGE_ENTRIES_MAX {
             let text = format!(
-                "{} inodes are too many for one stat, {PAGE_ENTRIES_MAX} are the most",
+                "too many inodes in one stat request: {}, the limit is {PAGE_ENTRIES_MAX}",
                 inodes.len()
             );
             return Err(Error::new(Code::TooBig, text));

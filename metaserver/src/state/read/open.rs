@@ -15,7 +15,7 @@ impl Reader<'_> {
         let record = self.inode(inode)?;
         let want = want & 7;
         if self.snapshot.is_some() && want & Opening::WRITE != 0 {
-            let text = format!("{} is in a snapshot, which never changes", shown(&record));
+            let text = format!("{} is in a snapshot, which is read-only", shown(&record));
             return Err(Error::new(Code::ReadOnly, text));
         }
         if !self.caller.has_open(inode, want) {
@@ -24,7 +24,7 @@ impl Reader<'_> {
         let runs = record.is_directory() || record.mode & 0o111 != 0;
         if want & EXECUTE != 0 && !runs {
             // Said of superusers, who may everything else.
-            let text = format!("{} is no program", shown(&record));
+            let text = format!("{} is not executable", shown(&record));
             return Err(Error::new(Code::AccessDenied, text));
         }
         let may = want & !EXECUTE;

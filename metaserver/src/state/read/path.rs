@@ -50,13 +50,13 @@ impl Reader<'_> {
         let refuse = |code, why: &str| Err(Error::new(code, format!("'{}': {why}", quoted(whole))));
         if path.len() > PATH_LEN_MAX {
             let text = format!(
-                "a path of {} bytes is too long, {PATH_LEN_MAX} are the most",
+                "a path of {} bytes is too long: the limit is {PATH_LEN_MAX}",
                 path.len()
             );
             return Err(Error::new(Code::NameTooLong, text));
         }
         if path.contains(&0) {
-            return refuse(Code::Invalid, "a path has no NUL");
+            return refuse(Code::Invalid, "a path cannot contain a NUL byte");
         }
         let mut at = self.start(base, path)?;
         let mut rest = Cow::Borrowed(path);
@@ -76,7 +76,7 @@ impl Reader<'_> {
                 if step.is_last && last == Last::Parent {
                     return refuse(
                         Code::Invalid,
-                        "a path that ends in '.' or '..' does not end in a name",
+                        "the path must end in a name, not in '.' or '..'",
                     );
                 }
                 if step.name == b".." {
@@ -114,7 +114,9 @@ impl Reader<'_> {
                     if links_left == 0 {
                         return refuse(
                             Code::TooManySymlinks,
-                            &format!("more than {SYMLINKS_MAX} symbolic links on the way"),
+                            &format!(
+                                "the path passes through more than {SYMLINKS_MAX} symbolic links"
+                            ),
                         );
                     }
                     links_left -= 1;
@@ -122,7 +124,7 @@ impl Reader<'_> {
                     if target.first() == Some(&b'/') {
                         at = self.start(InodeId::ROOT, &[]).map_err(|error| {
                             let leads =
-                                format!("'{}' leads to '{}'", quoted(whole), quoted(&target));
+                                format!("'{}' resolves to '{}'", quoted(whole), quoted(&target));
                             error.context(leads)
                         })?;
                         walked = None;
@@ -169,7 +171,7 @@ impl Reader<'_> {
     /// The paths of inodes from a directory on. The caller must be able to list each directory on the way.
     pub(super) fn paths(&self, base: InodeId, inodes: &[InodeId]) -> Result<Vec<Result<Vec<u8>>>> {
         if inodes.len() > PATHS_MAX {
-            let text = format!("{} paths are too many for one answer", inodes.len());
+            let text = format!("too many paths in one request: {}", inodes.len());
             return Err(Error::new(Code::TooBig, text));
         }
         let (mut known, mut len) = (BTreeMap::new(), 0);
@@ -178,7 +180,7 @@ impl Reader<'_> {
             let path = self.path(base, *inode, &mut known);
             len += path.as_ref().map_or(0, Vec::len);
             if len > PATHS_LEN_MAX {
-                let text = format!("the paths have more than {PATHS_LEN_MAX} bytes: ask for fewer");
+                let text = format!("the paths exceed {PATHS_LEN_MAX} bytes: request fewer");
                 return Err(Error::new(Code::TooBig, text));
             }
             paths.push(match path {
@@ -219,7 +221,9 @@ impl Reader<'_> {
             }
             let parent = at.record.parent;
             if at.record.name.is_empty() || parent == at.inode || Some(at.inode) == top {
-                let text = format!("inode {inode} has its first name elsewhere, or none");
+                let text = format!(
+                    "inode {inode} has no name, or its primary name is outside this directory"
+                );
                 return Err(Error::new(Code::NotFound, text));
             }
             way.push((at.inode, at.record.name));

@@ -47,7 +47,7 @@ impl Reader<'_> {
             }
             None if self.caller.superuser => {}
             None => {
-                let text = "only an admin may see all schedules: name a directory";
+                let text = "only an admin may list all schedules: specify a directory";
                 return Err(Error::new(Code::NotPermitted, text));
             }
         }
@@ -126,7 +126,7 @@ impl Reader<'_> {
         for (oldest, id, bytes) in counts {
             let key = keys::cover(CoverKey::Record(id));
             let cover: Option<CoverRecord> = load(self.state, Family::Covers, &key)?;
-            let cover = cover.ok_or_else(|| Error::bug("a cover is counted and not known"))?;
+            let cover = cover.ok_or_else(|| Error::bug("a cover is counted but has no record"))?;
             // Those that show these bytes.
             let mut showing = cover
                 .snapshots
@@ -180,7 +180,9 @@ impl Reader<'_> {
         let settled: Vec<Settled> = settled.collect();
         if settled.len() > SETTLED_MAX {
             let text = format!(
-                "more than {SETTLED_MAX} directories in it have snapshots, schedules or a policy, or lead to such: take those in it one by one"
+                "more than {SETTLED_MAX} directories below it have snapshots, schedules or an \
+                 undelete policy, or contain one that does: process its subdirectories one at a \
+                 time"
             );
             return Err(Error::new(Code::TooBig, text));
         }

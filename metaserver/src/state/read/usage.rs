@@ -26,7 +26,8 @@ impl Reader<'_> {
             if dir == top {
                 return Ok(told(history::find(state, dir, at)?.usage));
             }
-            let text = "what is below a directory of a snapshot is not counted: add it up";
+            let text =
+                "usage is not recorded for subdirectories of a snapshot: add up their contents";
             return Err(Error::new(Code::NotSupported, text));
         }
         Ok(told(stored(self.state, dir)?))

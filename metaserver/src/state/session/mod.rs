@@ -203,14 +203,15 @@ fn gone(txn: &Txn<'_>, session: SessionId, number: RequestNumber) -> OpResult<Er
 /// That a request may have been done in a session that has ended, and what it did may have gone with it.
 pub fn unknown(session: SessionId, number: RequestNumber) -> Error {
     let text = format!(
-        "session {session} has ended, and request {number} may have been done before: look at the result, and go on in a new session"
+        "session {session} has ended, and request {number} may already have been applied: check \
+         the result, and continue in a new session"
     );
     Error::new(Code::UnknownOutcome, text)
 }
 
 fn not_done(session: SessionId, number: RequestNumber) -> Error {
     let text = format!(
-        "session {session} is not open; request {number} was not done: repeat it in a new session"
+        "session {session} is not open; request {number} was not applied: repeat it in a new session"
     );
     Error::new(Code::SessionLost, text)
 }
@@ -219,7 +220,7 @@ fn not_done(session: SessionId, number: RequestNumber) -> Error {
 pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> {
     let lost = || {
         let text = format!(
-            "session {session} is not open: what it had not committed is to be written again in a new one"
+            "session {session} is not open: its uncommitted data must be written again in a new session"
         );
         OpError::Refused(Error::new(Code::SessionLost, text))
     };
@@ -237,7 +238,7 @@ pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<(
     let held = read_all(txn.state(), Family::Sessions, &prefix, |_, _| Ok(()));
     if held.map_err(OpError::Broken)?.len() >= UNNAMED_MAX {
         let text = format!(
-            "the session holds {UNNAMED_MAX} files without a name: publish some of them first"
+            "the session has reached the limit of {UNNAMED_MAX} unnamed files: publish some of them first"
         );
         return Err(Error::new(Code::Overloaded, text).into());
     }

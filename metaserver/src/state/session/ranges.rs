@@ -30,7 +30,8 @@ pub fn add_range(
 ) -> OpResult<()> {
     if ranges(txn.state(), session).map_err(OpError::Broken)?.len() >= RANGES_MAX {
         let text = format!(
-            "the session has {RANGES_MAX} ranges of chunk ids: use them up, and renew the session with their marks"
+            "the session has {RANGES_MAX} ranges of chunk ids: use them up, and report their \
+             marks when renewing the session"
         );
         return Err(Error::new(Code::Overloaded, text).into());
     }
@@ -158,10 +159,10 @@ fn may_commit(
             if chunk.0 - first.0 >= u64::from(range.marked) || is_open(txn, session, pool, chunk)? {
                 Ok(())
             } else {
-                Err("is below the mark under which the session said it commits nothing new")
+                Err("is below the mark under which the session promised to commit no new chunks")
             }
         }
-        _ => Err("is in no range of the session"),
+        _ => Err("is not in any range of the session"),
     })
 }
 
@@ -170,7 +171,7 @@ pub fn check_own(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId
     check_open(txn, session)?;
     may_commit(txn, session, pool, chunk)?.map_err(|why| {
         let text = format!(
-            "chunk {chunk} of pool {pool} {why}: write the bytes again to a chunk of its own"
+            "chunk {chunk} of pool {pool} {why}: write the data again to one of the session's own chunks"
         );
         OpError::Refused(Error::new(Code::BadReceipt, text))
     })
@@ -190,13 +191,13 @@ pub fn mark(
     check_open(txn, session)?;
     if open_chunks.len() > OPEN_CHUNKS_MAX {
         let text = format!(
-            "{} chunks are open below marks, {OPEN_CHUNKS_MAX} are the most",
+            "too many open chunks below marks: {}, the limit is {OPEN_CHUNKS_MAX}",
             open_chunks.len()
         );
         return Err(Error::malformed(text).into());
     }
     if marks.len() > RANGES_MAX {
-        let text = format!("{} marks, {RANGES_MAX} are the most", marks.len());
+        let text = format!("too many marks: {}, the limit is {RANGES_MAX}", marks.len());
         return Err(Error::malformed(text).into());
     }
     let mut still_open = BTreeSet::new();

@@ -103,20 +103,24 @@ pub fn admit(
     let refuse = |code, text: String| Ok(Admission::Refused(Error::new(code, text)));
     if number == RequestNumber(0) || answered_below > number {
         let text = format!(
-            "request {number} of session {session} says that all below {answered_below} are answered: numbers begin at 1, and a request is not answered before it is sent"
+            "request {number} of session {session} acknowledges all replies below \
+             {answered_below}: request numbers start at 1, and a request cannot acknowledge its \
+             own reply"
         );
         return refuse(Code::Malformed, text);
     }
     if number < kept.record.below {
         let text = format!(
-            "request {number} of session {session} was answered, and the session said it has the answers below {}",
+            "request {number} of session {session} was already answered, and the session has \
+             acknowledged all replies below {}",
             kept.record.below
         );
         return refuse(Code::NumberReused, text);
     }
     if number.0 - kept.record.below.max(answered_below).0 >= OPEN_REQUESTS_MAX {
         let text = format!(
-            "session {session} has {OPEN_REQUESTS_MAX} requests open: wait for answers before sending request {number}"
+            "session {session} has {OPEN_REQUESTS_MAX} outstanding requests: wait for replies \
+             before sending request {number}"
         );
         return refuse(Code::Overloaded, text);
     }
@@ -127,7 +131,8 @@ pub fn admit(
         }
         Some(_) => {
             let text = format!(
-                "request {number} of session {session} was another operation before: every operation needs a new number"
+                "request number {number} of session {session} was already used for another \
+                 operation: every operation needs a new number"
             );
             return refuse(Code::NumberReused, text);
         }
@@ -136,7 +141,7 @@ pub fn admit(
     // The oldest is always run, so that the session can go on.
     if kept.len >= KEPT_LEN_MAX && number > kept.record.below {
         let text = format!(
-            "session {session} has {} bytes of answers that it did not say it has: wait for them before sending request {number}",
+            "session {session} has {} bytes of unacknowledged replies: wait for them before sending request {number}",
             kept.len
         );
         return refuse(Code::Overloaded, text);

@@ -214,7 +214,7 @@ async fn a_member_whose_absence_would_stop_the_group_is_not_removed() {
     let raft = group.raft(leader);
     let error = raft.remove_member(rest[1]).await.unwrap_err();
     assert_eq!(error.code, Code::Busy, "{error}");
-    assert!(error.text.contains("no majority"), "{error}");
+    assert!(error.text.contains("not a majority"), "{error}");
     // The dead one can go.
     raft.remove_member(rest[0]).await.unwrap();
     let error = raft.remove_member(ServerId(99)).await.unwrap_err();
