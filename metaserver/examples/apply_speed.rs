@@ -1,4 +1,5 @@
-//! Measures applying and reading over RocksDB on one thread: `cargo run --release -p quarry-metaserver --example apply_speed`.
+//! Measures single-threaded apply and read speed on RocksDB: `cargo run --release -p quarry-metaserver --example
+//! apply_speed`.
 
 use quarry_common::ids::{
     ClusterId, InodeId, KeyNumber, PoolId, RequestNumber, ServerId, SessionId, Uid, Version,

@@ -1,7 +1,7 @@
-//! Prints how many proposals a second a Raft group of one takes, and how long one waits, with 1, 32, 128
-//! and 512 callers: `cargo run --release -p quarry-metaserver --example proposals [DIRECTORY]`.
+//! Measures the proposal rate and latency of a single-member Raft group with 1, 32, 128 and 512 callers: `cargo run
+//! --release -p quarry-metaserver --example proposals [DIRECTORY]`.
 //!
-//! The directory, which must not exist, is on the disk to measure; it is removed afterwards.
+//! The directory selects the disk to measure. It must not exist, and is removed afterwards.
 
 use bytes::Bytes;
 use quarry_common::Result;

@@ -1,4 +1,4 @@
-//! How a metaserver is set up: what stands in its TOML file, and what a new cluster begins with.
+//! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
@@ -42,7 +42,7 @@ pub struct MetaserverConfig {
     /// as long to finish.
     #[serde(default = "default_doom_grace_seconds")]
     pub doom_grace_seconds: u64,
-    /// A disk that was down for so many seconds is out: its data is rebuilt on others (DESIGN §4.1).
+    /// A disk that was down for so many seconds is out: its data is rebuilt on others.
     #[serde(default = "default_out_after_seconds")]
     pub out_after_seconds: u64,
     /// A session that is not renewed for this many seconds ends, and its locks are released. A deleted file is also kept

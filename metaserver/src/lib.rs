@@ -1,8 +1,8 @@
-//! The metaserver: Raft, the namespace state machine, sessions, the cluster map.
+//! The metaserver: Raft, the namespace state machine, sessions and the cluster map.
 //!
-//! Layers, each on the one before: [`kv`] (the store under the state), [`state`] (what commands
-//! do to it), [`raft`] (the agreed order of commands), [`session`] and [`controller`] (what the
-//! leader keeps in memory and decides), [`serve`] (requests), [`server`] (the life of a process).
+//! Each layer builds on the previous ones: [`kv`] stores the state, [`state`] applies commands to it, and [`raft`]
+//! orders the commands. [`session`] and [`controller`] hold the leader's in-memory state and decisions. [`serve`]
+//! handles requests, and [`server`] starts and stops it all.
 
 pub mod config;
 pub mod controller;

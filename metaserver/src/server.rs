@@ -1,4 +1,4 @@
-//! The life of a metaserver on one screen.
+//! Starts, runs and stops a metaserver.
 
 use crate::config::{ClusterSeed, MetaserverConfig};
 use crate::controller::DiskTimeouts;

@@ -1,4 +1,4 @@
-//! Placement groups by state.
+//! Counts placement groups by state.
 
 use crate::state::map_state::place::is_clean;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};

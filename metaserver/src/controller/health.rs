@@ -1,4 +1,4 @@
-//! Which dataservers the leader has heard of lately, what they said, and what follows for their disks: soft state.
+//! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
 use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
@@ -409,7 +409,7 @@ impl Health {
 
     /// Whether this looks like one failure of many: more than a fifth of the disks, in more than one host, or a whole
     /// rack of several hosts where there are several racks. Rebuilding all that elsewhere would take longer than mending
-    /// it, and may not even fit (DESIGN §4.1).
+    /// it, and may not even fit.
     pub fn many_are_down(&self, map: &ClusterMap) -> bool {
         let (mut all, mut down) = (0u32, 0u32);
         let mut hosts_down: BTreeSet<&str> = BTreeSet::new();

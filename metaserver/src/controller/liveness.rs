@@ -1,6 +1,7 @@
-//! The life of a disk as the leader sees it, as a table (DESIGN §4.1).
+//! The state transition table for a disk's liveness, as the leader sees it.
 //!
-//! Whether a disk is *in* or *out* stands in the map; the rest is soft state of the leader, begun anew by each but for the time for which a disk is down.
+//! Whether a disk is *in* or *out* is stored in the cluster map. The rest is soft state that each leader rebuilds,
+//! except for how long a disk has been down, which carries over.
 
 use quarry_common::map::DiskState;
 use std::fmt;

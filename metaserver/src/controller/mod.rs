@@ -1,4 +1,4 @@
-//! The placement controller on the leader: which disks serve, and which disks hold which groups.
+//! The leader's placement controller: decides which disks are serving and which disks hold each placement group.
 
 mod counts;
 mod health;

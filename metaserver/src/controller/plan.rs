@@ -1,4 +1,4 @@
-//! Which members the controller wants to change (DESIGN §4.1).
+//! Plans changes to the members of placement groups.
 
 use super::liveness::DiskLiveness;
 use crate::state::map_state::place::are_whole;

@@ -1,4 +1,4 @@
-//! Room that is being made on disks that are full.
+//! Tracks space that is about to be freed on full disks, so that the leader purges no more than necessary.
 
 use std::time::{Duration, Instant};
 

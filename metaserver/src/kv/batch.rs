@@ -1,4 +1,4 @@
-//! Changes that take effect together.
+//! A batch of writes that is applied atomically.
 
 use super::Family;
 use bytes::Bytes;

@@ -1,4 +1,5 @@
-//! The disk under a metaserver's directory: how much room it has, and what its errors say.
+//! Checks the free space of the disk under a metaserver's directory, and turns its I/O errors into messages with
+//! advice.
 
 use quarry_common::{Code, Error};
 use std::fmt;

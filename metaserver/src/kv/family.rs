@@ -1,8 +1,8 @@
-//! The families of the state: separate ordered maps, one RocksDB column family each.
+//! The families of the state: separate ordered maps, each stored in its own RocksDB column family.
 
 macro_rules! families {
     ($($(#[$doc:meta])* $variant:ident = $name:literal,)*) => {
-        /// One ordered map of the state (DESIGN §5.1 has the keys and values).
+        /// One ordered map of the state. docs/formats.md lists the keys and values.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[repr(u8)]
         pub enum Family { $($(#[$doc])* $variant,)* }

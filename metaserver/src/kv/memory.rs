@@ -1,5 +1,5 @@
-//! The state in ordered maps in memory, for tests and simulation: with the same durability as
-//! RocksDB without a write-ahead log, so that a power cut can be played.
+//! An in-memory store for tests and simulation. It has the durability of RocksDB without a write-ahead log, so tests
+//! can simulate a power cut.
 
 use super::overlay::is_empty_range;
 use super::{Batch, Family, Kv, KvRead, Visit};

@@ -1,11 +1,11 @@
-//! The small key-value trait under the metaserver's state, with its two backings.
+//! The key-value store that holds the metaserver's state, with two backends.
 //!
-//! Everything but Raft's log reads and writes the state through [`Kv`]: [`Rocks`] on disk,
-//! [`Memory`] for tests and simulation. Both behave alike; one model test runs over both.
-//! A writer works on an [`Overlay`], which reads its own writes and becomes one [`Batch`].
+//! Everything except the Raft log goes through [`Kv`]: [`Rocks`] on disk, or [`Memory`] for tests and simulation. One
+//! model test checks that both behave the same. A writer uses an [`Overlay`], which reads its own writes and becomes
+//! one [`Batch`].
 //!
-//! There is no write-ahead log under this trait: the Raft log is the log. What was written
-//! survives a crash only after [`Kv::flush`] (DESIGN §5.1).
+//! The store has no write-ahead log, because the Raft log serves as one. A write survives a crash only after
+//! [`Kv::flush`].
 
 mod batch;
 mod disk_space;

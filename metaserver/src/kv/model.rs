@@ -1,4 +1,4 @@
-//! One random test over both backings and the overlay: each must behave as a `BTreeMap` does.
+//! A randomized test that both backends and the overlay behave like a `BTreeMap`.
 
 use super::{Batch, Family, Kv, KvRead, Memory, Overlay, Rocks, RocksOptions};
 use bytes::Bytes;

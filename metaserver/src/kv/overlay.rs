@@ -1,5 +1,5 @@
-//! Writes in memory over a state that does not change meanwhile: reads see them, a mark takes
-//! some of them back, and at the end they are one batch.
+//! Buffers writes over a state that does not change meanwhile. Reads see the buffered writes, a mark allows a partial
+//! rollback, and the result is one batch.
 
 use super::{Batch, Change, Family, KvRead, Visit};
 use bytes::Bytes;

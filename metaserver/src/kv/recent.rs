@@ -1,7 +1,9 @@
-//! The newest writes in memory: most of what an entry reads was written by one of the entries before it, the directory that
-//! is filled, the sums above it, the session that asks. (Measured with three metaservers: without it a fifth of all time
-//! went into searching them among the older versions that RocksDB has in memory; with the last entry alone still a tenth,
-//! for 128 clients that take turns.) What was read last is there too: an operation looks at most of its records twice.
+//! A cache of recently written and read records.
+//!
+//! An entry mostly reads what recent entries wrote: the directory being filled, the usage totals above it, and the
+//! session. Measured with three metaservers, searching RocksDB's memtables for these records took a fifth of all time
+//! without the cache. Caching only the last entry still left a tenth, with 128 interleaved clients. Reads are cached
+//! too, because an operation reads most of its records twice.
 
 use super::{Batch, Family, Kv, KvRead, Visit};
 use bytes::Bytes;

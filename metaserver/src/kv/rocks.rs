@@ -1,9 +1,8 @@
-//! The state in RocksDB: one column family each, no write-ahead log, flushes atomic over all.
+//! The RocksDB backend: one column family per family, no write-ahead log, and flushes that are atomic across families.
 //!
-//! Layout: `<dir>/<generation>/` holds one RocksDB, the generation being eight decimal digits.
-//! Importing builds the next generation aside, renames it into place, and removes the old one
-//! when its last view is dropped; at the start the greatest generation counts and whatever else
-//! is there is left over from a crash.
+//! Layout: `<dir>/<generation>/` holds one database, where the generation is eight decimal digits. An import builds the
+//! next generation under a temporary name and renames it into place. The old one is removed when its last view is
+//! dropped. At startup the highest generation is current, and anything else is left over from a crash.
 
 use super::{Batch, Family, Kv, KvRead, Visit, io_error, rocks_error};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! What Raft needs of the state machine above it.
+//! The interface that Raft requires of the state machine.
 
 use crate::kv::{Batch, KvRead};
 use bytes::Bytes;

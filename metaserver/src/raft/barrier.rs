@@ -1,8 +1,8 @@
-//! One read barrier for all reads that wait.
+//! Shares one read barrier among all waiting reads.
 //!
-//! A barrier shows that this metaserver led at some moment after it began, and that everything
-//! agreed until then is applied. A read may use a barrier that begins after the read arrived,
-//! never one that is running: all that arrive meanwhile share the next one.
+//! A barrier proves that this metaserver was the leader at some moment after the barrier started, and that everything
+//! committed until then is applied. A read may only use a barrier that starts after it arrives. So all reads that
+//! arrive during one barrier share the next.
 
 use super::election::{not_leader, redirect};
 use super::group::failed;

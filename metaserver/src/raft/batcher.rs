@@ -1,8 +1,7 @@
-//! Group commit: packs the commands that wait into one entry (DESIGN §5.2).
+//! Group commit: packs the waiting commands into one log entry.
 //!
-//! Raft awaits the sync of every entry, so the number of proposals a second is the number of
-//! syncs a second times the commands in an entry. Two entries are in flight: while one is
-//! synced, the next one fills.
+//! Raft waits for every entry to be synced, so throughput is the sync rate times the commands per entry. Two entries
+//! are in flight: the next one fills while the previous one is synced.
 
 use super::entry::{COMMAND_LEN_MAX, ENTRY_COMMANDS_MAX, Entry, decode_answers};
 use super::types::Pending;

@@ -1,4 +1,4 @@
-//! All that the rest of the metaserver sees of Raft.
+//! The interface to Raft that the rest of the metaserver uses.
 
 use super::types::Pending;
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! What one entry of the Raft log carries: several commands with one time stamp.
+//! The payload of a Raft log entry: several commands with one timestamp.
 
 use bytes::Bytes;
 use quarry_common::limits::RAFT_ENTRY_LEN_MAX;

@@ -1,4 +1,4 @@
-//! Bytes of what the state and snapshots keep for Raft: these never change.
+//! Golden bytes of the Raft metadata in the state and in snapshots. They must never change.
 
 use super::Apply;
 use super::log::Growth;

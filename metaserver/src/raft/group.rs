@@ -1,4 +1,4 @@
-//! One Raft group on this metaserver: openraft with our log, state machine, batcher and barrier.
+//! This metaserver's member of a Raft group: openraft combined with the log, state machine, batcher and read barrier.
 
 use super::barrier::{Barrier, pass_barrier};
 use super::batcher::{Batcher, Clock, Propose};
@@ -369,7 +369,7 @@ fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
 pub(super) const REPLACE: &str = "while the other metaservers are running, remove it with 'quarry metaserver remove ID' and \
      add a new one with 'quarry metaserver add'; if it is the only one, restore it from a backup";
 
-/// Checks that log and state meet: nothing may be missing at the end of either (DESIGN §5.1).
+/// Checks that log and state meet: nothing may be missing at the end of either.
 fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
     let applied = machine.applied()?;
     let index =

@@ -1,5 +1,5 @@
-//! The state machine as Raft sees it: applies entries through [`Apply`], keeps the applied index
-//! and the membership in the same batch, makes and installs snapshots.
+//! Adapts the state machine to openraft. It applies entries through [`Apply`], stores the applied index and the
+//! membership in the same batch, and builds and installs snapshots.
 
 use super::Apply;
 use super::log::{Flushed, Growth};

@@ -1,7 +1,7 @@
-//! Who belongs to the group: inviting, letting vote, moving, removing.
+//! Membership changes: adding learners, promoting them to voters, changing addresses and removing members.
 //!
-//! A change of those who vote goes through a joint configuration, in which both the old and the new majority are
-//! needed. If its leader dies in between, the next one finishes it ([`Raft::settle`]).
+//! A change of voters passes through a joint configuration, which requires both the old and the new majority. If the
+//! leader dies halfway, the next one completes the change ([`Raft::settle`]).
 
 use super::election::not_leader;
 use super::group::failed;

@@ -1,13 +1,11 @@
-//! The agreed order of commands: Raft behind one small trait.
+//! Raft consensus, which orders the commands, behind one small trait.
 //!
-//! [`Consensus`] is what the rest of the metaserver sees, [`Apply`] what the state machine above
-//! gives; [`Raft`] is a running member of a group. A command goes through `batcher` (packed with
-//! others into one [`entry`]), openraft, `log` (synced), and `machine` (applied, in one batch
-//! with its index), and comes back as its answer.
+//! The rest of the metaserver uses [`Consensus`], the state machine implements [`Apply`], and [`Raft`] is a running
+//! member of a group. A command passes through `batcher` (packed with others into one [`entry`]), openraft, `log`
+//! (synced) and `machine` (applied in one batch with its index), which returns its reply.
 //!
-//! Members reach each other through `network` and are heard by `hearing`; `transfer` carries snapshots, `members` changes
-//! who belongs to the group, `eligibility` keeps a log that may have forgotten something from voting and `term_recovery` from following
-//! a leader of the past, `timer` decides when to ask for votes, `leading` follows whether this metaserver leads.
+//! `network` sends requests to the other members, `transfer` carries snapshots, and `members` changes the membership.
+//! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader.
 
 mod apply;
 mod barrier;

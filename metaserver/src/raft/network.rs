@@ -1,5 +1,5 @@
-//! The way to the other members of a Raft group: requests over one long stream a member, snapshots over
-//! a stream of their own.
+//! Outbound connections to the other members of a Raft group. Requests use one long-lived stream per member, and each
+//! snapshot has its own stream.
 
 use super::transfer;
 use super::types::{LogId, NodeId, Types, server_id};

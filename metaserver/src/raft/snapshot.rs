@@ -1,9 +1,9 @@
-//! Snapshots of the state for Raft: complete copies in directories, with what they hold.
+//! Raft snapshots: complete copies of the state in directories, with their metadata.
 //!
-//! Layout: `<dir>/<next index>-<number>/` with `copy/` (what [`Kv::export`] made) and `meta`
-//! (version byte 1, CRC-32 little-endian of the rest, encoded `SnapshotMeta`). Names sort by age. A snapshot is built under a name that begins with
-//! `building` and renamed when it is durable; the newest one counts, older ones are removed
-//! when nobody reads them any more.
+//! Layout: `<dir>/<next index>-<number>/` contains `copy/` (written by [`Kv::export`]) and `meta` (version byte 1,
+//! little-endian CRC-32 of the rest, encoded `SnapshotMeta`). Names sort by age. A snapshot is built under a name that
+//! starts with `building`, and renamed once it is durable. The newest is current, and older ones are removed after
+//! their last reader finishes.
 
 use super::types::{SnapshotMeta, Types};
 use crate::kv::{Kv, io_error};

@@ -1,4 +1,5 @@
-//! Promises of a Raft group of one: over both backings where the state matters. Those of several stand in [`group`].
+//! Tests of a single-member Raft group, on both backends where the state matters. Tests of larger groups are in
+//! [`group`].
 
 mod group;
 mod wires;

@@ -1,7 +1,7 @@
-//! Snapshots on their way to another member: file by file, each with its length and its CRC.
+//! Transfers a snapshot to another member, file by file, each with its length and CRC.
 //!
-//! The receiver writes into a directory of its own, syncs each file, and hands the whole to its state machine
-//! only when all is there and right. What is cut off is removed and sent again from the beginning.
+//! The receiver writes into a separate directory and syncs each file. It passes the snapshot to the state machine only
+//! when it is complete and verified. An interrupted transfer is discarded and restarted from the beginning.
 
 use super::snapshot::SnapshotCopy;
 use super::types::{NodeId, Types, blocking};

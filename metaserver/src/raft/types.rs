@@ -1,4 +1,4 @@
-//! The types with which openraft is used here, and how its failures become ours.
+//! The type configuration for openraft, and conversions of its errors.
 
 use super::snapshot::SnapshotCopy;
 use crate::kv::DiskSpace;

@@ -1,8 +1,8 @@
-//! What metaservers say to each other, on a `Raft` request stream and on a `RaftSnapshot` bulk stream.
+//! The messages between metaservers, on `Raft` request streams and `RaftSnapshot` bulk streams.
 //!
-//! A request is an encoded [`RaftRequest`], its answer an encoded `Result<RaftReply, Error>`. A snapshot is
-//! a [`SnapshotHead`], then for each file a [`FileHead`] and as many bytes as it says and a [`FileEnd`];
-//! after the last file the receiver answers with a [`SnapshotAnswer`]. All heads are messages of a bulk stream.
+//! A request is an encoded [`RaftRequest`], and its reply an encoded `Result<RaftReply, Error>`. A snapshot is a
+//! [`SnapshotHead`] followed, for each file, by a [`FileHead`], the file's bytes and a [`FileEnd`]. After the last file
+//! the receiver replies with a [`SnapshotAnswer`]. All headers are bulk stream messages.
 
 use super::types::{LogId, NodeId, SnapshotMeta, Types};
 use openraft::Vote;

@@ -1,4 +1,4 @@
-//! Requests of admins, and status.
+//! Handles admin and status requests.
 
 use super::Service;
 use super::caller::Peer;

@@ -1,4 +1,4 @@
-//! Scheduled backups on the leader's side: each is made by a process of its own, a few at a time.
+//! Runs scheduled backups on the leader, each in its own process and a few at a time.
 
 use super::Service;
 use crate::state::history;

@@ -1,4 +1,4 @@
-//! Who asks, and as whom permissions are checked (DESIGN §7).
+//! Identifies the peer of a request, and the user whose permissions apply.
 
 use super::Service;
 use crate::session::InvalidationStreamId;

@@ -1,4 +1,4 @@
-//! What dataservers tell: registration, heartbeats, goodbyes, reports; and what they ask.
+//! Handles requests from dataservers: registration, heartbeats, shutdown notices, reports and queries.
 
 use super::caller::Peer;
 use super::{Service, lookup};
@@ -165,7 +165,7 @@ impl Service {
         let disks = heartbeat.disks;
         self.health()
             .handle_heartbeat(&self.map(), server, disks, Instant::now());
-        // The answer is a lease for writing: only a majority gives it (DESIGN §4.2.7).
+        // The answer is a lease for writing: only a majority gives it.
         self.consensus.read_barrier().await?;
         let map = self.map();
         let keys = keys_of(&*self.kv, server)?;

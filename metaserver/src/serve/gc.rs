@@ -1,6 +1,7 @@
-//! Collection on the leader: its own pass over what lost its references, and what dataservers ask of it (DESIGN §5.4).
+//! Garbage collection on the leader: its pass over unreferenced chunks, and the dataservers' requests about them.
 //!
-//! There is no soft state to lose: what is doomed, and which disks have deleted it, stands in the state.
+//! It has no soft state to lose: the replicated state records which chunks are pending deletion and which disks have
+//! deleted them.
 
 use super::caller::Peer;
 use super::{Service, lookup};

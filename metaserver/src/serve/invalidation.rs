@@ -1,4 +1,4 @@
-//! Tells clients what others change: one `Push` stream a client, its watch.
+//! Serves invalidation streams: one `Push` stream per client, which notifies it of other clients' changes.
 
 use super::Service;
 use super::caller::Peer;

@@ -1,5 +1,7 @@
-//! Beginning and ceasing to lead. What a leader keeps in memory lives exactly as long as its lead: it begins with
-//! the state, in which everything is that earlier leaders answered, and nothing of it survives.
+//! Starts and stops serving as the leader.
+//!
+//! The leader's in-memory state lives exactly as long as its leadership. It is built from the replicated state, which
+//! holds everything that earlier leaders acknowledged, and is discarded at the end.
 
 use super::{
     Service, collect_garbage, expire_dead_clients, merge, place, reconcile_members,

@@ -1,6 +1,8 @@
-//! Locks on the leader's side: refusals that need no command, waiting, and clients that died with locks.
+//! Lock handling on the leader: refusing conflicts without a log entry, queueing waiters, and expiring dead clients
+//! that hold locks.
 //!
-//! Who has which lock stands in the state, and is decided where the command is applied ([`crate::state::ops::lock`]).
+//! Lock ownership is part of the replicated state, and is decided when the command is applied
+//! ([`crate::state::ops::lock`]).
 
 use super::Service;
 use super::caller::Peer;

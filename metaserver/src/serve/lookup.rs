@@ -1,4 +1,4 @@
-//! What the server itself reads of the state.
+//! Queries of the state for the metaserver's own use.
 
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
 use crate::state::keys::{self, SystemKey};

@@ -1,4 +1,4 @@
-//! What the leader does by itself: ends sessions, purges orphans, places groups.
+//! The leader's periodic work: expiring sessions, purging orphans and updating placement groups.
 
 use super::{Service, lookup};
 use crate::controller::{DiskLiveness, PendingReclaim, Placement, Planner};

@@ -1,4 +1,5 @@
-//! What the leader does about metaservers: lets those vote who have caught up, and tells everybody where they are.
+//! The leader's membership task: promotes learners that have caught up, and publishes the metaservers' addresses in the
+//! cluster map.
 
 use super::Service;
 use crate::raft::GroupMember;

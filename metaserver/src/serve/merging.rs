@@ -1,8 +1,9 @@
-//! Merging on the leader (DESIGN §5.2): ranges that were written in many small pieces are put together again, whoever wrote them
-//! and whether or not that client lives.
+//! Extent merging on the leader: combines ranges that were written in many small pieces, whether or not their writer is
+//! still alive.
 //!
-//! The dataservers do the work: the head of a new chunk's group makes it out of the old ones, and the other members copy it from
-//! there. One range at a time in the whole cluster, and with pauses: nobody waits for it.
+//! The dataservers move the data. The head of the new chunk's placement group builds it from the old chunks, and the
+//! other members copy it from there. This is background work, so the whole cluster merges one range at a time, with
+//! pauses.
 
 use super::{Service, lookup};
 use crate::kv::Family;

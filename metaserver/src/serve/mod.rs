@@ -1,7 +1,7 @@
-//! Answers requests of clients, dataservers and admins.
+//! Handles requests from clients, dataservers and admins.
 //!
-//! [`Service`] is what all of them share. A request goes through `requests`, which knows who
-//! asks; changes go through Raft, reads through a barrier and a view of the state.
+//! [`Service`] holds the state that they share. `requests` authenticates and dispatches each request. Mutations go
+//! through Raft, and reads through a read barrier and a view of the state.
 
 mod admin;
 mod backups;

@@ -1,5 +1,6 @@
-//! The law of publishing on the leader's side (DESIGN §4.2.7): whose receipt is of former members, is confirmed by the
-//! present ones before the command is proposed. What decides is [`receipts`], where the command is applied.
+//! Confirms outdated receipts before a commit. If a receipt was signed by former members of its placement group, the
+//! leader has the current members confirm the chunk before it proposes the command. [`receipts`] makes the final
+//! decision when the command is applied.
 
 use super::Service;
 use crate::state::command::{Action, Reply};

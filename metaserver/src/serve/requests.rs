@@ -1,4 +1,4 @@
-//! One request: from bytes to bytes.
+//! Decodes one request, dispatches it and encodes the reply.
 
 use super::caller::{Peer, now_in_seconds};
 use super::publishing::Mutation;

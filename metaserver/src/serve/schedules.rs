@@ -1,7 +1,8 @@
-//! The leader runs the schedules of snapshots (DESIGN §6).
+//! Runs snapshot schedules on the leader.
 //!
-//! A schedule runs for points in time: when the last one that has passed is newer than the one it ran for last. So what was missed is
-//! made up once, whoever leads by then. Its newest snapshot is backed up, if it says where to, by a process of its own.
+//! A schedule is due when its latest past time is newer than the one that it last ran for. So missed runs are caught up
+//! once, by whichever metaserver leads by then. If the schedule has a backup target, a separate process backs up its
+//! newest snapshot.
 
 use super::Service;
 use super::backups::Backups;

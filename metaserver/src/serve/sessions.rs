@@ -1,4 +1,4 @@
-//! Opening, renewing and closing sessions.
+//! Handles requests to open, renew and close sessions.
 
 use super::Service;
 use super::caller::Peer;

@@ -1,10 +1,9 @@
-//! Whether the clients that have locks are still there: soft state of the leader.
+//! Detects dead clients that hold locks, so that waiters need not wait for the lease to expire. This is soft state of
+//! the leader.
 //!
-//! Others wait for them, so nobody shall wait out the lease of one that has died. As long as its process lives something is heard
-//! of it every two seconds (QUIC's keep-alive), however idle it is.
-//!
-//! Whether the machine of a silent one says that nothing listens there counts only if it did not say so while the client spoke: one
-//! that translates addresses (NAT) says it to everybody whom its client has not addressed.
+//! A live client sends a QUIC keep-alive every two seconds, even when it is idle. When a silent client's host reports a
+//! closed port, that counts only if the host did not also report it while the client was active. A NAT gateway reports
+//! a closed port to every address that its client has not contacted.
 
 use quarry_common::ids::SessionId;
 use quarry_common::net::Connection;

@@ -1,8 +1,9 @@
-//! Who has what cached, and is to be told when it changes: bounded soft state of the leader (DESIGN §5.2, *interest*).
+//! Tracks what each client has cached, in order to invalidate it on a change. This is bounded soft state of the leader.
 //!
-//! Whatever an answer shows to a client with a watch is of interest to it until it has said that it was told that it changed: then
-//! the client has nothing more of it, and asks again if it wants to know. A change is answered to who made it when all have said
-//! that they were told, or their watches have ended; so is one that comes while another's of the same thing is being told.
+//! Each inode or name in a reply to a client with an invalidation stream becomes an *interest* of that client. The
+//! interest ends when the client acknowledges an invalidation for it: the client has then dropped the entry, and must
+//! read it again. A mutation is answered only after every interested client has acknowledged it or lost its stream. A
+//! mutation also waits for invalidations of the same item that are still in flight.
 
 use crate::state::apply::AppliedCommand;
 use crate::state::keys;

@@ -1,4 +1,4 @@
-//! Who renewed when, and what they have open: soft state of the leader (DESIGN §5.2).
+//! Session leases and the files that each session has open. This is soft state of the leader.
 
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::SESSIONS_PER_CERTIFICATE_MAX;

@@ -1,5 +1,5 @@
-//! Who waits for which lock, in order of arrival: soft state of the leader. Whoever waits asks again every second, so that a new
-//! leader knows all of them soon.
+//! Queues of lock waiters, in order of arrival. This is soft state of the leader: waiters repeat their requests every
+//! second, so a new leader soon knows them all.
 
 use crate::state::locks::{HeldBy, Holder, blocker};
 use quarry_common::Result;

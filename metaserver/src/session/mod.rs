@@ -1,5 +1,7 @@
-//! Sessions as the leader sees them: leases on its own monotonic clock, whose end is a command; who waits for locks, and whether
-//! those who have some are still there; and what clients have cached.
+//! The leader's soft state about sessions: leases, lock queues, the liveness of lock holders, and what clients have
+//! cached.
+//!
+//! Leases run on the leader's monotonic clock, and an expiry takes effect through a command.
 
 mod client_liveness;
 mod invalidation;

@@ -1,5 +1,5 @@
-//! Who may do what with an inode, as POSIX says: by its mode, and by its access control list, if it has one, as POSIX 1003.1e and
-//! Linux say. Pure functions of a caller, a record and a list.
+//! Permission checks by mode (POSIX) and by access control list (POSIX 1003.1e, as in Linux). They are pure functions
+//! of a caller, an inode record and a list.
 
 pub use crate::deprecated::state_access::*;
 

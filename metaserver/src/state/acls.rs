@@ -1,5 +1,5 @@
-//! Access control lists in the state: among the extended attributes of an inode, with a flag in its record, so that what has
-//! none costs nothing.
+//! Stores access control lists among an inode's extended attributes. A flag in the inode record marks their presence,
+//! so inodes without one cost nothing extra.
 
 use super::access::{self, AccessMask, check_owner, in_group, shown};
 use super::keys;

@@ -1,4 +1,4 @@
-//! Applies entries of the log: one command after the other, each as a whole or not at all.
+//! Applies log entries to the state, one command at a time and each atomically.
 
 pub use crate::deprecated::state_apply::*;
 

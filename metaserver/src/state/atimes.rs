@@ -1,5 +1,7 @@
-//! Access times that follow from reading. They are nobody's change: no version of an inode is newer for them, and no history has them.
-//! Who has attributes cached is told by the leader, but for who has read them: it knows.
+//! Access time updates caused by reads.
+//!
+//! They do not count as modifications: they create no new inode version and no snapshot history. The leader invalidates
+//! the cached attributes of every client except the reader, which already knows.
 
 use super::access::{self, AccessMask};
 use super::acls;

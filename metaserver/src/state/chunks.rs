@@ -1,4 +1,4 @@
-//! The count of what refers to each chunk: kept exactly, since collection trusts it.
+//! Reference counts of chunks. They must be exact, because garbage collection relies on them.
 
 use super::data_records::Present;
 use super::keys::{self, SystemKey};

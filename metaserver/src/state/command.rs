@@ -1,6 +1,7 @@
-//! What stands in the log: typed commands that carry everything that applying them needs.
+//! The commands in the Raft log. Each carries everything that is needed to apply it.
 //!
-//! Applying reads no clock, no randomness and no floating point: the leader puts them in here.
+//! Applying must be deterministic, so it uses no clock, randomness or floating point. The leader puts such values into
+//! the command.
 
 use super::schedules;
 use quarry_common::Error;
@@ -119,12 +120,11 @@ pub enum Action {
         /// The chunks.
         chunks: Vec<(PoolId, ChunkId)>,
     },
-    /// Members report that they have everything: each counts only if the member has not joined anew since (DESIGN
-    /// §4.5). → `Nothing`
+    /// Members report a completed backfill. A report counts only if the member has not rejoined since. → `Nothing`
     Complete(Vec<Complete>),
     /// The controller's decision about disks, in one epoch. → `Nothing`
     SetDisks(Vec<(DiskId, DiskState)>),
-    /// A client's change with receipts of former members, applied exactly once (DESIGN §4.2.7). → `Op`
+    /// A client's change with receipts of former members, applied exactly once. → `Op`
     MutateConfirmed {
         /// The session.
         session: SessionId,

@@ -1,4 +1,4 @@
-//! What must be true of every state, checked from the whole of it: for tests.
+//! A full consistency check of the state, for tests.
 
 use super::keys::{self, SessionKey};
 use super::locks;

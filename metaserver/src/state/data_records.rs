@@ -1,4 +1,4 @@
-//! The values of sessions, of the map and of secrets: the formats beside those of the namespace.
+//! The record formats for sessions, the cluster map and secrets. Those of the namespace are in `records`.
 
 use super::records::Record;
 use quarry_common::ids::{DiskId, RequestNumber, ServerId, Version};

@@ -1,4 +1,4 @@
-//! Disks, chunk ids and receipts for tests: what clients and dataservers bring.
+//! Test fixtures for disks, chunk ids and receipts, in place of clients and dataservers.
 
 use super::command::{Action, Reply};
 use super::map_state::{self, keys::keys_of};

@@ -1,7 +1,6 @@
-//! How deep a directory is: each change in it is counted in all directories above it ([`super::usage`]), so there are not
-//! any number of them.
+//! Limits the depth of directories, because each change updates the usage of every ancestor ([`super::usage`]).
 //!
-//! What is moved takes along what is below it, which may be deeper afterwards: it can be read, moved up and removed.
+//! Moving a directory can push its descendants beyond the limit. They can still be read, moved up and removed.
 
 use super::op_error::OpResult;
 use super::txn::Txn;

@@ -1,5 +1,5 @@
-//! One log gives one state, on every metaserver: over both backings, after a restart from a
-//! snapshot, whatever is refused on the way. And every state fits together.
+//! Tests that the same log produces the same state on both backends, after a restart from a snapshot, and whichever
+//! commands are refused. Each resulting state must also be consistent.
 
 use super::command::{Action, Command};
 use super::consistency::faults;

@@ -1,7 +1,7 @@
-//! Every key of the state (DESIGN §5.1), built and parsed side by side.
+//! The keys of the state, each with its builder next to its parser.
 //!
-//! Numbers are big-endian, so that the order of the keys is the order of the numbers. A parser
-//! returns `Malformed` for a key that its builder did not make: damage, or a newer program.
+//! Numbers are big-endian, so keys sort in numeric order. A parser returns `Malformed` for a key that its builder could
+//! not have produced, which means damage or a newer format.
 
 mod history;
 mod system;

@@ -1,7 +1,7 @@
-//! Advisory locks in the state: who has locked what in a file (DESIGN §5.1).
+//! Stores the advisory locks on each file.
 //!
-//! A session's files with locks are also listed with the session, whose end takes them away. What was given back leaves no
-//! record.
+//! Each session also lists the files on which it holds locks, so that ending it releases them. A released lock leaves
+//! no record.
 
 use super::data_records::{LockRecord, Present};
 use super::keys::{self, SessionKey};

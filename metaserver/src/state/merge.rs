@@ -1,6 +1,7 @@
-//! Merging of fragmented files (DESIGN §5.2): what the leader had made of many small extents takes their place.
+//! Applies extent merging: the chunk that the leader had built replaces many small extents.
 //!
-//! Which files may need it is a list in the state, so that it happens whoever wrote them and whoever leads.
+//! The state lists the files that may be fragmented, so merging depends on neither their writer nor a particular
+//! leader.
 
 use super::command::{Merged, Reply};
 use super::extents::Edit;

@@ -1,8 +1,7 @@
-//! The namespace: a deterministic state machine over the key-value state (DESIGN §5).
+//! The namespace: a deterministic state machine on top of the key-value store.
 //!
-//! [`apply`] takes entries of the log, `ops` has one file for each operation, [`read`] answers
-//! reads. What both need: [`keys`] and [`records`] (the formats), [`txn`] (the state during an
-//! entry), [`access`] (permissions).
+//! [`apply`] applies log entries, `ops` has one file per operation, and [`read`] answers reads. They share [`keys`] and
+//! [`records`] (the formats), [`txn`] (the state while an entry is applied) and [`access`] (permissions).
 
 pub mod access;
 pub mod acls;

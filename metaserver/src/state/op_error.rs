@@ -1,4 +1,4 @@
-//! Why an operation did not go on.
+//! The error type of state machine operations.
 
 use quarry_common::Error;
 

@@ -1,4 +1,5 @@
-//! Empties what left the tree, in bounded steps: orphans, what truncations cut off, removed trees, what deleted snapshots showed.
+//! Frees unreachable data in bounded steps: orphans, truncated extents, removed trees and the history of deleted
+//! snapshots.
 
 use super::command::Reply;
 use super::extents::Edit;

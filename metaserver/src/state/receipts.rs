@@ -1,4 +1,4 @@
-//! Which chunks may be referred to: no inode ever refers to data that was not durable (DESIGN §5.2).
+//! Verifies receipts before a chunk is referenced, so that no inode ever points to data that was not durable.
 
 pub use crate::deprecated::state_receipts::*;
 
@@ -17,7 +17,7 @@ use quarry_common::{Code, Error, Result};
 
 /// Takes over that a chunk is durable, at the commit of `actor`.
 ///
-/// **The law of publishing** (DESIGN §4.2.7): a receipt counts if its epoch is its group's present one, compared here, where
+/// **The receipt check**: a receipt counts if its epoch is its group's present one, compared here, where
 /// the command is applied. One of an older epoch counts only after every present member has confirmed, in words of the present
 /// epoch, that it has the chunk at that length and CRC. This alone keeps what is committed on the members, whatever dataservers
 /// with old maps acknowledge.

@@ -1,7 +1,7 @@
-//! Every value of the namespace (DESIGN §5.1): a format version byte, then the fields in order.
+//! The record formats of the namespace. Each record is a version byte followed by its fields in order.
 //!
-//! The order of fields is the format: new ones go to the end and are read with a default.
-//! Bytes after the fields that this program knows are kept when an inode is written again.
+//! The field order is the format: new fields go at the end, and have a default for reading older records. Unknown
+//! trailing bytes are preserved when an inode is rewritten.
 
 use super::txn::KEPT_DIRECTORY;
 use quarry_common::checksum::Crc;
@@ -140,7 +140,7 @@ pub struct InodeRecord {
     pub entries: u64,
     /// Directories among them.
     pub subdirectories: u64,
-    /// Snapshots that hold it through names it no longer has (DESIGN §6), ascending.
+    /// Snapshots that hold it through names it no longer has, ascending.
     pub past: Vec<Version>,
     /// The storage policy; 0 is inherited.
     pub policy: u32,
@@ -159,7 +159,7 @@ pub struct InodeRecord {
     /// Bytes of the names of its extended attributes, each with a NUL: what a list of them takes.
     pub xattr_names_len: u32,
     /// The version at which it came into the directory of its primary name: snapshots of that directory hold it only if they
-    /// are newer (DESIGN §6).
+    /// are newer.
     pub linked_at: Version,
     /// Names that it has lost and can get back: see [`super::undelete`].
     pub removed_names: u32,

@@ -1,4 +1,4 @@
-//! Schedules of snapshots (DESIGN §6): the state has what they are and when they ran; the leader decides when they do.
+//! Stores snapshot schedules and their last runs. The leader decides when they are due.
 
 use super::access::check_owner;
 use super::history::SnapshotRecord;

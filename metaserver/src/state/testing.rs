@@ -1,4 +1,4 @@
-//! A small cluster without network and disks, for tests: one state, over either backing.
+//! A test fixture that simulates a small cluster with one state on either backend, without a network or disks.
 
 use super::apply::Machine;
 use super::command::{Action, Answer, Bootstrap, Command, Reply};

@@ -1,4 +1,4 @@
-//! Names in texts for people.
+//! Formats file names for messages.
 
 use std::fmt;
 

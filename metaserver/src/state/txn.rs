@@ -1,4 +1,4 @@
-//! What operations work on: the state with the changes of the entry so far, typed.
+//! The transaction in which operations run: typed access to the state, including the changes of the current log entry.
 
 pub use crate::deprecated::state_txn::*;
 

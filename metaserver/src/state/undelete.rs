@@ -1,14 +1,15 @@
-//! Names that were removed and can be had back for a while (DESIGN §6).
+//! Keeps deleted entries for a period during which they can be restored.
 //!
-//! Each has a record in `removed`, with its directory, the name, and when it went. What it led to keeps its contents in place: an
-//! inode that has lost its last name is an orphan only when the last such record has gone as well, and a tree that was removed as a
-//! whole waits in a hidden directory. How long a record stays is decided when it is made, by the directory or the nearest one above it
-//! that says something. A directory that was removed itself stays as long as anything that was removed from it; when it goes for good
-//! as a part of a tree, so do the records of what was removed from it before.
+//! Each has a record in `removed`, with its directory, name and deletion time. Its contents stay in place: an inode
+//! without names becomes an orphan only when its last such record expires, and a tree that was removed in one operation
+//! waits in a hidden directory. The period is fixed at deletion, by the policy of the directory or of its nearest
+//! ancestor that has one. A removed directory is kept as long as anything that was removed from it. When it is purged
+//! as part of a tree, so are the records of earlier removals from it.
 //!
-//! What is kept counts once, where the last name was removed. The inode says which record that is ([`InodeRecord::removed_name`]), and
-//! the record follows whatever becomes of the inode: a program may go on writing to a file that it has open. Other removed names of a
-//! file are `spare`: one of them counts when the first one goes before them.
+//! Kept data is counted once, in the directory from which its last name was removed. The inode identifies that record
+//! ([`InodeRecord::removed_name`]), and the record follows changes to the inode, because a program can keep writing to
+//! an open file. Other removed names of the file are `spare`: one of them takes over the count if that record goes
+//! first.
 
 use super::data_records::Present;
 use super::keys::{self, SystemKey};

@@ -1,9 +1,9 @@
-//! What is below each directory: bytes, files, directories.
+//! Recursive usage counters for each directory: bytes, files and directories.
 //!
-//! Operations note changes at the directory of a primary name. When an entry is done they are
-//! summed and each directory on the ways up to the root is written once. A directory that moves
-//! takes what is stored for it along; what is only noted goes up the way that it has in the end.
-//! From what was removed and can be had back the way leads on to where it was removed from, which counts it as such.
+//! An operation records its change at the directory of the primary name. At the end of a log entry the changes are
+//! summed, and each directory on the paths to the root is written once. A moved directory takes its stored totals
+//! along, while pending changes follow its final path. Changes to deleted entries that can still be restored go to the
+//! directory that they were removed from, which counts them as removed.
 
 use super::keys;
 use super::op_error::OpResult;

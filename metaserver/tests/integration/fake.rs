@@ -1,5 +1,5 @@
-//! A metaserver in one process with dataservers that have no disks: they register, send heartbeats, answer pings and confirm
-//! what they are told to.
+//! An in-process metaserver with fake dataservers. They have no disks, but register, send heartbeats, answer pings and
+//! confirm chunks as the test directs.
 #![allow(dead_code, missing_docs)]
 
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! What the leader does when disks are full.
+//! How the leader frees space when disks are full.
 
 use crate::fake::{Cluster, DISK_LEN, Dataserver};
 use quarry_common::ids::InodeId;

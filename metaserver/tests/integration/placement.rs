@@ -1,4 +1,4 @@
-//! What the leader does when dataservers die, leave and come back, and the law of publishing (DESIGN §4.1, §4.2.7).
+//! How the leader reacts when dataservers die, leave and return, and how it treats receipts of former members.
 
 use crate::fake::{Cluster, Confirms, Dataserver, POOL, introduce, receipt};
 use quarry_common::Code;

@@ -1,4 +1,4 @@
-//! Backups that the leader has made.
+//! Scheduled backups that the leader runs.
 
 use crate::fake::Cluster;
 use quarry_common::ids::InodeId;

@@ -1,4 +1,4 @@
-//! What clients may ask of the leader, and how much of it.
+//! Which session requests the leader accepts, and its limits on them.
 
 use crate::fake::{Cluster, Link};
 use quarry_common::Code;

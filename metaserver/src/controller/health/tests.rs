@@ -1,4 +1,4 @@
-//! What the leader concludes from heartbeats, goodbyes, reports and silence.
+//! Tests how the leader reacts to heartbeats, shutdown notices, failure reports and silence.
 
 use super::*;
 use crate::controller::counts::tests::cluster;

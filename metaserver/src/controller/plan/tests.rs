@@ -1,4 +1,4 @@
-//! Which members the controller asks for.
+//! Tests the membership changes that the planner proposes.
 
 use super::*;
 use crate::controller::counts::tests::cluster;

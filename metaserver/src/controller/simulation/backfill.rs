@@ -1,4 +1,4 @@
-//! A filling member lists, fetches, and has everything or not.
+//! Simulated backfill: a new member lists chunks, fetches them, and completes or fails.
 
 use super::*;
 use quarry_common::map::fill::{all_before, covers, merged};

@@ -1,4 +1,4 @@
-//! What must hold after every step, and in the end.
+//! The invariants that are checked after every step and at the end of a run.
 
 use super::*;
 

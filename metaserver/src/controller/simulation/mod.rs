@@ -1,10 +1,10 @@
-//! One placement group, from a seed: the real state machine and the real controller, over dataservers and clients that are
-//! a few lines each. It is the model of the data plane that DESIGN §4 speaks of, with our functions in the place of its
-//! metaserver: `place`, `complete`, `covers`, the planner, and the law of publishing with real receipts.
+//! A seeded simulation of one placement group, with the real state machine and controller and minimal dataservers and
+//! clients. It models the data plane of docs/design.md, and runs the real `place`, `complete`, `covers`, planner and
+//! receipt checks.
 //!
-//! Two things are checked after every step: *durable* (what is committed is on a disk that is not lost) and *complete* (a member
-//! that the map calls complete has all that is committed). A run ends with settling: faults end, everything that can happen
-//! happens, and the group must be clean with every member whole.
+//! Two invariants are checked after every step. *Durable*: every committed chunk is on a disk that is not lost.
+//! *Complete*: a member that the map marks complete has every committed chunk. At the end of a run the faults stop and
+//! all possible steps are taken. The group must then be clean, and every member must have all chunks.
 
 mod backfill;
 mod checks;
@@ -37,8 +37,9 @@ struct Bounds {
     chunks: usize,
     /// Chunks that are committed before it begins.
     prewritten: usize,
-    /// The fences of dataservers (DESIGN §4.2.7): epochs compared again at the acknowledgement, taken over from listers and refused
-    /// to older ones, no writing after a start before a heartbeat. Without them the law of publishing stands alone.
+    /// Whether dataservers fence by epoch: they compare epochs again before acknowledging, adopt the epoch of a lister
+    /// and refuse older ones, and accept no write between a start and a heartbeat. Without fences, only the receipt
+    /// check protects committed data.
     fences: bool,
     crashes: u32,
     losses: u32,
@@ -60,7 +61,7 @@ enum Step {
     Receive(usize, usize),
     /// It is durable and acknowledges what the hop after it has acknowledged.
     Acknowledge(usize, usize),
-    /// The client hands its receipt in, by the law of publishing.
+    /// The client commits its receipt, subject to the receipt check.
     Commit(usize),
     Crash(usize),
     Restart(usize),

@@ -1,4 +1,4 @@
-//! Each step, if it can be done now.
+//! The steps of the simulation. Each runs only if its preconditions hold.
 
 use super::*;
 use quarry_common::map::DiskState;

@@ -1,5 +1,5 @@
-//! The shortest traces of weaker rules that lose data, each a test of the rule that we have instead. A step that our rules do not
-//! allow is refused, and the test says so.
+//! The shortest traces that lose data under weaker rules. Each tests the actual rule, and asserts that it refuses the
+//! unsafe step.
 
 use super::Step::*;
 use super::*;
@@ -218,8 +218,9 @@ fn trace_r_leaver() {
     group.settle();
 }
 
-/// Without any fence a member that was cut off acknowledges with its old map after the newcomer has listed. The law of publishing has
-/// every present member confirm the chunk before it is committed; one that can not get it keeps it from being committed.
+/// Without fences, a partitioned member acknowledges with its old map after the new member has listed the chunks. The
+/// receipt check makes every current member confirm the chunk first, so a member that cannot fetch it blocks the
+/// commit.
 #[test]
 fn trace_confirm() {
     let mut group = Group::new(Bounds {

@@ -1,4 +1,4 @@
-//! Random walks, each from a seed: a failure prints the seed and the steps.
+//! Seeded random walks through the simulation. A failure prints the seed and the steps.
 
 use super::*;
 
@@ -169,7 +169,7 @@ fn walk_with_all_rules_and_two_losses() {
     did_something(&walk("walk_with_all_rules_and_two_losses", bounds));
 }
 
-/// The law of publishing alone keeps what is committed, whatever dataservers with old maps do.
+/// The receipt check alone preserves committed chunks, whatever dataservers with old maps do.
 #[test]
 fn walk_confirm() {
     let bounds = Bounds {

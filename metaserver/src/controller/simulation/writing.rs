@@ -1,4 +1,4 @@
-//! A chunk goes down its pipeline, and its receipt is committed by the law of publishing.
+//! Simulated writes: a chunk passes down its pipeline, and its receipt is checked and committed.
 
 use super::*;
 use crate::state::data_testing::commit;

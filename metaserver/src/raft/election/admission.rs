@@ -1,9 +1,9 @@
-//! What this metaserver hears from others: from whom, and what it believes.
+//! Admission of inbound Raft requests: authenticates and validates each one before openraft sees it.
 //!
-//! Only members of the group are heard, by the names in their certificates. Whoever has no members yet hears those
-//! whom it was told of when it was made. A leader that is not known may be one that became a member while this
-//! metaserver was away: then a member that is known vouches for it. What breaks the rules of Raft is refused before
-//! it comes near the log.
+//! Only members of the group are accepted, identified by their certificates. A metaserver that has no membership yet
+//! accepts the peers that it was given at its creation. An unknown leader may have joined while this metaserver was
+//! down, so it is accepted if a known member confirms that. A request that violates the Raft protocol is rejected
+//! before it reaches the log.
 
 use super::eligibility::Appended;
 use crate::raft::Raft;

@@ -1,9 +1,8 @@
-//! Whether this metaserver's log is one that it may vote with (Protocol-Aware Recovery, FAST '18).
+//! Vote eligibility: keeps a log that may have lost entries from voting (Protocol-Aware Recovery, FAST '18).
 //!
-//! An empty directory looks like that of a new member and may be that of one that lost its disk, whose
-//! acknowledgements others rely on. So whoever begins with an empty log, for whatever reason, votes in the very first
-//! election of a group and then not until its log has everything that a leader has agreed on.
-//! The file `DIR/new` says so over restarts.
+//! An empty directory may belong to a new member, or to one that lost its disk and whose acknowledgements others rely
+//! on. So a metaserver that starts with an empty log, for any reason, votes only in the group's first election, and
+//! then not until its log holds every committed entry. The marker file `DIR/new` preserves this across restarts.
 
 use crate::raft::types::{LogId, NodeId, Types};
 use openraft::Vote;

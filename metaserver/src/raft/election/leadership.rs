@@ -1,4 +1,4 @@
-//! Whether this metaserver leads: what openraft says of itself, followed, and who leads instead.
+//! Derives from openraft's metrics whether this metaserver may serve as the leader, and otherwise where to redirect.
 
 use super::eligibility::VoteEligibility;
 use super::timer::ElectionTimer;

@@ -1,20 +1,20 @@
-//! Whom a metaserver follows while its own log is new.
+//! Term recovery: decides which leader a metaserver may follow while its log is new.
 //!
-//! Raft has a member follow any leader whose term is not below the greatest that it has seen. A new log has seen none, but
-//! its member may have: it may have lost its disk (see [`super::eligibility`]) after it had elected a later leader and agreed
-//! with it on something. An earlier leader that comes back would then agree with it on something else. So it asks the
-//! others for their terms, and follows nobody who is behind one of them.
+//! A Raft member follows any leader whose term is at least the highest that it has seen. A new log has seen no term,
+//! but the member may have lost its disk (see [`super::eligibility`]) after it elected a later leader and committed
+//! entries with it. An earlier leader that returns could then commit conflicting entries with it. So the member first
+//! asks the other voters for their terms, and refuses a leader that is behind any of them.
 //!
-//! How many have to answer: of n members, a majority of m elected that later leader, and each of them stored its term. Of the
-//! n some are new, this one among them, and may have forgotten it; those of the m that are not remember. So n - m + 1 that are not
-//! new can not all be outside of the m: one of them names the later term. The leader is one of those who are asked, and
-//! counts once. What is elected after they have answered is elected without this one, which gives no votes, or gives one
-//! in a group's first election and stores it: from then on this is Raft as it is written. One that was just added counts
-//! itself among the n though it does not vote: the others are then asked for no fewer.
+//! Of n members, a majority of m elected the later leader and stored its term. Members with new logs, including this
+//! one, may have forgotten that term; the others have not. Any n - m + 1 members with established logs include one of
+//! the m, so that many replies are required. The leader is asked too, and counts once. Later elections are safe: this
+//! member either does not vote, or votes in the group's first election and stores that vote, as in standard Raft. A
+//! newly added learner counts itself among the n, which never lowers the number of replies required.
 //!
-//! When a group begins all are new. Its first leader is so until it has agreed with others on an entry of its own, and
-//! answers nobody before that is no longer so on its disk ([`super::eligibility::VoteEligibility::mark_caught_up`]): whoever leads and is new
-//! takes nothing back that was answered.
+//! In a new group all logs are new. The first leader's log stays new until it has committed an entry of its own, and it
+//! answers no client before the marker is removed from its disk
+//! ([`super::eligibility::VoteEligibility::mark_caught_up`]). So following a leader whose log is new cannot undo
+//! anything that was acknowledged.
 
 use crate::raft::Raft;
 use crate::raft::types::NodeId;

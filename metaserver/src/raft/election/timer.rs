@@ -1,9 +1,11 @@
-//! When this metaserver asks for votes. It alone decides that: openraft's own timers are off.
+//! The election timer, with pre-vote. It alone starts elections: openraft's own timers are disabled.
 //!
-//! Who hears nothing from a leader first asks the others whether they would vote for it (the pre-vote of Ongaro's thesis,
-//! §9.6), and stands only if a majority would: so one that was paused or cut off, and comes back, deposes nobody.
-//! Silence alone does not tell a dead leader from a slow one. But a machine that runs says at once that nothing listens
-//! at an address: then the leader's process has died, and only openraft's own lease is waited for.
+//! A follower that loses contact with the leader first asks the other voters whether they would vote for it (the
+//! pre-vote of Ongaro's thesis, §9.6), and campaigns only if a majority would. So a member that returns from a pause or
+//! a partition does not depose the leader.
+//!
+//! Silence alone does not distinguish a dead leader from a slow one. But a running host reports at once that a port is
+//! closed. The leader's process is then known to be dead, and the timer waits only for openraft's lease.
 
 use super::eligibility::VoteEligibility;
 use crate::raft::group::OPENRAFT_LEASE;

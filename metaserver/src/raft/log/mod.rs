@@ -1,8 +1,8 @@
-//! The Raft log on disk: a RocksDB of its own, every write synced before it is reported.
+//! The Raft log on disk: a separate RocksDB in which every write is synced before it is acknowledged.
 //!
-//! Two column families: `entries` (index → [`record`]) and `meta` (owner, vote, purged). The
-//! log is read in full when it is opened, and a log that is damaged or has a hole is refused:
-//! a metaserver that forgot what it acknowledged must not vote (Protocol-Aware Recovery, FAST '18).
+//! It has two column families: `entries` (index → [`record`]) and `meta` (owner, vote, purged). Opening reads the whole
+//! log and fails on damage or a gap, because a metaserver that has lost acknowledged entries must not vote
+//! (Protocol-Aware Recovery, FAST '18).
 
 mod record;
 mod tail;
@@ -39,7 +39,7 @@ const VOTE: &[u8] = b"vote";
 const PURGED: &[u8] = b"purged";
 
 /// How much of the log the state on disk no longer needs: the index after the last entry whose
-/// effects a completed flush holds. The log is never purged beyond it (DESIGN §5.1).
+/// effects a completed flush holds. The log is never purged beyond it.
 #[derive(Debug, Default)]
 pub(crate) struct Flushed {
     next: AtomicU64,

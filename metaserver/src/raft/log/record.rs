@@ -1,8 +1,7 @@
-//! The records of the Raft log on disk.
+//! The on-disk format of a Raft log entry.
 //!
-//! An entry: version byte 1; CRC-32 (little-endian) of its index (eight bytes, big-endian) and
-//! of the body; the body, an encoded `openraft::Entry`. The index in the checksum shows an
-//! entry that stands in another's place.
+//! A record is the version byte 1, a little-endian CRC-32, and the body, an encoded `openraft::Entry`. The CRC covers
+//! the index (eight bytes, big-endian) and the body, so it also detects an entry stored at the wrong index.
 
 use crate::raft::types::LogEntry;
 use quarry_common::checksum::Crc;

@@ -1,4 +1,4 @@
-//! The newest entries in memory, so that applying does not read back what was just written.
+//! Caches the newest log entries, so that applying them does not read them back from disk.
 
 use crate::raft::types::LogEntry;
 use openraft::EntryPayload;

@@ -1,4 +1,4 @@
-//! Promises of the log on disk.
+//! Tests of the on-disk Raft log.
 
 use super::*;
 use bytes::Bytes;

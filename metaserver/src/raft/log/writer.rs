@@ -1,4 +1,4 @@
-//! The only thread that writes to the Raft log: what waits is written with one sync.
+//! The single thread that writes the Raft log. All queued writes share one sync.
 
 use super::{ENTRIES, META};
 use crate::kv::rocks_error;

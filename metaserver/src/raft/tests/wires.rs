@@ -1,5 +1,4 @@
-//! Wires between the members of a group in one process: each member is reached through a relay of datagrams, which
-//! can be cut.
+//! Datagram relays between the members of a test group, which a test can cut to simulate a partition.
 
 use quarry_common::ids::ServerId;
 use std::collections::{HashMap, HashSet};

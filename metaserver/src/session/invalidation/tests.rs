@@ -1,3 +1,5 @@
+//! Tests of which clients are notified of a change, and when the mutation is answered.
+
 use super::*;
 use crate::state::records::InodeRecord;
 use quarry_common::ids::{Gid, Uid, Version};

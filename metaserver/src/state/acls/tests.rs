@@ -1,3 +1,5 @@
+//! Tests of storing, inheriting and enforcing access control lists.
+
 use super::*;
 use crate::state::consistency::faults;
 use crate::state::testing::{World, on_both, publish, refusal, root, user};

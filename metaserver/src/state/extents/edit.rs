@@ -1,4 +1,4 @@
-//! Changes of one file's extents by one operation.
+//! Applies one operation's changes to the extents of one file.
 
 use super::fragments::LISTED_EVERY;
 use super::list::stored;

@@ -1,8 +1,8 @@
-//! Ranges that were written in many small pieces: which are to be merged, and how they are taken over (DESIGN §5.2).
+//! Selects fragmented ranges for extent merging, and replaces their extents with the merged ones.
 //!
-//! What is merged becomes a part of one new chunk with the same bytes. Readers see no difference, so that no version and no time
-//! changes. A long extent is left as it is, unless a few small ones beside it would stay alone: then the work is as much as
-//! was written, and not as much as the file is long.
+//! A merged range becomes part of one new chunk with the same bytes. Readers see no difference, so no version or
+//! timestamp changes. A long extent is left alone, unless that would strand a few small ones next to it. This keeps the
+//! work proportional to the data written, not to the size of the file.
 
 use super::edit::{Edit, OVERWRITTEN_MAX};
 use super::span::{Span, WINDOW_LEN, window_start};

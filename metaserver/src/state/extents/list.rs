@@ -1,4 +1,4 @@
-//! What readers see of a file's extents.
+//! Lists the extents of a file that are visible to readers.
 
 use super::span::{Span, window_start};
 use super::{is_dead, span_of};

@@ -1,9 +1,9 @@
-//! Where the bytes of a file are: extents keyed (inode, offset), none of which crosses a multiple
-//! of 64 MiB, so that the extent at an offset is found by one short scan (DESIGN §5.2).
+//! Extents map the bytes of a file to chunks. They are keyed by (inode, offset) and never cross a multiple of 64 MiB,
+//! so one short scan finds the extent at an offset.
 //!
-//! Extents of a file never overlap. Each refers to its chunk; an [`Edit`] keeps the counts in
-//! `chunks`, the file's `stored` and its number of extents exactly. After a truncation extents may
-//! wait to be removed ([`Trim`]): they read as zeros and are counted until they are gone.
+//! The extents of a file never overlap. Each references its chunk, and an [`Edit`] keeps the counts in `chunks`, the
+//! file's `stored` and its extent count exact. After a truncation, extents may await removal ([`Trim`]). They read as
+//! zeros, and are counted until they are removed.
 
 mod edit;
 mod fragments;

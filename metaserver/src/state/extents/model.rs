@@ -1,4 +1,4 @@
-//! Random operations on contents against a model that knows where each byte comes from.
+//! Checks random operations on file contents against a model that tracks the source of each byte.
 
 use super::span::WINDOW_LEN;
 use crate::state::chunks::miscounts;

@@ -1,4 +1,4 @@
-//! Arithmetic of byte ranges of a file.
+//! Arithmetic on byte ranges of a file.
 
 use quarry_common::limits::CHUNK_LEN_MAX;
 

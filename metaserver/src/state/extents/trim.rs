@@ -1,4 +1,4 @@
-//! Truncation in bounded steps: the file is short at once, its extents go little by little.
+//! Truncation in bounded steps: the size changes at once, and the extents are removed incrementally.
 
 use super::edit::Edit;
 use super::list::stored;

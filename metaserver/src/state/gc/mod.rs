@@ -1,9 +1,9 @@
-//! Collection (DESIGN §5.4): what nothing refers to and nobody may commit is doomed, deleted by the disks, and
-//! forgotten.
+//! Garbage collection. A chunk that is unreferenced and that no session can still commit is marked for deletion,
+//! deleted by the disks, and then forgotten.
 //!
-//! Both reasons are checked when the command is applied. Together they hold for ever once they hold: without a
-//! reference a chunk can only be committed anew, by the session whose range it is in, and there it is
-//! below a mark that only rises, or the session has ended. So a word that a chunk is doomed never grows old.
+//! Both conditions are checked when the command is applied, and once both hold they hold forever. Only the session that
+//! owns the chunk's id range could reference it again. But either that session has ended, or the chunk is below its
+//! mark, which only rises. So a decision to delete a chunk is final.
 
 mod query;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What the leader reads of collection, page by page.
+//! The leader's paginated queries for garbage collection.
 
 use super::is_gone;
 use crate::kv::{Family, KvRead, after_prefix, try_scan};

@@ -1,5 +1,5 @@
-//! Random histories over the real state machine, with the disks as sets of chunks: no chunk that is referred to is
-//! ever doomed, none that was doomed is ever referred to, and in the end no disk has anything else.
+//! Random histories on the real state machine, with disks modelled as sets of chunks. A referenced chunk is never
+//! marked for deletion, a marked chunk is never referenced, and in the end the disks hold only referenced chunks.
 
 use super::*;
 use crate::state::chunks::miscounts;

@@ -1,4 +1,4 @@
-//! What may be doomed, deleted and forgotten, with the traces of the model of the data plane.
+//! Tests of when a chunk may be marked, deleted and forgotten, including traces from the data plane model.
 
 use super::*;
 use crate::state::chunks::miscounts;

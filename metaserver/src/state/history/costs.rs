@@ -1,4 +1,4 @@
-//! Snapshots cost what changed, not what is there.
+//! Tests that the cost of a snapshot depends on what changed, not on the size of the tree.
 
 use crate::kv::Family;
 use crate::state::keys;

@@ -1,5 +1,5 @@
-//! Covers: lists of snapshots under which older values are filed. What was replaced below one directory between two of its
-//! snapshots has one cover.
+//! A *cover* is a list of snapshots under which history records are indexed. Everything that was replaced below one
+//! directory between two of its snapshots shares one cover.
 
 use super::CoverRecord;
 use crate::kv::Family;

@@ -1,5 +1,7 @@
-//! Which snapshots hold an inode: its own, if it is a directory; those that hold the directory of one of its names and were taken
-//! after it came there; and those that held it so through a name that it has no more, which stand in its record.
+//! Finds the snapshots that hold an inode.
+//!
+//! These are its own snapshots if it is a directory, the snapshots that hold the directory of one of its names and were
+//! taken after that name was linked, and the snapshots that held it through a former name, which its record lists.
 
 use super::Table;
 use crate::kv::{Family, after_prefix};

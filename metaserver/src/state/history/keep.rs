@@ -1,4 +1,4 @@
-//! What becomes of a record that is replaced or removed.
+//! Preserves a replaced or removed record if a snapshot still needs it.
 
 use super::{HistoryRecord, Holders, covers};
 use crate::kv::Family;

@@ -1,15 +1,15 @@
-//! Older values of what snapshots show (DESIGN §6).
+//! Snapshot history: the old values of records that snapshots still need.
 //!
-//! A snapshot is a directory and a version. What is overwritten or removed afterwards is kept in `history`, if a snapshot that
-//! holds its inode shows it: such a record has the version from which on it was there, and the one at which it was replaced, and a
-//! snapshot between the two shows it.
+//! A snapshot is a directory and a version. A record that is later overwritten or removed is kept in `history` if it is
+//! visible in a snapshot that holds its inode. The kept record has the versions at which it was written and replaced,
+//! and is visible in the snapshots between the two.
 //!
-//! - [`Table`]: which snapshots there are.
-//! - [`Holders`]: which of them hold an inode.
-//! - [`keep`]: what is kept when a record is replaced, and where it is filed, so that
-//! - [`release`] finds what nobody shows any more when a snapshot was deleted, without looking at anything else.
-//! - [`AtSnapshot`]: the state as a snapshot shows it.
-//! - [`touched`]: what may differ between two snapshots.
+//! - [`Table`] lists the snapshots.
+//! - [`Holders`] finds those that hold an inode.
+//! - [`keep`] preserves and indexes a replaced record.
+//! - [`release`] uses that index to free a deleted snapshot's records without scanning any others.
+//! - [`AtSnapshot`] reads the state as of a snapshot.
+//! - [`touched`] lists what may differ between two snapshots.
 
 mod covers;
 mod holders;

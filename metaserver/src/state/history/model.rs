@@ -1,5 +1,5 @@
-//! Random histories against full copies, with restarts in between: every snapshot reads as the tree that it was taken of, whatever
-//! happened since; what is kept is shown by one; and in the end nothing is left.
+//! Checks random histories, with restarts, against full copies of the tree. Every snapshot must read as the tree did
+//! when it was taken, every kept record must be visible in some snapshot, and nothing may remain at the end.
 
 use super::{HistoryRecord, SnapshotRecord};
 use crate::kv::{Family, Memory};

@@ -1,4 +1,4 @@
-//! The values of `history`, `covers` and `snapshots`.
+//! The record formats of the `history`, `covers` and `snapshots` families.
 
 use super::CoverId;
 use crate::state::records::{Record, UsageRecord};

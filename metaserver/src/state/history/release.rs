@@ -1,8 +1,9 @@
-//! A snapshot was deleted: what it alone showed goes, in bounded steps.
+//! Frees the records that only a deleted snapshot needed, in bounded steps.
 //!
-//! What is kept is filed under its cover by the version from which on snapshots show it. In each cover of which the deleted
-//! snapshot is the newest that is left, all that is newer than the next older one is shown by nobody; the cover belongs to that
-//! one then. Nothing else is looked at. Several that were deleted go one after the other: the others count as if they were there.
+//! History records are indexed by cover and by the version from which they are visible. In each cover whose newest
+//! remaining snapshot is the deleted one, records newer than the next older snapshot are no longer visible. They are
+//! freed, and the cover passes to that older snapshot. Nothing else is scanned. Deleted snapshots are released one at a
+//! time, and those that wait are treated as live.
 
 use super::covers::{self, CoverId};
 use super::{CoverRecord, HistoryRecord, forget_made};

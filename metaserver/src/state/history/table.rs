@@ -1,4 +1,4 @@
-//! Which snapshots there are.
+//! The table of existing snapshots.
 
 use super::SnapshotRecord;
 use crate::kv::{Family, KvRead, after_prefix};

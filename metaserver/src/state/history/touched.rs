@@ -1,5 +1,5 @@
-//! What may differ between two snapshots of a directory, or one and the present: what the older one shows and was replaced before
-//! the newer one.
+//! Lists what may differ between two snapshots of a directory, or between a snapshot and the live tree: the records of
+//! the older one that were replaced before the newer one.
 
 use super::covers::CoverId;
 use super::{CoverRecord, find};

@@ -1,4 +1,4 @@
-//! The state as a snapshot shows it.
+//! A read-only view of the state as of a snapshot.
 
 use super::{CoverRecord, HistoryRecord};
 use crate::kv::{Family, KvRead, Visit, after_prefix};

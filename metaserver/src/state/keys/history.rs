@@ -1,4 +1,4 @@
-//! The keys of snapshots, and of what is kept for them.
+//! The keys of snapshots and of their history records.
 
 use super::{Parser, join};
 use crate::kv::Family;

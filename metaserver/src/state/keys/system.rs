@@ -1,4 +1,4 @@
-//! The keys of what the state knows of itself.
+//! The keys of the `system` family: the state's own counters and work lists.
 
 use super::{Parser, join};
 use quarry_common::Result;

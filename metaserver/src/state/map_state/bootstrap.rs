@@ -1,4 +1,4 @@
-//! The first command of a cluster.
+//! The first command of a cluster, which creates its initial state.
 
 use super::{homes, keys, put_topology, users};
 use crate::state::command::{Bootstrap, Reply};

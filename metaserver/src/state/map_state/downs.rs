@@ -1,7 +1,7 @@
-//! How long disks have been down: noted by each leader for the next one, so that they go out though leaders change.
+//! Records how long each disk has been down, so that it is marked out even if the leader changes.
 //!
-//! It is time during which somebody led, not since when: a cluster that was switched off for a week is not to rebuild what its
-//! slowest disk holds.
+//! The record is the time accumulated while there was a leader, not a timestamp. Otherwise a cluster that was switched
+//! off for a week would rebuild whichever disk starts last.
 
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;

@@ -1,4 +1,4 @@
-//! Directories that the cluster makes itself: `/`, the hidden one, `/home` and those in it.
+//! The directories that the cluster creates itself: `/`, the hidden directory, `/home` and the users' home directories.
 
 use crate::state::op_error::OpResult;
 use crate::state::ops::names;

@@ -1,4 +1,4 @@
-//! Secret keys: under which capabilities are made, and with which dataservers sign receipts.
+//! The secret keys that sign capabilities, and those with which dataservers sign receipts.
 
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;

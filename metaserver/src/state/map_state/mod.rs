@@ -1,7 +1,7 @@
-//! The cluster map, its users and its keys in the state, and the commands that change them.
+//! Stores the cluster map, users and keys, and applies the commands that change them.
 //!
-//! The topology is one record and every placement group's row another. The epoch in `system` says
-//! whether anything changed: a server compares it with its map's and loads the map again.
+//! The topology is one record, and each placement group's row is another. A server compares the epoch in `system` with
+//! that of its own map, and reloads the map if it has changed.
 
 pub mod bootstrap;
 pub mod downs;

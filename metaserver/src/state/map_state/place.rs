@@ -1,4 +1,4 @@
-//! The controller's decision becomes the rows of the map.
+//! Applies the controller's placement decisions to the rows of the cluster map.
 
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::fill::merged;
@@ -54,7 +54,7 @@ pub fn check(
 /// The row after its members became `members` at `epoch`; `None` if they are what they were.
 ///
 /// Before a pool is in use every member has everything there is. Afterwards a newcomer is filling,
-/// and a member that leaves is a holder of the epochs that it covers (DESIGN §4.5).
+/// and a member that leaves is a holder of the epochs that it covers.
 pub fn place(row: &Row, members: &[Option<DiskId>], in_use: bool, epoch: Epoch) -> Option<Row> {
     let now: Vec<Option<DiskId>> = row
         .members

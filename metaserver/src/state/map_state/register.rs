@@ -1,4 +1,4 @@
-//! A dataserver starts and says which disks it has: which of them the cluster believes.
+//! Registers a starting dataserver, and checks the disks that it reports against the cluster's records.
 
 use quarry_common::ids::{DiskId, OpenNumber, ServerId};
 use quarry_common::map::{Disk, DiskState, Server, Topology};

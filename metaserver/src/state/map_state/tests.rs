@@ -1,4 +1,4 @@
-//! What the commands of the map promise.
+//! Tests of the commands that change the cluster map.
 
 use crate::state::command::{Action, Reply};
 use crate::state::consistency::faults;

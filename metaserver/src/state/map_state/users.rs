@@ -1,4 +1,4 @@
-//! Users: names, numbers, groups.
+//! Stores users, with their names, uids and groups.
 
 use super::homes;
 use crate::kv::{Family, KvRead, read_all};

@@ -1,4 +1,4 @@
-//! Writes at the end of a file, wherever that is when the command is applied.
+//! Appends to a file. The offset is the file's size when the command is applied.
 
 use super::contents;
 use crate::state::extents::Edit;

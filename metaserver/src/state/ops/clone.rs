@@ -1,4 +1,4 @@
-//! Makes a range of a file share the chunks of another (reflink; cp of a whole file).
+//! Makes a range of one file share the chunks of another (reflink, or a copy of a whole file).
 
 use super::contents::{self, Piece};
 use crate::state::extents::Edit;

@@ -1,4 +1,4 @@
-//! Writes ranges of a file.
+//! Commits written ranges to a file.
 
 use super::contents;
 use crate::state::extents::Edit;

@@ -1,5 +1,5 @@
-//! What operations on contents share: which file may be read and written, and what ranges of bytes
-//! a request may name.
+//! Checks shared by the operations on file contents: whether a file may be read or written, and which byte ranges are
+//! valid.
 
 use super::set_attr::drop_privileges;
 use super::xattrs::{self, CAPABILITIES};

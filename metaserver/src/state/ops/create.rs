@@ -1,4 +1,4 @@
-//! Makes an empty regular file (`open` with `O_CREAT`).
+//! Creates an empty regular file (`open` with `O_CREAT`).
 
 use super::{make, names};
 use crate::state::op_error::OpResult;

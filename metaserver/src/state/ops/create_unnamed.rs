@@ -1,4 +1,4 @@
-//! Makes a file without a name, in which a session assembles what it publishes later.
+//! Creates an unnamed file, which a session fills and later publishes.
 
 use super::{create, make, names};
 use crate::state::op_error::OpResult;

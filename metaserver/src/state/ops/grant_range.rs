@@ -1,4 +1,4 @@
-//! Gives a session chunk ids to write.
+//! Grants a session a range of chunk ids to write.
 
 use crate::state::map_state;
 use crate::state::op_error::OpResult;

@@ -1,4 +1,4 @@
-//! Gives a file another name.
+//! Creates a hard link to a file.
 
 use super::names;
 use crate::kv::Family;

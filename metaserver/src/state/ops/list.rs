@@ -1,4 +1,4 @@
-//! Several operations at once: all or none, if all expectations hold.
+//! Applies a list of operations atomically, if all of its expectations hold.
 
 use crate::state::access::{self, AccessMask};
 use crate::state::acls;

@@ -1,4 +1,4 @@
-//! Advisory locks: setting one, without waiting, and giving it back.
+//! Acquires an advisory lock without waiting, or releases it.
 
 use crate::state::locks::{self, HeldBy};
 use crate::state::op_error::{OpError, OpResult};

@@ -1,4 +1,4 @@
-//! What makes a new inode with a name: the rules that files, directories, links and devices share.
+//! The rules for creating a named inode, shared by files, directories, symbolic links and devices.
 
 use super::names;
 use crate::state::access::in_group;

@@ -1,4 +1,4 @@
-//! Makes a pipe, a socket or a device.
+//! Creates a FIFO, a socket or a device node.
 
 use super::make;
 use crate::state::op_error::OpResult;

@@ -1,4 +1,4 @@
-//! Makes a directory.
+//! Creates a directory.
 
 use super::make;
 use crate::state::op_error::OpResult;

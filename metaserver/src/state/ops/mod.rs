@@ -1,6 +1,6 @@
-//! Operations of the namespace, one file each: checks in the order of POSIX, then writes.
+//! The namespace operations, one per file. Each runs its checks in POSIX order, and then writes.
 //!
-//! An operation that is refused may have written already: the caller takes its writes back.
+//! A refused operation may already have written. The caller rolls those writes back.
 
 pub mod append;
 pub mod clone;

@@ -1,8 +1,8 @@
-//! Names in directories: what they may be, and how they are made, moved and removed.
+//! Validates, inserts, moves and removes names in directories.
 //!
-//! These functions keep the rules that every operation relies on: a dentry for each name; counts
-//! and times of directories; the link count, the primary name and the `names` family of the
-//! inode; usage; orphans. The caller has checked permissions, and writes the records.
+//! These functions maintain the invariants that every operation relies on: one dentry per name; the counts and times of
+//! directories; an inode's link count, primary name and entries in the `names` family; usage; and orphans. The caller
+//! checks permissions first, and writes the inode records.
 
 use crate::kv::{Family, after_prefix};
 use crate::state::access::{self, AccessMask, shown};
@@ -233,7 +233,7 @@ pub struct Place<'a> {
 }
 
 /// Moves the name of an inode to a place that is free, and writes both directories. Within one directory snapshots hold the
-/// inode as before (DESIGN §6).
+/// inode as before.
 pub fn relocate(
     txn: &mut Txn<'_>,
     from: Place<'_>,

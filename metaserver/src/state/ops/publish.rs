@@ -1,4 +1,4 @@
-//! Creates or replaces a file with its contents in one step: it appears whole or not at all.
+//! Creates or replaces a file together with its contents, atomically.
 
 use super::{contents, make, names, xattrs};
 use crate::state::acls;

@@ -1,4 +1,4 @@
-//! Removes a directory with all that is in it.
+//! Removes a directory and everything below it.
 
 use super::names::{self, Place};
 use super::rmdir::check_directory;

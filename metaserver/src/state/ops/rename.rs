@@ -1,4 +1,4 @@
-//! Moves a name, as rename(2) and renameat2(2) say.
+//! Renames an entry, with the semantics of rename(2) and renameat2(2).
 
 use super::names::{self, Place};
 use super::rmdir::{check_directory, check_empty};

@@ -1,4 +1,4 @@
-//! Sets attributes, as chmod(2), chown(2), utimensat(2) and ftruncate(2) say.
+//! Sets attributes, with the semantics of chmod(2), chown(2), utimensat(2) and ftruncate(2).
 
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;

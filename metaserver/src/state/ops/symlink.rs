@@ -1,4 +1,4 @@
-//! Makes a symbolic link.
+//! Creates a symbolic link.
 
 use super::{make, names};
 use crate::state::op_error::OpResult;

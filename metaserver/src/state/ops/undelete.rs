@@ -1,4 +1,4 @@
-//! Gives what was removed a name again, and says how long that is possible.
+//! Restores a deleted entry, and sets a directory's undelete period.
 
 use super::names::{self, Place};
 use super::rename::{check_may_hold, check_may_move};

@@ -1,4 +1,4 @@
-//! Removes a name of anything but a directory.
+//! Removes a name that is not a directory.
 
 use super::names;
 use crate::state::access::shown;

@@ -1,4 +1,4 @@
-//! Sets and removes extended attributes, as xattr(7) says.
+//! Sets and removes extended attributes, with the semantics of xattr(7).
 
 use crate::kv::Family;
 use crate::state::access::{self, AccessMask, owns, shown};

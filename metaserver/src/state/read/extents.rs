@@ -1,4 +1,4 @@
-//! Where the contents of a file are.
+//! Lists the extents of a file, which locate its contents.
 
 use super::Reader;
 use crate::kv::Family;

@@ -1,4 +1,4 @@
-//! Answers reads from one view of the state, with the checks of POSIX.
+//! Answers reads from one consistent view of the state, with POSIX permission checks.
 
 mod directory;
 pub mod extents;

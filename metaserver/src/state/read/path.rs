@@ -1,4 +1,4 @@
-//! Walks paths, as path_resolution(7) says.
+//! Resolves paths, with the semantics of path_resolution(7).
 
 use super::Reader;
 use crate::state::access::{AccessMask, shown};

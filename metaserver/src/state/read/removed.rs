@@ -1,4 +1,4 @@
-//! What can be had back, and for how long what is removed now.
+//! Lists the entries that can be undeleted, and reports a directory's undelete period.
 
 use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};

@@ -1,4 +1,4 @@
-//! Lists snapshots, compares them, and tells what is kept for them.
+//! Lists and compares snapshots, and reports the space that they use.
 
 use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};

@@ -1,4 +1,4 @@
-//! What is below a directory, and in the whole state, from counters.
+//! Reports the usage of a directory or of the whole namespace, from stored counters.
 
 use super::{Reader, Snapshot};
 use crate::kv::{Family, KvRead, read_all};

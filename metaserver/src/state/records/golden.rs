@@ -1,5 +1,5 @@
-//! Bytes of every record as they are on disk: these never change. A changed record is a new
-//! format version, with bytes of its own beside these.
+//! Golden bytes of every on-disk record. They must never change: a changed record needs a new format version, with its
+//! own bytes next to these.
 
 use super::*;
 use std::fmt::Debug;

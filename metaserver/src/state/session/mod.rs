@@ -1,4 +1,5 @@
-//! Sessions: who may change what exactly once, and which chunks it may commit.
+//! Sessions in the replicated state. They make mutations apply exactly once, and determine which chunks a client may
+//! commit.
 
 mod ranges;
 mod reply_cache;

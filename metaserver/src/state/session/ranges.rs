@@ -1,4 +1,4 @@
-//! Which chunks a session may commit: ranges of ids, and in each a mark below which it will not.
+//! The ranges of chunk ids that a session may commit. Each has a mark, below which the session commits no new chunks.
 
 use super::check_open;
 use crate::kv::{Family, KvRead, read_all};
@@ -56,7 +56,7 @@ fn ranges(state: &dyn KvRead, session: SessionId) -> Result<Vec<(PoolId, ChunkId
     Ok(all.into_iter().flatten().collect())
 }
 
-/// What live sessions may still commit: the second of the two reasons that a deletion needs (DESIGN §5.4).
+/// What live sessions may still commit: the second of the two reasons that a deletion needs.
 /// Whether a chunk is in it is a question to one state; a chunk that is not will never be again,
 /// since ids are given out once and marks only rise.
 pub struct OpenRanges<'a> {

@@ -1,7 +1,7 @@
-//! Each request exactly once: its answer is kept until the session has it for certain.
+//! The reply cache, which makes each request apply exactly once. A reply is kept until its session acknowledges it.
 //!
-//! The answers of a session are one record, written once an entry however many of its requests are in it. (A key for each
-//! answer, and another write to take it away, were three of the five writes of a file that is made.)
+//! All replies of a session are one record, written once per log entry however many of its requests the entry holds.
+//! With one key per reply, inserting and deleting replies would be three of the five writes of a file creation.
 
 use super::{gone, not_done, unknown};
 use crate::kv::Family;

@@ -1,4 +1,4 @@
-//! What sessions promise.
+//! Tests of sessions, the reply cache and chunk id ranges.
 
 use super::reply_cache::KEPT_LEN_MAX;
 use super::{LOST_MAX, RANGES_MAX, lost_certificate};

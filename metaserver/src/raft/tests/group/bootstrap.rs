@@ -1,4 +1,4 @@
-//! Groups begin: who founds them is restarted or asks for long, or somebody is away.
+//! Bootstrapping a group when its first member restarts or campaigns for a long time, or another member is down.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Forgeries: of strangers, of members that were removed and of those that break the rules.
+//! Requests from non-members, from removed members and in violation of the protocol are rejected.
 
 use super::*;
 use crate::raft::transfer;

@@ -1,4 +1,5 @@
-//! Leaders die, are cut off or hear nobody: who succeeds them, how soon, and who would vote for whom.
+//! Failover when a leader dies, is partitioned or cannot receive: which member takes over, how quickly, and which
+//! pre-votes are granted.
 
 use super::forged_requests::Forger;
 use super::*;
@@ -7,7 +8,7 @@ use crate::raft::wire::{RaftCall, RaftReply};
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 
-/// A failover takes less (DESIGN §8).
+/// A failover takes less.
 const FAILOVER: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

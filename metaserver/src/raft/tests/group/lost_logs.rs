@@ -1,4 +1,4 @@
-//! Damage: logs that are damaged, lost or left in part, and what was agreed on with their members.
+//! Committed entries survive members whose logs are damaged, lost or truncated.
 
 use super::*;
 

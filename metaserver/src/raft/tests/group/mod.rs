@@ -1,4 +1,4 @@
-//! Promises of a group of several: over real connections, in one process.
+//! Tests of groups with several members, in one process and over real connections.
 
 mod bootstrap;
 mod forged_requests;
