@@ -160,7 +160,9 @@ pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usiz
         let notifier = notifier.clone();
         let pruned = spawn_blocking(move || notifier.prune(&eviction_candidates)).await;
         if let Err(error) = pruned.unwrap_or_else(|error| Err(error.into())) {
-            return tracing::info!("this kernel forgets files only when memory is short: {error}");
+            return tracing::info!(
+                "this kernel cannot evict inodes on request, only under memory pressure: {error}"
+            );
         }
     }
 }

@@ -146,7 +146,7 @@ impl Invalidator {
                 };
                 if let Err(error) = dropped {
                     // Above all that it is no directory any more, or that the mount has ended.
-                    tracing::debug!("a name in {parent}: {error}");
+                    tracing::debug!("cannot invalidate a dentry in {parent}: {error}");
                 }
             }
         })
@@ -220,7 +220,7 @@ impl Invalidator {
                 .await;
         }
         if let Err(error) = attributes.await {
-            tracing::warn!("what the kernel believes was not dropped: {error}");
+            tracing::warn!("cannot invalidate the kernel's cached attributes: {error}");
         }
     }
 }

@@ -186,7 +186,7 @@ impl PageInvalidator {
                 let len = if end == END { 0 } else { end - start };
                 let dropped = notifier.inval_inode(number, start as i64, len as i64);
                 if let Err(error) = &dropped {
-                    tracing::debug!("pages of inode {inode}: {error}");
+                    tracing::debug!("cannot invalidate the pages of inode {inode}: {error}");
                 }
                 dropped.is_ok()
             });
@@ -221,7 +221,7 @@ impl PageInvalidator {
                 notifier.grow(page_invalidator.inodes.number(inode), at, (len - at) as u32)
             {
                 // Above all that it has forgotten the file.
-                tracing::debug!("length of inode {inode}: {error}");
+                tracing::debug!("cannot extend the cached size of inode {inode}: {error}");
             }
             true
         });

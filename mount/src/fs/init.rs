@@ -45,7 +45,7 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
     if state.permissions.only_kernel_checks() {
         if config.kernel_abi() < CHECKS_ALL_SINCE {
             return Err(std::io::Error::other(
-                "-o containers takes Linux 6.1 or newer",
+                "-o containers requires Linux 6.1 or newer",
             ));
         }
         // With it the kernel tells who calls only where something is made.
@@ -73,14 +73,20 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
     }
     for flag in wanted {
         if config.add_capabilities(flag).is_err() {
-            tracing::debug!("this kernel does not offer {flag:?}");
+            tracing::debug!("this kernel does not support {flag:?}");
         }
     }
     let ahead = config.set_max_readahead(WRITE_LEN_MAX);
     if let Err(nearest) = ahead.or_else(|nearest| config.set_max_readahead(nearest)) {
-        tracing::warn!("the kernel does not read ahead: {nearest} would be allowed");
+        tracing::warn!(
+            "cannot set the kernel's readahead size: the nearest allowed value is {nearest}"
+        );
     }
-    let refused = |nearest: u32| std::io::Error::other(format!("{nearest} would be allowed"));
+    let refused = |nearest: u32| {
+        std::io::Error::other(format!(
+            "the kernel rejected a FUSE limit: the nearest allowed value is {nearest}"
+        ))
+    };
     config.set_max_write(WRITE_LEN_MAX).map_err(refused)?;
     let background = config.set_max_background(BACKGROUND_MAX);
     background.map_err(|nearest| refused(nearest.into()))?;

@@ -166,7 +166,9 @@ impl MountState {
             *cached = attr.data_version;
         } else {
             let inode = attr.inode;
-            tracing::warn!("inode {inode}: the kernel may show what was there before the lock");
+            tracing::warn!(
+                "inode {inode}: cannot invalidate the page cache; reads may return data from before the lock was taken"
+            );
         }
     }
 

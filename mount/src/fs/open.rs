@@ -206,7 +206,7 @@ impl MountState {
     pub async fn release(&self, open: Arc<OpenFile>) -> FsResult<()> {
         if let Err(error) = open.file.sync().await {
             tracing::error!(
-                "inode {}: what was written last is lost: {error}",
+                "inode {}: the most recent writes were lost: {error}",
                 open.file.inode()
             );
         }

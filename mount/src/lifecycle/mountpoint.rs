@@ -122,31 +122,31 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
     let shown = place.display();
     if !Path::new(DEVICE).exists() {
         return Err(config_error(format!(
-            "there is no {DEVICE}: load FUSE with 'modprobe fuse', or give a container the device and the right to mount \
+            "{DEVICE} does not exist: load FUSE with 'modprobe fuse', or give the container the device and permission to mount \
              ('--device {DEVICE} --cap-add SYS_ADMIN')"
         )));
     }
     let is_root = rustix::process::geteuid().is_root();
     if !is_root && !is_installed(HELPER) {
         return Err(config_error(format!(
-            "only root mounts without '{HELPER}', which is not installed: install the package fuse3"
+            "'{HELPER}' is not installed, and only root can mount without it: install the fuse3 package"
         )));
     }
     if options.allow_other && !is_root {
         return Err(config_error(
-            "--allow-other (and so -o containers) is for mounts by root: others would act as the user of the client file"
+            "--allow-other (implied by -o containers) requires mounting as root: other users would act as the client file's user"
                 .to_owned(),
         ));
     }
     let place = resolved(place).map_err(|error| missing(place, &error))?;
     let mounted = mounted_at(&place);
-    let mounted =
-        mounted.map_err(|error| config_error(format!("/proc/self/mountinfo: {error}")))?;
+    let mounted = mounted
+        .map_err(|error| config_error(format!("cannot read /proc/self/mountinfo: {error}")))?;
     if let Some(there) = mounted {
         // As a directory of its own a file system may be used as a place, but not twice by us.
         if there.is_ours() {
             return Err(config_error(format!(
-                "{shown}: {} is mounted there already: 'quarry umount {shown}' first",
+                "{shown}: {} is already mounted there: run 'quarry umount {shown}' first",
                 there.source
             )));
         }
@@ -154,25 +154,27 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
     let about = std::fs::metadata(&place).map_err(|error| missing(&place, &error))?;
     if !about.is_dir() {
         return Err(config_error(format!(
-            "{shown}: is no directory: a mount goes to one"
+            "cannot mount on {shown}: not a directory"
         )));
     }
     let mut entries = std::fs::read_dir(&place)
-        .map_err(|error| config_error(format!("{shown}: can not be read: {error}")))?;
+        .map_err(|error| config_error(format!("cannot read {shown}: {error}")))?;
     let hides = entries.next().is_some();
     let note = hides
-        .then(|| format!("{shown}: is not empty: what is in it is hidden until it is umounted"));
+        .then(|| format!("{shown} is not empty: its contents are hidden until you unmount it"));
     Ok((place, note))
 }
 
 fn missing(place: &Path, error: &std::io::Error) -> Error {
     let shown = place.display();
     config_error(match error.raw_os_error() {
-        Some(libc::ENOENT) => format!("{shown}: is not there: make it with 'mkdir -p {shown}'"),
+        Some(libc::ENOENT) => format!("{shown} does not exist: create it with 'mkdir -p {shown}'"),
         Some(libc::ENOTCONN) => {
-            format!("{shown}: what was mounted there has died: 'quarry umount {shown}' first")
+            format!(
+                "{shown}: the previous mount's process has died: run 'quarry umount {shown}' first"
+            )
         }
-        _ => format!("{shown}: can not be used: {error}"),
+        _ => format!("cannot mount on {shown}: {error}"),
     })
 }
 
@@ -207,7 +209,7 @@ mod tests {
         }
         let said = |place: &Path| check_mountpoint(place, &options).unwrap_err().text;
         assert!(said(&folder.path().join("none")).contains("mkdir -p"));
-        assert!(said(&file).contains("is no directory"));
+        assert!(said(&file).contains("not a directory"));
         let (place, note) = check_mountpoint(folder.path(), &options).unwrap();
         assert_eq!(place, folder.path().canonicalize().unwrap());
         assert!(note.unwrap().contains("is not empty"));

@@ -60,7 +60,10 @@ async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
     let stall_timeout = options.timeout.unwrap_or(FOR_EVER);
     let disk_cache = options.cache_dir.as_ref().map(|cache| {
         let size = cache.size().map_err(|error| {
-            let text = format!("the cache directory {}: {error}", cache.dir.display());
+            let text = format!(
+                "cannot use the cache directory {}: {error}",
+                cache.dir.display()
+            );
             Error::new(Code::Configuration, text)
         });
         Ok::<_, Error>((cache.dir.clone(), size?))
@@ -96,7 +99,7 @@ pub async fn mount(
     };
     if options.allow_other && !permissions.kernel_checks() {
         let text = format!(
-            "--allow-other (and so -o containers) takes an admin's client file, since each caller acts as itself; '{}' is no admin: mount it without, \
+            "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
              or with another client file (--cluster FILE)",
             client.file().user
         );
@@ -106,7 +109,7 @@ pub async fn mount(
     let root = client.stat(subdir).await?;
     if root.kind != FileKind::Directory {
         let text = format!(
-            "{}: is no directory of the cluster",
+            "cannot mount cluster path {}: not a directory",
             String::from_utf8_lossy(subdir)
         );
         return Err(Error::new(Code::NotDirectory, text));
@@ -184,7 +187,7 @@ async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<Sy
     let listening = listening.unwrap_or_else(|error| Err(error.into()));
     if let Err(error) = &listening {
         tracing::info!(
-            "sync(2) does not wait for this mount, which takes root, a loop device and Linux 6.18: {error}"
+            "sync(2) will not wait for this mount (that requires root, a loop device and Linux 6.18): {error}"
         );
     }
     listening.ok()
@@ -225,7 +228,7 @@ fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
 }
 
 fn refused(place: &Path, error: &std::io::Error) -> Error {
-    let text = format!("{}: the kernel does not mount it: {error}", place.display());
+    let text = format!("cannot mount on {}: {error}", place.display());
     Error::new(Code::Configuration, text)
 }
 
@@ -248,7 +251,7 @@ impl Mounted {
                 let at = place.clone();
                 let leaving = tokio::task::spawn_blocking(move || unmount_or_detach(&mut unmounter, &at)).await;
                 if let Ok(Err(error)) = leaving {
-                    tracing::warn!("{}: can not be umounted: {error}", place.display());
+                    tracing::warn!("cannot unmount {}: {error}", place.display());
                 }
                 answering.await
             }
@@ -256,9 +259,9 @@ impl Mounted {
         write_out(&state).await;
         state.client.close().await?;
         let ended =
-            ended.map_err(|error| Error::bug("a mount's task failed").with_source(error))?;
+            ended.map_err(|error| Error::bug("the FUSE session task failed").with_source(error))?;
         ended.map_err(|error| {
-            let text = format!("{}: the mount broke: {error}", place.display());
+            let text = format!("{}: the FUSE connection failed: {error}", place.display());
             Error::new(Code::Io, text).with_source(error)
         })
     }
@@ -294,11 +297,11 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
             Err(Errno::BUSY) if begun.elapsed() < JUST_CLOSED => std::thread::sleep(RETRY_INTERVAL),
             Err(Errno::BUSY) => {
                 return Err(failed(format!(
-                    "files are open for writing there, or were removed and are open: 'fuser -vm {}' shows by whom",
+                    "files are open for writing, or deleted but still open: 'fuser -vm {}' lists the processes",
                     place.display()
                 )));
             }
-            Err(error) => return Err(failed(format!("can not be changed: {error}"))),
+            Err(error) => return Err(failed(format!("cannot remount: {error}"))),
         }
     }
 }
@@ -319,7 +322,7 @@ fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io:
     match unmounter.unmount() {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
             tracing::warn!(
-                "{}: is in use: it is out of sight now, and ends when its last file is closed",
+                "{} is in use: detached it; the mount ends when its last file is closed",
                 place.display()
             );
             let detach = rustix::mount::UnmountFlags::DETACH;
@@ -332,6 +335,6 @@ fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io:
 /// Writes out what is still open, or is being closed: nobody waits for it any more.
 async fn write_out(state: &MountState) {
     for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
-        tracing::error!("inode {inode}: what was written last is lost: {error}");
+        tracing::error!("inode {inode}: the most recent writes were lost: {error}");
     }
 }

@@ -38,13 +38,13 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     let shown = place.display();
     let failed = |text: String| Error::new(Code::Configuration, text);
     let at = resolved(place).map_err(|error| failed(format!("{shown}: {error}")))?;
-    let there =
-        mounted_at(&at).map_err(|error| failed(format!("/proc/self/mountinfo: {error}")))?;
+    let there = mounted_at(&at)
+        .map_err(|error| failed(format!("cannot read /proc/self/mountinfo: {error}")))?;
     let there = match there {
         Some(there) if there.is_ours() => there,
         Some(there) => {
             return Err(failed(format!(
-                "{shown}: what is mounted there is {}, not a cluster: use umount(8)",
+                "{shown}: the mounted file system is {}, not Quarry: use umount(8)",
                 there.kind
             )));
         }
@@ -73,17 +73,15 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
             return Err(Error::new(
                 Code::Busy,
                 format!(
-                    "{shown}: is in use: close what is open in it ('fuser -vm {shown}' shows by whom), or take it out of \
-                     sight with 'quarry umount --lazy {shown}'"
+                    "{shown} is in use: close its open files ('fuser -vm {shown}' lists the processes), or detach it with 'quarry umount --lazy {shown}'"
                 ),
             ));
         }
-        Err(error) => return Err(failed(format!("{shown}: can not be umounted: {error}"))),
+        Err(error) => return Err(failed(format!("cannot unmount {shown}: {error}"))),
     }
     if asked_in_vain {
         tracing::warn!(
-            "{shown}: the mount or its cluster does not answer: it is out of sight, and what was not synced is tried to be written \
-             for a minute"
+            "{shown}: the mount or its cluster is not responding: detached it; the mount keeps trying to write unsynced data for one minute"
         );
     }
     // A lazy one may live for as long as a file is open in it.
@@ -140,7 +138,7 @@ fn abort(mount: &MountEntry) -> Result<()> {
     let switch = format!("{CONNECTIONS}/{number}/abort");
     std::fs::write(&switch, "1").map_err(|error| {
         let text = format!(
-            "{}: can not be forced ({switch}: {error}): leave --force out, or run it as root",
+            "cannot force the unmount of {} ({switch}: {error}): omit --force, or run as root",
             mount.place.display()
         );
         Error::new(Code::NotPermitted, text)
@@ -154,7 +152,7 @@ fn unmount_by_helper(place: &Path, how: Unmount) -> Result<()> {
         command.arg("-z");
     }
     let failed = |text: String| {
-        let text = format!("{}: can not be umounted: {text}", place.display());
+        let text = format!("cannot unmount {}: {text}", place.display());
         Error::new(Code::NotPermitted, text)
     };
     let done = command.arg("--").arg(place).output();

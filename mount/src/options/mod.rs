@@ -125,7 +125,7 @@ const OF_MOUNT: [&str; 19] = [
 /// What may stand in `-o`, for an error.
 const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, suid, nodev, \
-     noexec, noatime, nodiratime, sync, and what mount(8) understands itself";
+     noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 
 /// With less a mount would crawl: four requests of the kernel, written and read at once.
 const MEMORY_LEAST: u64 = 8 << 20;
@@ -137,7 +137,7 @@ const MEMORY_LEAST: u64 = 8 << 20;
 pub fn parse_memory(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
         size if size < MEMORY_LEAST => Err(format!(
-            "{text} is {size} bytes, too little to work with: 8M is the least, 256M is good"
+            "cache size {text} ({size} bytes) is too small: the minimum is 8M, and 256M is recommended"
         )),
         size => Ok(size),
     }
@@ -214,7 +214,7 @@ impl MountOptions {
             ("user_id" | "group_id" | "max_read" | "blksize", Some(_)) => {}
             _ => {
                 return Err(format!(
-                    "'{option}' is no option of a mount; there are: {KNOWN}"
+                    "unknown mount option '{option}'; valid options: {KNOWN}"
                 ));
             }
         }
@@ -229,7 +229,7 @@ impl MountOptions {
         if !dir.starts_with(b"/") {
             let shown = String::from_utf8_lossy(dir);
             return Err(format!(
-                "'{shown}' is no directory of the cluster: these begin with '/'"
+                "invalid cluster directory '{shown}': the path must begin with '/'"
             ));
         }
         self.subdir = Some(dir.to_vec());
@@ -241,7 +241,9 @@ fn seconds(option: &str, text: &str) -> Result<Duration, String> {
     let seconds = text.parse::<f64>().ok();
     let seconds = seconds.filter(|seconds| (0.0..=1e9).contains(seconds));
     let seconds = seconds.map(Duration::from_secs_f64);
-    seconds.ok_or_else(|| format!("'{option}': '{text}' is no number of seconds: 30 and 0.5 are"))
+    seconds.ok_or_else(|| {
+        format!("invalid duration '{text}' in '{option}': expected seconds, such as 30 or 0.5")
+    })
 }
 
 #[cfg(test)]
@@ -287,10 +289,7 @@ mod tests {
         assert_eq!(options.memory_max(), 64 << 20);
         assert_eq!(options.cache_dir.unwrap().size.unwrap(), 1 << 30);
         assert!(MountOptions::default().memory_max() <= MEMORY_MAX);
-        for (wrong, why) in [
-            ("cache=much", "is no size"),
-            ("cache=256", "8M is the least"),
-        ] {
+        for (wrong, why) in [("cache=much", "'much'"), ("cache=256", "the minimum is 8M")] {
             let error = self::parsed(wrong).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
@@ -299,13 +298,13 @@ mod tests {
     #[test]
     fn what_is_not_understood_is_named_with_what_would_be() {
         for (list, named) in [
-            ("ro,frobnicate", "'frobnicate' is no option"),
-            ("timeout", "'timeout' is no option"),
-            ("timeout=soon", "'soon' is no number of seconds"),
-            ("timeout=-1", "'-1' is no number of seconds"),
-            ("timeout=nan", "'nan' is no number of seconds"),
+            ("ro,frobnicate", "unknown mount option 'frobnicate'"),
+            ("timeout", "unknown mount option 'timeout'"),
+            ("timeout=soon", "invalid duration 'soon'"),
+            ("timeout=-1", "invalid duration '-1'"),
+            ("timeout=nan", "invalid duration 'nan'"),
             ("subdir=home", "begin with '/'"),
-            ("ro=1", "'ro=1' is no option"),
+            ("ro=1", "unknown mount option 'ro=1'"),
         ] {
             let said = parsed(list).unwrap_err();
             assert!(said.contains(named), "{list}: {said}");

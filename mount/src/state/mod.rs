@@ -174,7 +174,7 @@ impl MountState {
         if let Ok(Ok(Ok(_))) = timeout(INVALIDATE_TIMEOUT, dropping).await {
             return;
         }
-        tracing::debug!("attributes of inode {inode} are dropped late or not at all");
+        tracing::debug!("invalidating the attributes of inode {inode} failed or timed out");
     }
 
     /// Attributes as the kernel wants to have them.
