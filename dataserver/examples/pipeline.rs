@@ -1,4 +1,4 @@
-//! Measures the data plane on this machine: a client and three dataservers in one process over loopback.
+//! Benchmarks the data plane with a client and three dataservers in one process, over loopback.
 //!
 //! `cargo run --release -p quarry-dataserver --example pipeline [MiB]`
 

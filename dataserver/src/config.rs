@@ -1,4 +1,4 @@
-//! What an operator says about a dataserver; the command line reads it from a TOML file.
+//! The dataserver's configuration, which the command line reads from a TOML file.
 
 use quarry_common::config::values;
 use quarry_common::ids::ServerId;
@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-/// The port of dataservers unless said otherwise (DESIGN §7).
+/// The default port of a dataserver.
 pub const DEFAULT_PORT: u16 = 7420;
 
 /// The configuration of a dataserver.
@@ -85,7 +85,7 @@ impl DataserverConfig {
         let refuse = |text: String| Err(Error::new(Code::Configuration, text));
         if self.metaservers.is_empty() {
             return refuse(
-                "metaservers: none is named: add metaservers = [[1, \"host:7410\"]]".into(),
+                "metaservers: the list is empty; add metaservers = [[1, \"host:7410\"]]".into(),
             );
         }
         values::check_metaservers(self.metaservers.iter().map(|(id, at)| (*id, at.as_str())))?;
@@ -102,16 +102,16 @@ impl DataserverConfig {
             }
         }
         if self.disks.is_empty() {
-            return refuse("disks: none is named: add [[disks]] with a path".into());
+            return refuse("disks: the list is empty; add a [[disks]] section with a path".into());
         }
         for (at, disk) in self.disks.iter().enumerate() {
             if self.disks[..at].contains(disk) {
-                return refuse(format!("disks: {} is named twice", disk.path.display()));
+                return refuse(format!("disks: {} is listed twice", disk.path.display()));
             }
         }
         if self.collect_every_seconds == 0 {
             return refuse(
-                "collect_every_seconds = 0 would ask the metaservers without a pause: 1 or more, 3600 is usual".into(),
+                "invalid collect_every_seconds = 0: expected 1 or more (typically 3600), because 0 would query the metaservers continuously".into(),
             );
         }
         let is_disk = |path: &&PathBuf| self.disks.iter().any(|disk| disk.path == **path);
@@ -122,7 +122,7 @@ impl DataserverConfig {
                     .iter()
                     .map(|disk| disk.path.display().to_string());
                 refuse(format!(
-                    "replace_disk: {} is to be replaced, but is none of the disks, which are {}",
+                    "replace_disk: {} is not one of the configured disks ({})",
                     path.display(),
                     disks.collect::<Vec<_>>().join(", ")
                 ))
@@ -192,7 +192,7 @@ mod tests {
             "metaserver",
             "disk",
             "twice",
-            "none of",
+            "not one of",
             "advertise 'junk'",
             "metaserver 1 'junk'",
             "no metaserver 0",

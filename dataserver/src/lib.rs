@@ -1,4 +1,10 @@
-//! The dataserver: disks, the chunk store, the write pipeline, reads.
+//! The dataserver: stores chunks on disks, and serves, replicates and repairs them.
+//!
+//! - [`server`] starts the process, accepts connections and sends heartbeats.
+//! - [`pipeline`] handles writes, and [`read`] handles reads.
+//! - [`repair`], garbage collection and extent merging run in the background.
+//! - [`node`] holds the state that all of these share.
+//! - [`disk`] is the chunk store in one data directory.
 
 pub mod config;
 mod deprecated;

@@ -1,8 +1,10 @@
-//! Makes a chunk out of parts of others: what was written in many small pieces is read in one again (DESIGN §5.2).
+//! Extent merging: builds one chunk from parts of others, so that data written in many small pieces
+//! can be read in one.
 //!
-//! The metaserver that leads says what goes into it and asks the head of its group. The other members copy it from there when
-//! they are asked to [confirm](crate::repair::confirm) it. Chunks never change, so nothing that happens to the file meanwhile
-//! matters here.
+//! The leader chooses the parts and sends the request to the head of the new chunk's placement
+//! group. The other members copy the chunk from there when they are asked to
+//! [confirm](crate::repair::confirm) it. Chunks are immutable, so concurrent changes to the file do
+//! not matter here.
 
 use crate::disk::Disk;
 use crate::node::Node;
@@ -40,7 +42,7 @@ const READ_LEN_MAX: u32 = SMALL_READ_LEN_MAX - 2 * BLOCK_LEN as u32;
 /// `Malformed` for a chunk that can not be; that of the last source of a part that can not be read; those of the disk.
 pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Result<DataReply> {
     if !matches!(caller, Caller::Metaserver(_)) {
-        let text = "only a metaserver has chunks made out of others";
+        let text = "only a metaserver may request extent merging";
         return Err(Error::new(Code::WrongRole, text));
     }
     let len = checked_len(&wanted.parts)?;
@@ -57,7 +59,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     let (_, row) = map.locate(pool, chunk)?;
     check_epoch(row, epoch, chunk)?;
     if row.next_after(disk).is_err() {
-        let text = format!("disk {disk} is no member of chunk {chunk}'s group");
+        let text = format!("disk {disk} is not a member of the placement group of chunk {chunk}");
         return Err(Error::new(Code::NotMember, text));
     }
     let busy = |_| Error::new(Code::Overloaded, "too many chunks are being confirmed");
@@ -109,7 +111,7 @@ fn checked_len(parts: &[MergePart]) -> Result<u32> {
     match u32::try_from(len) {
         Ok(len) if len > 0 && len <= CHUNK_LEN_MAX && parts.iter().all(fits) => Ok(len),
         _ => Err(Error::malformed(format!(
-            "a chunk of {} parts with {len} bytes",
+            "invalid merge request: {} parts with {len} bytes",
             parts.len()
         ))),
     }
@@ -257,7 +259,7 @@ async fn gather(
                     data[to..to + len].copy_from_slice(&found[from..from + len]);
                 }
             }
-            Some(Err(error)) => return Err(Error::bug(format!("a read was lost: {error}"))),
+            Some(Err(error)) => return Err(Error::bug(format!("a read task failed: {error}"))),
         }
     }
 }
@@ -277,7 +279,7 @@ async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> 
             Ok(data) => return Ok(data),
             Err(error) => {
                 tracing::debug!(
-                    "disk {source} does not give chunk {}: {error}",
+                    "cannot read chunk {} from disk {source}: {error}",
                     wanted.chunk
                 );
                 failed = Some(error);
@@ -325,7 +327,7 @@ async fn read_from(
                 DataReply::Data {
                     start, crcs, data, ..
                 } => (start, crcs, data),
-                _ => return Err(Error::malformed("an answer to another question")),
+                _ => return Err(Error::malformed("unexpected reply type")),
             }
         }
     };
@@ -335,7 +337,8 @@ async fn read_from(
     }
     let from = offset.checked_sub(start).map(|from| from as usize);
     let found = from.filter(|from| data.len() >= from + len as usize);
-    let found = found.ok_or_else(|| Error::malformed("other bytes than those asked for"))?;
+    let found =
+        found.ok_or_else(|| Error::malformed("the reply does not cover the requested range"))?;
     Ok(data.slice(found..found + len as usize))
 }
 
@@ -363,7 +366,7 @@ async fn report(
         Err(error) => Err(error),
     };
     if let Err(error) = told {
-        tracing::debug!("disk {source} did not hear of its bad copy: {error}");
+        tracing::debug!("cannot report a bad copy to disk {source}: {error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! One chunk file while it is written: what was received, what is on its way, what is durable.
+//! A chunk file that is being written. Tracks which bytes are received, in flight and durable.
 
 use super::chunk_format::{FlushRecord, Footer, Header, Owner};
 use super::data_file::{Buffer, Buffers, DataFile};
@@ -30,7 +30,7 @@ impl Prefix {
     pub fn extend(&mut self, len: usize, crcs: &[Crc]) -> Result<()> {
         let refuse = || {
             Error::malformed(format!(
-                "{len} bytes at {} came with {} CRCs",
+                "wrong number of CRCs for {len} bytes at offset {}: got {}",
                 self.len,
                 crcs.len()
             ))
@@ -76,7 +76,7 @@ impl Prefix {
             return Ok(());
         }
         Err(Error::malformed(format!(
-            "{doing} of {len} bytes with CRC {crc:?}, but {} bytes with CRC {:?} have come",
+            "{doing} expects {len} bytes with CRC {crc:?}, but {} bytes with CRC {:?} were received",
             self.len, self.crc
         )))
     }
@@ -166,7 +166,7 @@ impl ChunkFile {
         let len: usize = pieces.iter().map(Bytes::len).sum();
         if len > (self.capacity - self.received.len) as usize {
             return Err(Error::malformed(format!(
-                "{len} bytes at {} are more than the {} that chunk {} was made for",
+                "{len} bytes at offset {} exceed the capacity ({} bytes) of chunk {}",
                 self.received.len, self.capacity, self.owner.chunk
             )));
         }
@@ -190,7 +190,7 @@ impl ChunkFile {
             return Err(Error::new(
                 Code::FlushesUsedUp,
                 format!(
-                    "chunk {} had its {FLUSHES_MAX} flushes: seal it and go on in another",
+                    "chunk {} has reached the limit of {FLUSHES_MAX} flushes: seal it and continue in a new chunk",
                     self.owner.chunk
                 ),
             ));

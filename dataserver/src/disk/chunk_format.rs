@@ -1,15 +1,15 @@
-//! The records of a chunk file: header, flush records, footer.
+//! The format of a chunk file: header, flush records and footer.
 //!
-//! | at | what |
+//! | offset | contents |
 //! | --- | --- |
 //! | 0 | header, one sector |
-//! | 1..=15 sectors | flush records, each in a sector of its own and written once; unused ones are holes |
+//! | sectors 1..=15 | flush records, one per sector and written once; unused sectors are holes |
 //! | 64 KiB | data, see [`super::layout`] |
-//! | first sector after the data | footer: its record, zeros, and in the last 16 bytes of the file the trailer |
+//! | first sector after the data | footer record, zeros, and the trailer in the file's last 16 bytes |
 //!
-//! Each record carries the identity of the chunk and of the disk: a file that was copied, renamed or
-//! swapped is recognised. The trailer says how long the footer's record is, so that a sealed chunk is
-//! recognised by the end of its file.
+//! Each record names the chunk and the disk, so a file that was copied, renamed or swapped is
+//! detected. The trailer holds the length of the footer record, so a sealed chunk can be recognised
+//! from the end of its file.
 
 use super::frame::{self, Kind};
 use super::layout::{SECTOR_LEN, cuts_are_valid};
@@ -74,19 +74,19 @@ pub struct Footer {
 const HEADER: Kind = Kind {
     magic: *b"QCHd",
     version: 1,
-    name: "header of a chunk file",
+    name: "chunk file header",
     body_len_max: SECTOR_LEN - frame::OVERHEAD_LEN,
 };
 const FLUSH: Kind = Kind {
     magic: *b"QCFl",
     version: 1,
-    name: "flush record of a chunk file",
+    name: "chunk file flush record",
     body_len_max: SECTOR_LEN - frame::OVERHEAD_LEN,
 };
 const FOOTER: Kind = Kind {
     magic: *b"QCFt",
     version: 1,
-    name: "footer of a chunk file",
+    name: "chunk file footer",
     body_len_max: FOOTER_LEN_MAX - frame::OVERHEAD_LEN - TRAILER_LEN,
 };
 const TRAILER_MAGIC: [u8; 4] = *b"QCTr";
@@ -158,7 +158,7 @@ impl Footer {
         let damaged = || {
             Error::new(
                 Code::ChecksumMismatch,
-                "the trailer of a chunk file is not there or is damaged",
+                "the chunk file trailer is missing or damaged",
             )
         };
         let trailer = end.last_chunk::<TRAILER_LEN>().ok_or_else(damaged)?;
@@ -175,7 +175,7 @@ impl Footer {
             return Err(Error::new(
                 Code::TooNew,
                 format!(
-                    "a chunk file has format {}, this program knows {TRAILER_VERSION}: use a newer quarry",
+                    "a chunk file has format {}, but this version supports format {TRAILER_VERSION}: use a newer quarry",
                     trailer[4]
                 ),
             ));
@@ -210,7 +210,7 @@ impl Footer {
 fn contradiction(name: &str) -> Error {
     Error::new(
         Code::ChecksumMismatch,
-        format!("the {name} contradicts itself"),
+        format!("the {name} is inconsistent"),
     )
 }
 

@@ -1,9 +1,9 @@
-//! Compaction: a segment that is mostly dead gives its room back (DESIGN §4.4).
+//! Compaction reclaims the space of segments that are mostly dead.
 //!
-//! Its live records go the way of every small chunk, into the segment that is being written and in syncs shared with
-//! others; they are read back there before the index turns to them. When the index durably leads nowhere into
-//! the old segment any more, that goes to the trash. A crash leaves a record in both: then the index has the old
-//! place, or the new one, and the next start reads on to find the other.
+//! Live records are appended to the active segment like any small chunk, sharing its syncs, and are
+//! read back before the index points to them. The old segment moves to the trash once the durable
+//! index no longer refers to it. A crash can leave a record in both segments: the index then has
+//! either location, and the next start scans on and finds the other.
 
 use super::Disk;
 use super::entry::Entry;
@@ -87,7 +87,7 @@ impl Disk {
             }
             // What it holds is for a person to look at, and keeps no other segment from being compacted.
             Moved::Unreadable(error) => {
-                tracing::warn!("segment {:08x} can not be compacted: {error}", segment.0);
+                tracing::warn!("cannot compact segment {:08x}: {error}", segment.0);
                 stuck.0.insert(segment, left);
                 return Ok(None);
             }
@@ -97,7 +97,7 @@ impl Disk {
         forgotten.map_err(|error| shared.index_failed(&error))?;
         shared.trash.put(&shared.segment_path(segment))?;
         tracing::info!(
-            "segment {:08x} of disk {} was compacted, {live} bytes of it were live",
+            "compacted segment {:08x} of disk {} ({live} live bytes)",
             segment.0,
             shared.identity.disk
         );
@@ -156,7 +156,7 @@ impl Disk {
             return Ok(Move::No);
         }
         if Crc::of(&data) != head.crc {
-            let reason = "its record in a segment does not verify";
+            let reason = "its segment record fails verification";
             shared.quarantine.put(name, reason, &shared.health)?;
             return Ok(Move::No);
         }

@@ -1,7 +1,8 @@
-//! Where the metaservers were when this disk's dataserver last heard of them.
+//! Stores the last known metaserver addresses on the disk.
 //!
-//! Those of the configuration may all have been replaced while the dataserver ran: it has to find the others when it starts
-//! again. The file is a help and no more; without it those of the configuration are asked.
+//! All configured metaservers may have been replaced while the dataserver ran, and it must find
+//! their successors after a restart. The file is only a hint: without it, the dataserver uses the
+//! configured addresses.
 
 use super::frame::{self, Kind};
 use super::health::io_error;
@@ -18,7 +19,7 @@ const FILE: &str = "metaservers";
 pub(super) const CONTACTS: Kind = Kind {
     magic: *b"QMsv",
     version: 1,
-    name: "addresses of the metaservers",
+    name: "metaserver address list",
     body_len_max: 64 << 10,
 };
 
@@ -39,7 +40,7 @@ pub fn read(root: &Path) -> Vec<(ServerId, String)> {
     contacts.map_or_else(
         |error| {
             let file = file.display();
-            tracing::warn!("{file}: {error}; the metaservers of the configuration are asked");
+            tracing::warn!("{file}: {error}; using the metaservers from the configuration");
             Vec::new()
         },
         |contacts| contacts.metaservers,

@@ -1,4 +1,4 @@
-//! Files of data: aligned buffers, direct IO, syncs.
+//! Low-level file IO: aligned buffers, direct IO and syncs.
 
 use super::health::Health;
 use super::layout::SECTOR_LEN;
@@ -110,7 +110,7 @@ impl DataFile {
             .map_err(|error| match error.kind() {
                 std::io::ErrorKind::AlreadyExists => Error::new(
                     Code::ChunkUsed,
-                    format!("{} is there already: take another id", path.display()),
+                    format!("{} already exists: use another chunk id", path.display()),
                 ),
                 _ => health.write_error("create", path, error),
             })?;

@@ -1,4 +1,4 @@
-//! Deleting a chunk.
+//! Deletes a chunk.
 
 use super::data_file::sync_directory;
 use super::entry::Entry;

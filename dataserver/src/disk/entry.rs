@@ -1,4 +1,4 @@
-//! What the index says of a sealed chunk.
+//! The index entry of a sealed chunk.
 
 use super::layout::cuts_are_valid;
 use super::segment_format::SegmentId;
@@ -60,8 +60,7 @@ impl Entry {
 
     /// From a value of the index.
     pub fn decode(bytes: &[u8]) -> Result<Entry> {
-        let (entry, _): (Entry, usize) =
-            codec::decode_record("entry of a disk's index", VERSION, bytes)?;
+        let (entry, _): (Entry, usize) = codec::decode_record("disk index entry", VERSION, bytes)?;
         let valid = match &entry {
             Entry::File {
                 len, cuts, blocks, ..
@@ -70,7 +69,7 @@ impl Entry {
         };
         valid
             .then_some(entry)
-            .ok_or_else(|| Error::malformed("an entry of a disk's index contradicts itself"))
+            .ok_or_else(|| Error::malformed("a disk index entry is inconsistent"))
     }
 }
 

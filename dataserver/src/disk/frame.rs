@@ -1,13 +1,13 @@
-//! The envelope of every small record of a disk: what it is, its format, its length, its checksum.
+//! The envelope of every small on-disk record: kind, format version, length and checksum.
 //!
 //! | bytes | field |
 //! | --- | --- |
-//! | 0..4 | magic: which kind of record |
+//! | 0..4 | magic number, which identifies the kind of record |
 //! | 4 | format version |
 //! | 5..8 | zero |
 //! | 8..12 | length of the body, little-endian |
 //! | 12.. | body (bincode, see `quarry_common::codec`) |
-//! | after it | CRC-32 of everything before, little-endian |
+//! | after the body | CRC-32 of all preceding bytes, little-endian |
 
 use quarry_common::checksum::Crc;
 use quarry_common::{Code, Error, Result, codec};
@@ -50,36 +50,36 @@ pub fn decode<T: DeserializeOwned>(kind: &Kind, bytes: &[u8]) -> Result<T> {
     let damaged = |why: &str| Error::new(Code::ChecksumMismatch, format!("{}: {why}", kind.name));
     let head = bytes.get(..HEAD_LEN).ok_or_else(|| damaged("too short"))?;
     if head[..4] != kind.magic {
-        return Err(damaged("not there, or its first bytes are damaged"));
+        return Err(damaged("missing, or its magic number is damaged"));
     }
     let is_newer = head[4] > kind.version;
     let body_len = u32::from_le_bytes([head[8], head[9], head[10], head[11]]) as usize;
     // A newer format may have more; either way nothing is read beyond `bytes`.
     if body_len > kind.body_len_max && !is_newer {
-        return Err(damaged("its length is impossible"));
+        return Err(damaged("invalid length"));
     }
     let covered = bytes
         .get(..HEAD_LEN + body_len)
-        .ok_or_else(|| damaged("cut short"))?;
+        .ok_or_else(|| damaged("truncated"))?;
     let stored = bytes
         .get(covered.len()..covered.len() + 4)
         .and_then(|stored| stored.try_into().ok())
-        .ok_or_else(|| damaged("cut short"))?;
+        .ok_or_else(|| damaged("truncated"))?;
     // Before the version is believed: a damaged byte is no reason to use a newer program.
     if Crc::of(covered) != Crc(u32::from_le_bytes(stored)) {
-        return Err(damaged("its checksum is wrong"));
+        return Err(damaged("checksum mismatch"));
     }
     if is_newer {
         return Err(Error::new(
             Code::TooNew,
             format!(
-                "the {} has format {}, this program knows up to {}: use a newer quarry",
+                "the {} has format {}, but this version supports up to {}: use a newer quarry",
                 kind.name, head[4], kind.version
             ),
         ));
     }
     if head[4] != kind.version || head[5..8] != [0; 3] {
-        return Err(damaged("its format is none"));
+        return Err(damaged("invalid format version"));
     }
     codec::decode(kind.name, &covered[HEAD_LEN..])
 }

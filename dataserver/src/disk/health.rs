@@ -1,8 +1,8 @@
-//! Whether a disk still works, and what an IO error means for it.
+//! Tracks whether a disk has failed, and classifies IO errors.
 //!
-//! A failed write or sync is final: after a failed fdatasync the next one may succeed while the old
-//! bytes are on the disk, so nothing that follows can be believed. The disk then refuses writes and
-//! reports itself; reads go on, since every byte of them is checked.
+//! A failed write or sync is final: after a failed fdatasync, the next one may succeed although the
+//! old bytes are still on the disk. The disk then refuses writes and is reported as failed. Reads
+//! continue, because every byte is verified by a checksum.
 
 use quarry_common::{Code, Error, Result};
 use std::io;
@@ -47,7 +47,7 @@ impl Health {
 
     /// What a failed change of `path` means: no space and too many open files pass, all else is final.
     pub fn write_error(&self, doing: &str, path: &Path, error: io::Error) -> Error {
-        let text = format!("{doing} {}: {error}", path.display());
+        let text = format!("cannot {doing} {}: {error}", path.display());
         match error.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 Error::new(Code::DiskFull, text)
@@ -55,7 +55,7 @@ impl Health {
             io::ErrorKind::OutOfMemory => Error::new(Code::Overloaded, text),
             _ if is_out_of_files(&error) => Error::new(
                 Code::Overloaded,
-                format!("{text}; raise the limit of open files (ulimit -n)"),
+                format!("{text}; raise the open-file limit (ulimit -n)"),
             ),
             _ => self.fail(text),
         }
@@ -63,7 +63,7 @@ impl Health {
 
     /// What a failed sync means: the disk failed, whatever the errno.
     pub fn sync_error(&self, path: &Path, error: io::Error) -> Error {
-        self.fail(format!("sync {}: {error}", path.display()))
+        self.fail(format!("cannot sync {}: {error}", path.display()))
     }
 }
 
@@ -88,13 +88,13 @@ pub fn is_bad_sector(error: &io::Error) -> bool {
 pub fn io_error(doing: &str, path: &Path, error: io::Error) -> Error {
     let remedy = match error.kind() {
         io::ErrorKind::PermissionDenied => {
-            "; give the directory to the user that runs the dataserver (chown), or run it as another"
+            "; make the user that runs the dataserver the owner of the directory (chown), or run it as another user"
         }
         io::ErrorKind::ReadOnlyFilesystem => {
             "; the file system is read-only: check it (dmesg) and remount it"
         }
         io::ErrorKind::StorageFull => "; free some space on it",
-        _ if is_out_of_files(&error) => "; raise the limit of open files (ulimit -n)",
+        _ if is_out_of_files(&error) => "; raise the open-file limit (ulimit -n)",
         _ => "",
     };
     let code = match error.kind() {
@@ -106,7 +106,11 @@ pub fn io_error(doing: &str, path: &Path, error: io::Error) -> Error {
         _ if is_out_of_files(&error) => Code::Overloaded,
         _ => Code::Io,
     };
-    Error::new(code, format!("{doing} {}: {error}{remedy}", path.display())).with_source(error)
+    Error::new(
+        code,
+        format!("cannot {doing} {}: {error}{remedy}", path.display()),
+    )
+    .with_source(error)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! What makes a directory a disk of a cluster: its identity file, its open number, its lock.
+//! The files that make a directory a disk of a cluster: its identity, its open number and its lock.
 
 use super::frame::{self, Kind};
 use super::health::io_error;
@@ -22,13 +22,13 @@ const LOST_AND_FOUND: &str = "lost+found";
 pub(super) const IDENTITY: Kind = Kind {
     magic: *b"QDsk",
     version: 1,
-    name: "identity of a disk",
+    name: "disk identity",
     body_len_max: 1024,
 };
 const OPENS: Kind = Kind {
     magic: *b"QOpn",
     version: 1,
-    name: "open number of a disk",
+    name: "disk open number",
     body_len_max: 64,
 };
 
@@ -109,13 +109,13 @@ pub enum State {
 pub fn inspect(path: &Path) -> Result<State> {
     let metadata = match fs::metadata(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(State::Missing),
-        found => found.map_err(|error| io_error("look at", path, error))?,
+        found => found.map_err(|error| io_error("inspect", path, error))?,
     };
     if !metadata.is_dir() {
         return Err(Error::new(
             Code::NotDirectory,
             format!(
-                "{} is not a directory: a disk of a dataserver is one; name another path",
+                "{} is not a directory: each dataserver disk must be a directory; specify another path",
                 path.display()
             ),
         ));
@@ -126,7 +126,7 @@ pub fn inspect(path: &Path) -> Result<State> {
             let identity = frame::decode(&IDENTITY, &bytes).map_err(|error| {
                 let remedy = match error.code {
                     Code::TooNew => "",
-                    _ => "; its bytes are damaged: restore this small file from a backup, or give the cluster a new disk",
+                    _ => "; the file is damaged: restore it from a backup, or add a new disk to the cluster",
                 };
                 Error::new(error.code, format!("{}: {}{remedy}", file.display(), error.text))
             })?;
@@ -194,7 +194,7 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
             return Err(Error::new(
                 Code::NotEmpty,
                 format!(
-                    "{} is already disk {} of cluster {}: name an empty directory, or remove this one's contents if nobody needs them",
+                    "{} is already disk {} of cluster {}: specify an empty directory, or empty this one if its data is no longer needed",
                     path.display(),
                     found.disk,
                     found.cluster
@@ -205,7 +205,7 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
             return Err(Error::new(
                 Code::NotEmpty,
                 format!(
-                    "{} is not empty and is no disk of a cluster: name an empty directory",
+                    "{} is not empty and is not a Quarry disk: specify an empty directory",
                     path.display()
                 ),
             ));
@@ -249,26 +249,27 @@ pub fn expect(path: &Path, cluster: ClusterId) -> Result<DiskIdentity> {
         State::Formatted(identity) => Err(Error::new(
             Code::Configuration,
             format!(
-                "{shown} is disk {} of cluster {}, this dataserver is of cluster {cluster}: name another directory, or mount the right disk there",
+                "{shown} is disk {} of cluster {}, but this dataserver belongs to cluster {cluster}: specify \
+                 another directory, or mount the right disk there",
                 identity.disk, identity.cluster
             ),
         )),
         State::Missing => Err(Error::new(
             Code::NotFound,
             format!(
-                "there is no directory {shown}: is its file system mounted? A new disk is formatted first"
+                "directory {shown} does not exist: is its file system mounted? A new disk must be formatted first"
             ),
         )),
         State::Empty => Err(Error::new(
             Code::NotFound,
             format!(
-                "{shown} is empty, a disk with data was expected: is its file system mounted? If its data is lost, add it as a new disk"
+                "{shown} is empty, but a disk with data was expected: is its file system mounted? If its data is lost, add it as a new disk"
             ),
         )),
         State::Foreign => Err(Error::new(
             Code::NotFound,
             format!(
-                "{shown} is not empty and is no disk of a cluster: mount the right disk there, or add an empty directory as a new disk"
+                "{shown} is not empty and is not a Quarry disk: mount the right disk there, or add an empty directory as a new disk"
             ),
         )),
         State::Nameless => Err(nameless(path)),
@@ -279,7 +280,7 @@ pub fn expect(path: &Path, cluster: ClusterId) -> Result<DiskIdentity> {
 pub fn nameless(path: &Path) -> Error {
     let shown = path.display();
     let text = format!(
-        "{shown} is a disk whose file '{IDENTITY_FILE}' is gone: put that small file back, from a backup; {}",
+        "{shown} is a disk whose '{IDENTITY_FILE}' file is missing: restore that file from a backup; {}",
         replacing(path)
     );
     Error::new(Code::Configuration, text)
@@ -288,8 +289,8 @@ pub fn nameless(path: &Path) -> Error {
 /// How a disk whose data is lost becomes a new one.
 pub fn replacing(path: &Path) -> String {
     format!(
-        "if that can not be, empty the directory and start the dataserver with '--replace-disk {}': \
-         it becomes a new disk, to which the other copies of its chunks are copied",
+        "if that is not possible, empty the directory and start the dataserver with '--replace-disk {}': \
+                 it becomes a new disk and is backfilled from the other replicas",
         path.display()
     )
 }
@@ -310,7 +311,7 @@ pub fn lock(root: &Path) -> Result<File> {
         Err(rustix::io::Errno::WOULDBLOCK) => Err(Error::new(
             Code::Busy,
             format!(
-                "{} is in use by another dataserver: stop that one first, or name another directory",
+                "{} is in use by another dataserver: stop that one first, or specify another directory",
                 root.display()
             ),
         )),
@@ -376,7 +377,7 @@ fn read_opens(path: &Path) -> Result<Option<Opens>> {
         Err(error) => {
             // The disk then counts as rolled back, which is what a damaged file may mean.
             tracing::warn!(
-                "{}: {error}; the disk starts as if it had been restored from a copy",
+                "{}: {error}; treating the disk as restored from a copy",
                 path.display()
             );
             Ok(None)
@@ -449,7 +450,7 @@ mod tests {
             expect(dir.path(), IDENTITY_1.cluster)
                 .unwrap_err()
                 .text
-                .contains("'identity' is gone")
+                .contains("'identity' file is missing")
         );
     }
 

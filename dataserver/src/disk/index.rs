@@ -1,20 +1,20 @@
-//! The index of a disk: a RocksDB that says where each sealed chunk is.
+//! A disk's index: a RocksDB database with the location of each sealed chunk.
 //!
-//! It is derived from the chunk files and segments, so it has no log of its own: what a crash takes from
-//! it is read again. Its keys, all in one column family:
+//! The index is derived from the chunk files and segments, so it has no write-ahead log: recovery
+//! rescans whatever a crash loses. All keys are in one column family:
 //!
 //! | key | value |
 //! | --- | --- |
-//! | `i` | the identity of the disk, with the format of the index |
-//! | `n` | counts of chunks and bytes |
+//! | `i` | the disk's identity and the index format |
+//! | `n` | chunk and byte counts |
 //! | `f` folder (1) pool (2) chunk (8), big-endian | [`Entry::File`] |
 //! | `s` folder (1) pool (2) chunk (8) | [`Entry::Small`] |
-//! | `g` pool (2) order (8) chunk (8) | length, CRC and kind of each of them: [`Brief`] |
-//! | `p` segment (4) | [`SegmentState`], 8 bytes each, big-endian; written with its entries |
+//! | `g` pool (2) order (8) chunk (8) | the chunk's length, CRC and kind: [`Brief`] |
+//! | `p` segment (4) | [`SegmentState`], 8 bytes per field, big-endian; written with the segment's entries |
 //!
-//! Files are ordered by folder so that a start compares them with a listing, folder by folder. The order in
-//! `g` is that of the metaserver's `chunks`, the bits of the chunk's hash in reverse: a placement group is one
-//! range of it, however many groups there are.
+//! Files are ordered by folder so that recovery can compare them with one directory listing at a
+//! time. `g` uses the order of the metaserver's `chunks` table, the bit-reversed hash of the chunk
+//! id, so a placement group is one key range for any number of groups.
 
 use super::entry::Entry;
 use super::health::{Health, io_error};
@@ -208,9 +208,7 @@ fn kind_of(entry: &Entry) -> u8 {
 fn damaged(error: impl std::fmt::Display) -> Error {
     Error::new(
         Code::ChecksumMismatch,
-        format!(
-            "the index of the disk can not be used: {error}; restart the dataserver, which rebuilds a damaged index"
-        ),
+        format!("the disk index is unusable: {error}; restart the dataserver to rebuild it"),
     )
 }
 
@@ -219,14 +217,11 @@ fn passing(text: &str) -> Option<Error> {
     let (code, remedy) = if text.contains("No space left on device") {
         (Code::DiskFull, "free some space on the disk")
     } else if text.contains("Too many open files") {
-        (
-            Code::Overloaded,
-            "raise the limit of open files (ulimit -n)",
-        )
+        (Code::Overloaded, "raise the open-file limit (ulimit -n)")
     } else {
         return None;
     };
-    let text = format!("the index of the disk can not be used now: {text}; {remedy}");
+    let text = format!("the disk index is temporarily unavailable: {text}; {remedy}");
     Some(Error::new(code, text))
 }
 
@@ -245,7 +240,7 @@ fn read_segments(db: &DB) -> Result<BTreeMap<SegmentId, SegmentState>> {
         }
         let segment = key.get(1..).and_then(|id| id.try_into().ok());
         let (Some(segment), Some(state)) = (segment, SegmentState::decode(&value)) else {
-            return Err(damaged("what it says of a segment is malformed"));
+            return Err(damaged("malformed segment state"));
         };
         segments.insert(SegmentId(u32::from_be_bytes(segment)), state);
     }
@@ -263,7 +258,7 @@ impl Index {
     /// `ChecksumMismatch` means that it is to be moved away and rebuilt; `DiskFull` and `Overloaded` pass.
     pub fn open(folder: &Path, identity: DiskIdentity) -> Result<Index> {
         if mark_path(folder).exists() {
-            return Err(damaged("it was found damaged while it was in use"));
+            return Err(damaged("damage was detected while it was in use"));
         }
         let mut options = Options::default();
         options.create_if_missing(true);
@@ -287,16 +282,16 @@ impl Index {
         let expected = codec::encode_record(FORMAT, &identity);
         match db.get(IDENTITY).map_err(refused)? {
             Some(found) if found == expected => {}
-            Some(_) => return Err(damaged("it is another disk's, or of another format")),
+            Some(_) => return Err(damaged("it belongs to another disk or has another format")),
             None if db.iterator(IteratorMode::Start).next().is_some() => {
-                return Err(damaged("it does not say whose it is"));
+                return Err(damaged("it has no disk identity"));
             }
             None => db
                 .put_opt(IDENTITY, expected, &write_options)
                 .map_err(refused)?,
         }
         let counts = match db.get(COUNTS).map_err(refused)? {
-            Some(bytes) => codec::decode("counts of a disk's index", &bytes).map_err(damaged)?,
+            Some(bytes) => codec::decode("disk index counters", &bytes).map_err(damaged)?,
             None => Counts::default(),
         };
         let segments = read_segments(&db)?;
@@ -334,7 +329,7 @@ impl Index {
         let error = damaged(error);
         if let Err(unmarked) = std::fs::write(&self.mark, &error.text) {
             tracing::error!(
-                "{}: {unmarked}; remove the index by hand before the next start",
+                "{}: {unmarked}; remove the index manually before the next start",
                 self.mark.display()
             );
         }
@@ -554,7 +549,7 @@ impl Index {
             if !key.starts_with(&prefix) {
                 break;
             }
-            names.push(parse_key(&key).ok_or_else(|| self.damaged("a key is malformed"))?);
+            names.push(parse_key(&key).ok_or_else(|| self.damaged("malformed key"))?);
         }
         Ok(names)
     }
@@ -570,7 +565,7 @@ impl Index {
                 })
                 .map(move |item| {
                     let (key, value) = item.map_err(|error| self.refused(error))?;
-                    let name = parse_key(&key).ok_or_else(|| self.damaged("a key is malformed"))?;
+                    let name = parse_key(&key).ok_or_else(|| self.damaged("malformed key"))?;
                     Ok((
                         name,
                         Entry::decode(&value).map_err(|error| self.damaged(error))?,
@@ -595,9 +590,8 @@ impl Index {
             .take_while(move |item| item.as_ref().map_or(true, |(key, _)| **key <= last[..]))
             .map(|item| {
                 let (key, value) = item?;
-                let name =
-                    parse_group_key(&key).ok_or_else(|| self.damaged("a key is malformed"))?;
-                let brief = codec::decode("what a disk's index lists of a chunk", &value);
+                let name = parse_group_key(&key).ok_or_else(|| self.damaged("malformed key"))?;
+                let brief = codec::decode("disk index listing entry", &value);
                 Ok((name, brief.map_err(|error| self.damaged(error))?))
             })
     }
@@ -618,7 +612,7 @@ impl Index {
             if !key.starts_with(&from[..3]) {
                 break;
             }
-            let name = parse_group_key(&key).ok_or_else(|| self.damaged("a key is malformed"))?;
+            let name = parse_group_key(&key).ok_or_else(|| self.damaged("malformed key"))?;
             let pg = pg_of(name.chunk, pg_count);
             groups.push(pg);
             next = orders_of(pg, pg_count).end().checked_add(1);

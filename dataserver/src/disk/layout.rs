@@ -1,8 +1,8 @@
-//! Where the bytes of a chunk stand in its file.
+//! Maps chunk offsets to file offsets.
 //!
-//! Data starts at [`DATA_AT`]. After a flush that fills no whole sector, the data goes on
-//! in the next sector: a sector that holds acknowledged bytes is never written again, so no torn
-//! write can damage it (DESIGN §4.4). Such a length is a *cut*; there are at most as many as flushes.
+//! Data starts at [`DATA_AT`]. After a flush that ends inside a sector, data continues in the next
+//! sector. A sector with acknowledged bytes is therefore never rewritten, and no torn write can
+//! damage it. The chunk length at such a flush is called a *cut*; each flush adds at most one.
 
 use quarry_common::limits::{BLOCK_LEN, CHUNK_LEN_MAX, FLUSHES_MAX};
 

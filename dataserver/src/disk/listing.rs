@@ -1,4 +1,4 @@
-//! What a disk has of a placement group.
+//! Lists a disk's chunks by placement group.
 
 use super::name::{ChunkName, orders_of};
 use super::{ChunkInfo, ChunkKind, ChunkState, Disk};

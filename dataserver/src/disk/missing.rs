@@ -1,7 +1,8 @@
-//! Chunks whose files a start did not find: deleted just before a crash, or lost here.
+//! Chunks whose files were missing at startup, because they were lost or deleted just before a
+//! crash.
 //!
-//! Their entries stay in the index, so that every start finds them again, until a good copy takes the place of each or it is
-//! deleted. They count as bad copies meanwhile.
+//! They count as bad copies. Their index entries stay, so that every start detects them again,
+//! until each is repaired or deleted.
 
 use super::name::ChunkName;
 use std::collections::BTreeSet;

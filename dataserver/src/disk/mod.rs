@@ -1,19 +1,20 @@
-//! A disk: one data directory, its chunks, and what survives of them (DESIGN §4.4).
+//! The chunk store in one data directory.
 //!
 //! ```text
-//! identity    cluster, disk, format                         identity
-//! open        the numbers of the last two starts            identity
-//! lock        held by the running dataserver                identity
-//! chunks/XX/  a file for each large chunk                   chunk_format, layout, chunk_file, writer, replica
-//! segments/   many small chunks in one file                 segment_format, segment, compaction
-//! index/      where each chunk is; derived                  index, entry, recovery, listing
-//! aside/      marks of bad copies                           aside
-//! trash/      nobody's files                                trash, delete
-//! metaservers where the metaservers are                     contacts
+//! path        contents                                 modules
+//! identity    cluster id, disk id and format           identity
+//! open        the numbers of the last two starts       identity
+//! lock        held by the running dataserver           identity
+//! chunks/XX/  one file per large chunk                 chunk_format, layout, chunk_file, writer, replica
+//! segments/   many small chunks per file               segment_format, segment, compaction
+//! index/      chunk locations; can be rebuilt          index, entry, recovery, listing
+//! aside/      quarantine markers of bad copies         quarantine
+//! trash/      deleted files                            trash, delete
+//! metaservers last known metaserver addresses          contacts
 //! ```
 //!
-//! Writes go through threads of their own and are acknowledged when they are durable. A failed write or
-//! sync is final: the disk refuses writes from then on, and reads go on.
+//! Writes run on dedicated threads and are acknowledged once durable. A failed write or sync is
+//! final: the disk refuses further writes but keeps serving reads.
 
 mod chunk_file;
 mod chunk_format;
@@ -213,7 +214,7 @@ impl Disk {
         let direct_io = options.direct_io && data_file::takes_direct_io(path)?;
         if options.direct_io && !direct_io {
             tracing::warn!(
-                "the file system of {} takes no direct IO: writes go through the page cache",
+                "the file system of {} does not support direct IO: writes go through the page cache",
                 path.display()
             );
         }
@@ -260,7 +261,7 @@ impl Disk {
             .name("segment-writer".into())
             .spawn(move || writer.run(queue))
             .map_err(|error| {
-                Error::new(Code::Overloaded, format!("can not start a thread: {error}"))
+                Error::new(Code::Overloaded, format!("cannot start a thread: {error}"))
             })?;
         Ok(Disk(Arc::new(DiskInner {
             shared,
@@ -282,12 +283,12 @@ impl Disk {
     pub fn create_chunk(&self, pool: PoolId, chunk: ChunkId, capacity: u32) -> Result<ChunkWriter> {
         if capacity == 0 || capacity > CHUNK_LEN_MAX {
             return Err(Error::malformed(format!(
-                "a chunk can not have {capacity} bytes"
+                "invalid chunk capacity: {capacity} bytes"
             )));
         }
         let room = Arc::clone(&self.0.large_room).try_acquire_owned();
         let room = room.map_err(|_| {
-            let text = "too many large chunks of this disk are being written";
+            let text = "too many large chunks are being written to this disk";
             Error::new(Code::Overloaded, text)
         })?;
         let claim = self.claim(ChunkName { pool, chunk })?;
@@ -310,13 +311,13 @@ impl Disk {
     ) -> Result<()> {
         if data.len() > SMALL_CHUNK_LEN_MAX {
             return Err(Error::malformed(format!(
-                "a small chunk can not have {} bytes",
+                "invalid length for a small chunk: {} bytes",
                 data.len()
             )));
         }
         let room = self.0.small_room.try_acquire_many(data.len() as u32);
         let _room = room.map_err(|_| {
-            let text = "too many small chunks wait for this disk";
+            let text = "too many small chunks are queued for this disk";
             Error::new(Code::Overloaded, text)
         })?;
         // The rest is looked at by the segment writer, which may wait for the disk.
@@ -602,7 +603,7 @@ impl Disk {
             Ok(Some(part)) if (needed..entry.len()).contains(&part.len()) => part,
             Ok(_) => return false,
             Err(error) => {
-                tracing::warn!("{name} can not be looked at: {error}");
+                tracing::warn!("cannot verify {name}: {error}");
                 return false;
             }
         };
@@ -610,7 +611,9 @@ impl Disk {
         claim.set_durable(part.clone());
         match shared.index.replace(name, part) {
             Ok(()) => {
-                tracing::warn!("{name} is whole up to {len} bytes of {old_len}, and ends there")
+                tracing::warn!(
+                    "{name} was truncated to its intact prefix, {len} of {old_len} bytes"
+                )
             }
             Err(error) => tracing::warn!("{error}"),
         }

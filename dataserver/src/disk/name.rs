@@ -1,4 +1,4 @@
-//! The name of a chunk on a disk: its pool and its id, and how they are spelled in file names and keys.
+//! A chunk's name on a disk (pool and id), and its encoding in file names and keys.
 
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::hash_of;

@@ -1,4 +1,5 @@
-//! Which chunks are being written now, and which ids were given up: an id is used once.
+//! Tracks the chunks that are being written and the ids of abandoned writes, so that no chunk id is
+//! used twice.
 
 use super::entry::Entry;
 use super::name::ChunkName;

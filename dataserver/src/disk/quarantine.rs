@@ -1,8 +1,8 @@
-//! Chunks that were set aside: bad copies, kept for a person to look at, never served again.
+//! Quarantine for bad copies, which are kept for inspection but no longer served.
 //!
-//! A mark is a file in `aside/` named after the chunk, with the reason as text. The bytes of the chunk stay
-//! where they are until a good copy takes their place or the chunk is deleted. Marks are few: each is a damage
-//! that was found and is repaired from another holder.
+//! A marker is a file in `aside/` that is named after the chunk and contains the reason. The
+//! chunk's data stays in place until a good copy replaces it or the chunk is deleted. Markers are
+//! rare: each stands for detected damage that is being repaired from another replica.
 
 use super::data_file::sync_directory;
 use super::health::{Health, io_error};
@@ -35,7 +35,7 @@ impl Quarantine {
                 .file_name()
                 .and_then(|name| ChunkName::parse(name.to_str()?))
             else {
-                tracing::warn!("{} is no mark of a chunk and is ignored", path.display());
+                tracing::warn!("ignoring {}: not a quarantine marker", path.display());
                 continue;
             };
             // The name is what counts: a reason that a crash cut short changes nothing.
@@ -63,7 +63,7 @@ impl Quarantine {
         file.sync_all()
             .map_err(|error| health.sync_error(&path, error))?;
         sync_directory(&self.folder, health)?;
-        tracing::warn!("{name} was set aside: {reason}");
+        tracing::warn!("{name} was quarantined: {reason}");
         self.marks().insert(name, reason.to_owned());
         Ok(())
     }

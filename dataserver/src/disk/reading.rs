@@ -1,4 +1,4 @@
-//! Reading chunks: whole blocks with their checksums.
+//! Reads chunks in whole blocks, with their checksums.
 
 use super::entry::Entry;
 use super::layout::{self, Run};
@@ -45,7 +45,7 @@ pub fn read(
         .is_none_or(|end| end > CHUNK_LEN_MAX)
     {
         return Err(Error::malformed(format!(
-            "{len} bytes at {offset} of a chunk were asked for"
+            "invalid chunk read: {len} bytes at offset {offset}"
         )));
     }
     if shared.missing.contains(name) {
@@ -59,7 +59,7 @@ pub fn read(
         return Err(Error::new(
             Code::ChunkMissing,
             format!(
-                "{name} has {} bytes on disk {}, bytes up to {} were asked for",
+                "{name} has {} bytes on disk {}, but bytes up to {} were requested",
                 entry.len(),
                 shared.identity.disk,
                 offset + len
@@ -161,7 +161,7 @@ pub fn check_good(shared: &Shared, name: ChunkName) -> Result<()> {
         return Err(shared.missing(name));
     }
     match shared.quarantine.reason(name) {
-        Some(reason) => Err(bad(name, format!("was set aside: {reason}"))),
+        Some(reason) => Err(bad(name, format!("was quarantined: {reason}"))),
         None => Ok(()),
     }
 }
@@ -193,7 +193,10 @@ pub fn verify(path: &Path, name: ChunkName, entry: &Entry) -> Result<()> {
                 let bytes = &mut block[..(len - from).min(BLOCK_LEN as u32) as usize];
                 read_runs(&file, cuts, from, bytes).map_err(|error| unreadable(name, error))?;
                 if Crc::of(bytes) != *crc {
-                    return Err(bad(name, format!("does not match its checksum at {from}")));
+                    return Err(bad(
+                        name,
+                        format!("does not match its checksum at offset {from}"),
+                    ));
                 }
             }
             forget(0, 0);
@@ -295,16 +298,16 @@ fn bad(name: ChunkName, why: String) -> Error {
 fn unreadable(name: ChunkName, error: io::Error) -> Error {
     match error.kind() {
         io::ErrorKind::NotFound => {
-            Error::new(Code::ChunkMissing, format!("the file of {name} is gone"))
+            Error::new(Code::ChunkMissing, format!("the file of {name} is missing"))
         }
-        io::ErrorKind::UnexpectedEof => bad(name, "is cut short".into()),
+        io::ErrorKind::UnexpectedEof => bad(name, "is truncated".into()),
         io::ErrorKind::OutOfMemory => {
-            Error::new(Code::Overloaded, format!("{name} can not be read: {error}"))
+            Error::new(Code::Overloaded, format!("cannot read {name}: {error}"))
         }
         _ if super::health::is_out_of_files(&error) => Error::new(
             Code::Overloaded,
-            format!("{name} can not be opened: {error}; raise the limit of open files (ulimit -n)"),
+            format!("cannot open {name}: {error}; raise the open-file limit (ulimit -n)"),
         ),
-        _ => bad(name, format!("can not be read: {error}")),
+        _ => bad(name, format!("cannot be read: {error}")),
     }
 }

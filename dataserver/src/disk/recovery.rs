@@ -1,13 +1,15 @@
-//! What a start does: brings the index up to what the disk holds.
+//! Startup recovery: brings the index up to date with the disk's contents.
 //!
-//! 1. Segments are read from where the index has read them.
-//! 2. Chunk files are compared with the index, folder by folder. A file without an entry is recovered: by
-//!    its footer if it was sealed, else by its longest flush record whose bytes verify. An entry without a
-//!    file stays, and the chunk counts as a bad copy: it was deleted, or is lost here, and the metaservers know
-//!    which. What a footer says of the bytes is believed: nothing that it covers was acknowledged before all of
-//!    it was synced, and every reader checks every block against it.
+//! 1. Each segment is scanned from the position that the index has reached.
+//! 2. Chunk files are compared with the index, folder by folder. A file without an entry is
+//!    recovered from its footer if it was sealed, and otherwise from its longest flush record whose
+//!    data verifies. An entry without a file stays and counts as a bad copy: only the metaservers
+//!    know whether the chunk was deleted or lost.
 //!
-//! An index that can not be used, or that knows more than the disk holds, is moved away and built anew.
+//! A footer is trusted without reading the data: nothing it covers was acknowledged before it was
+//! synced, and readers verify every block against it.
+//!
+//! An index that is unusable, or ahead of the disk's contents, is moved away and rebuilt.
 
 mod examine;
 mod records;
@@ -62,9 +64,15 @@ impl fmt::Display for Report {
         let counts = [
             (self.small_found, "small chunks were not in the index"),
             (self.files_found, "chunk files were not in the index"),
-            (self.files_finished, "open chunks were ended"),
-            (self.files_trashed, "empty chunk files went to the trash"),
-            (self.set_aside, "chunks do not verify and are set aside"),
+            (self.files_finished, "open chunks were closed"),
+            (
+                self.files_trashed,
+                "empty chunk files were moved to the trash",
+            ),
+            (
+                self.set_aside,
+                "chunks failed verification and were quarantined",
+            ),
             (self.files_missing, "chunk files are missing"),
         ];
         let said = counts.into_iter().filter(|(count, _)| *count > 0);
@@ -72,7 +80,7 @@ impl fmt::Display for Report {
             .map(|(count, what)| format!("{count} {what}"))
             .collect();
         if self.index_rebuilt {
-            said.insert(0, "the index was built anew".to_owned());
+            said.insert(0, "the index was rebuilt".to_owned());
         }
         f.write_str(&said.join(", "))
     }
@@ -114,7 +122,7 @@ impl Recovery<'_> {
             // Of the index alone: errors of the disk itself have other codes.
             Err(error) if error.code == Code::ChecksumMismatch => {
                 tracing::warn!(
-                    "{error}; the index of {} is built anew",
+                    "{error}; rebuilding the index of {}",
                     self.paths.root.display()
                 );
                 report = Report {
@@ -123,7 +131,8 @@ impl Recovery<'_> {
                 };
                 // First: the new one will know nothing of them.
                 for name in missing.drain(..) {
-                    self.quarantine.put(name, "its file is gone", self.health)?;
+                    self.quarantine
+                        .put(name, "its file is missing", self.health)?;
                 }
                 if self.paths.index.exists() {
                     self.trash.put(&self.paths.index)?;
@@ -176,7 +185,7 @@ impl Recovery<'_> {
                 .len();
             match item.file_name().to_str().and_then(parse_segment) {
                 Some(segment) => drop(found.insert(segment, len)),
-                None => tracing::warn!("{} is no segment and is ignored", item.path().display()),
+                None => tracing::warn!("ignoring {}: not a segment", item.path().display()),
             }
         }
         let known = index.segments();
@@ -185,7 +194,7 @@ impl Recovery<'_> {
                 return Err(Error::new(
                     Code::ChecksumMismatch,
                     format!(
-                        "the index has read segment {:08x} up to {read_until}, and the disk has less of it",
+                        "the index covers segment {:08x} up to offset {read_until}, but the segment on disk is shorter",
                         segment.0
                     ),
                 ));
@@ -216,7 +225,7 @@ impl Recovery<'_> {
             let lacking = read_with_gaps(bytes, at, |part, at| file.read_exact_at(part, at));
             if let Ok(1..) = lacking {
                 tracing::error!(
-                    "{} has sectors that can not be read: their small chunks are missing here; give the cluster another disk in place of this one soon",
+                    "{} has unreadable sectors, and the small chunks in them are missing from this disk; replace the disk soon",
                     path.display()
                 );
             }
@@ -229,17 +238,19 @@ impl Recovery<'_> {
             Err(error) if error.code == Code::TooNew => return Err(error.context(path.display())),
             other => {
                 let why = other.err().map_or_else(
-                    || "it is another disk's or another segment's".to_owned(),
+                    || "it belongs to another disk or segment".to_owned(),
                     |error| error.text,
                 );
                 let path = path.display();
                 match len > BATCHES_AT {
                     // Batches follow only a header that is durable.
                     true => tracing::error!(
-                        "{path} can not be read: {why}; small chunks in it that the index does not know are missing on this disk until somebody reads them; if the disk has errors (dmesg), give the cluster an empty one in its place, which gets all of them"
+                        "cannot read {path}: {why}; its small chunks that are not in the index stay missing from this \
+                 disk until a client reads them; if the disk has errors (dmesg), replace it with an empty one, \
+                 which is backfilled with all of them"
                     ),
                     // As a crash leaves it.
-                    false => tracing::warn!("{path} holds nothing yet: {why}"),
+                    false => tracing::warn!("{path} holds no data yet: {why}"),
                 }
                 // What could not be read now may be readable at the next start: as long as the index does not know the segment it stays.
                 if !is_readable {
@@ -288,17 +299,14 @@ impl Recovery<'_> {
             ));
             report.small_found += 1;
             if !verifies && !is_marked {
-                self.quarantine.put(
-                    name,
-                    "its record in a segment does not verify",
-                    self.health,
-                )?;
+                self.quarantine
+                    .put(name, "its segment record fails verification", self.health)?;
                 report.set_aside += 1;
             }
         }
         if elsewhere > 0 {
             tracing::warn!(
-                "{elsewhere} chunks of segment {:08x} are elsewhere as well: the last of each counts",
+                "{elsewhere} chunks of segment {:08x} are also stored elsewhere: using the latest record of each",
                 segment.0
             );
         }
@@ -344,13 +352,13 @@ impl Recovery<'_> {
                 // Nobody wants it back, and it takes all the room that was reserved for it.
                 None if is_copy(&item.file_name()) => fs::remove_file(item.path())
                     .map_err(|error| io_error("remove", &item.path(), error))?,
-                _ => tracing::warn!("{} is no chunk file and is ignored", item.path().display()),
+                _ => tracing::warn!("ignoring {}: not a chunk file", item.path().display()),
             }
         }
         let indexed = index.files_in(folder)?;
         for name in &indexed {
             if !files.remove(name) {
-                tracing::warn!("the file of {name} is gone");
+                tracing::warn!("the file of {name} is missing");
                 report.files_missing += 1;
                 missing.push(*name);
             }

@@ -1,7 +1,7 @@
-//! Copies of chunks that repair fetches from other disks.
+//! Writes the replicas that repair fetches from other disks.
 //!
-//! A copy is nothing until it is whole, durable and was read back: then it takes the place of whatever the disk
-//! has of the chunk, a bad copy or a shorter one, and nothing ever stands between the two.
+//! A new replica is invisible until it is complete, durable and read back. It then atomically
+//! replaces any bad or shorter copy on the disk.
 
 use super::data_file::sync_directory;
 use super::entry::Entry;
@@ -43,7 +43,9 @@ impl Disk {
         let name = ChunkName { pool, chunk };
         let shared = &self.0.shared;
         if len == 0 || len > CHUNK_LEN_MAX {
-            return Err(Error::malformed(format!("a copy can not have {len} bytes")));
+            return Err(Error::malformed(format!(
+                "invalid length for a replica: {len} bytes"
+            )));
         }
         shared.check_repair_space(u64::from(len))?;
         // What a file holds is replaced by a file: one rename decides.
@@ -91,7 +93,10 @@ impl Disk {
             return Ok(None);
         }
         match self.0.shared.chunk_path(name).exists() {
-            true => Err(Error::new(Code::Busy, format!("{name} has a file by now"))),
+            true => Err(Error::new(
+                Code::Busy,
+                format!("{name} was stored as a file in the meantime"),
+            )),
             false => Ok(Some(claim)),
         }
     }
@@ -108,7 +113,10 @@ impl CopyWriter {
             Kind::Small(data) => {
                 let len: usize = pieces.iter().map(Bytes::len).sum();
                 if data.len() + len > SMALL_CHUNK_LEN_MAX {
-                    return Err(Error::malformed(format!("{} has more bytes", self.name)));
+                    return Err(Error::malformed(format!(
+                        "{} is too long for a small chunk",
+                        self.name
+                    )));
                 }
                 pieces
                     .iter()
@@ -130,7 +138,9 @@ impl CopyWriter {
             Kind::Small(data) => data.freeze(),
         };
         if (data.len(), Crc::of(&data)) != (len as usize, crc) {
-            return Err(Error::malformed(format!("the copy of {name} is not it")));
+            return Err(Error::malformed(format!(
+                "the copy of {name} does not match the expected length and checksum"
+            )));
         }
         let looking = disk.clone();
         let claim = blocking(move || looking.claim_small_copy(name, len, crc));
@@ -149,7 +159,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("work on a disk was lost: {error}"))))
+        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
 /// Whether the disk has these bytes in a good copy, which may be longer: then that one stays. The caller holds the
@@ -213,9 +223,6 @@ pub fn unmark(shared: &Shared, name: ChunkName) -> Result<()> {
     let flushed = shared.index.flush();
     flushed.map_err(|error| shared.index_failed(&error))?;
     shared.quarantine.remove(name, &shared.health)?;
-    tracing::info!(
-        "{name} has a good copy on disk {} again",
-        shared.identity.disk
-    );
+    tracing::info!("{name} was repaired on disk {}", shared.identity.disk);
     Ok(())
 }

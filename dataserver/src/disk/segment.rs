@@ -1,9 +1,13 @@
-//! The writer of small chunks: one thread a disk, one write and one sync for all that wait.
+//! Writes small chunks with group commit: one thread per disk, and one write and one sync per
+//! batch.
 //!
-//! A segment grows by zeros that are written ahead: a sync over space that was written before needs no
-//! journal, and so does not wait for what others sync either. Measured on a busy machine, 32 writers of
-//! 4 KiB: 49,000 to 60,000 a second, against 4,000 to 10,000 into a growing or an allocated file. Each
-//! start begins a new segment with its first small chunk, so that nothing is ever written after a torn batch.
+//! A segment grows by writing zeros ahead. Syncing space that was already written needs no journal
+//! commit, so it does not wait for other files' syncs. On a busy machine, 32 writers of 4 KiB
+//! reached 49,000 to 60,000 writes per second this way, against 4,000 to 10,000 with a growing or
+//! preallocated file.
+//!
+//! After each start, the first small chunk opens a new segment, so nothing is ever written after a
+//! torn batch.
 
 use super::data_file::{BUFFER_LEN, Buffer, DataFile, sync_directory};
 use super::entry::Entry;
@@ -98,7 +102,7 @@ impl SegmentWriter {
         if let Some(active) = self.active.take()
             && let Err(error) = active.file.set_len(active.at, &self.shared.health)
         {
-            tracing::warn!("{error}; the segment keeps some zeros at its end");
+            tracing::warn!("{error}; the segment keeps its zero padding");
         }
     }
 
@@ -250,7 +254,7 @@ impl Active {
         match found == bytes {
             true => Ok(()),
             false => Err(shared.health.fail(format!(
-                "{} does not hold what was written to it at {}",
+                "{} does not contain the data written to it at offset {}",
                 path.display(),
                 self.at
             ))),
@@ -284,7 +288,7 @@ fn create(shared: &Shared, segment: SegmentId, buffer: &mut Buffer) -> Result<Ac
 
 fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
     if reply.send(result).is_err() {
-        tracing::debug!("nobody waits for this answer any more");
+        tracing::debug!("the caller stopped waiting for the reply");
     }
 }
 

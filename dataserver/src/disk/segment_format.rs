@@ -1,13 +1,13 @@
-//! The records of a segment: many small chunks in one append-only file.
+//! The format of a segment: many small chunks in one append-only file.
 //!
-//! | at | what |
+//! | offset | contents |
 //! | --- | --- |
-//! | 0 and one sector | the segment's header, twice: without its nonce no record can be told from data |
-//! | 8 KiB | batches, each starting a sector and written once; zeros fill the last sector of a batch |
+//! | sectors 0 and 1 | two copies of the header, because records cannot be recognised without its nonce |
+//! | 8 KiB | batches, each sector-aligned, padded with zeros and written once |
 //!
-//! A batch is records one after the other, each a [`RecordHead`] followed by its data, padded to 8 bytes.
-//! A head carries the segment's random nonce: bytes of an older use of the same blocks, or a user's
-//! data that looks like a record, can never be read as one.
+//! A batch is a sequence of records, each a [`RecordHead`] followed by its data, padded to 8 bytes.
+//! Every head carries the segment's random nonce, so neither stale blocks nor user data can be
+//! mistaken for a record.
 
 use super::frame::{self, Kind};
 use super::layout::SECTOR_LEN;

@@ -1,4 +1,4 @@
-//! What the threads of a disk share.
+//! The state that a disk's threads share.
 
 use super::chunk_format::Owner;
 use super::data_file::Buffers;
@@ -86,7 +86,7 @@ impl Shared {
                 Err(error)
                     if error.code == Code::DiskFull && !self.stopping.load(Ordering::Acquire) =>
                 {
-                    tracing::warn!("{name} waits for its entry: {error}");
+                    tracing::warn!("waiting for space to index {name}: {error}");
                     self.reclaim_space()?;
                     std::thread::sleep(ENTRY_AGAIN_AFTER);
                 }
@@ -109,7 +109,7 @@ impl Shared {
     /// That an id can not be used for a new chunk.
     pub fn used(&self, name: ChunkName) -> Error {
         let disk = self.identity.disk;
-        let text = format!("{name} is or was on disk {disk}: take another id");
+        let text = format!("{name} already exists or existed on disk {disk}: use another chunk id");
         Error::new(Code::ChunkUsed, text)
     }
 

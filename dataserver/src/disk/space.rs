@@ -1,4 +1,4 @@
-//! How much room a disk has.
+//! A disk's capacity, free space and reserves.
 
 use super::health::io_error;
 use quarry_common::{Code, Error, Result};
@@ -23,7 +23,7 @@ impl Space {
     /// That of the file system of `path`, without trash.
     pub fn of(path: &Path) -> Result<Space> {
         let found = rustix::fs::statvfs(path)
-            .map_err(|error| io_error("find the free space of", path, error.into()))?;
+            .map_err(|error| io_error("get the free space of", path, error.into()))?;
         // Root's reserve is not ours: what it holds back counts as used.
         Ok(Space {
             total: found.f_blocks * found.f_frsize,
@@ -49,7 +49,8 @@ impl Space {
         Err(Error::new(
             Code::DiskFull,
             format!(
-                "{} is full: {} MiB are free for this and {} MiB are wanted ({} of {} MiB are free, {} % are kept for more urgent work)",
+                "{} is full: {} MiB are available for this operation and {} MiB are needed ({} of {} MiB are \
+                 free, {} % are reserved for more urgent work)",
                 path.display(),
                 self.free.saturating_sub(self.reserve(permille)) >> 20,
                 len.div_ceil(1 << 20),
@@ -77,7 +78,7 @@ mod tests {
             error.code == Code::DiskFull && error.text.contains("/d is full"),
             "{error}"
         );
-        assert!(error.text.contains("5 % are kept"), "{error}");
+        assert!(error.text.contains("5 % are reserved"), "{error}");
         assert_eq!((space.lacking(50, 10), space.lacking(50, 17)), (0, 7));
         assert!(
             space
@@ -96,7 +97,7 @@ mod tests {
         let error = space.check(50, 64 << 20, Path::new("/d")).unwrap_err();
         assert_eq!(
             error.text,
-            "/d is full: 30 MiB are free for this and 64 MiB are wanted (50 of 400 MiB are free, 5 % are kept for more urgent work)"
+            "/d is full: 30 MiB are available for this operation and 64 MiB are needed (50 of 400 MiB are free, 5 % are reserved for more urgent work)"
         );
     }
 }

@@ -1,7 +1,9 @@
-//! Files that are nobody's: deleted chunks, chunk files that were never flushed, compacted segments, a damaged index.
+//! The trash holds deleted chunks, chunk files that were never flushed, compacted segments and
+//! damaged indexes.
 //!
-//! They are kept for a day, for a person who wants one back (DESIGN §5.4), and go sooner only when room is short,
-//! the oldest first; so they count as free space. A file's time of modification is when it came here.
+//! Files stay for a day so that an operator can recover them. When space is short, the oldest are
+//! removed sooner, so the trash counts as free space. A file's mtime is the time it entered the
+//! trash.
 
 use super::health::io_error;
 use quarry_common::Result;
@@ -83,13 +85,13 @@ impl Trash {
         // Before the move: a crash between the two leaves a file with a wrong time where times mean nothing.
         File::open(path)
             .and_then(|file| file.set_modified(since))
-            .map_err(|error| io_error("set the time of", path, error))?;
+            .map_err(|error| io_error("set the modification time of", path, error))?;
         let mut state = self.state();
         state.count += 1;
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let suffix = suffix(self.open_number);
         let to = self.folder.join(format!("{name}{suffix}{}", state.count));
-        fs::rename(path, &to).map_err(|error| io_error("move to the trash", path, error))?;
+        fs::rename(path, &to).map_err(|error| io_error("trash", path, error))?;
         let len = disk_len(&to)?;
         state.len += len;
         state.items.push_back(Item {

@@ -1,7 +1,7 @@
-//! The writer of one large chunk: a bounded queue, and a thread that writes what comes out of it.
+//! Writes one large chunk through a bounded queue and a dedicated thread.
 //!
-//! A thread of its own per open chunk: direct writes block, and creating the file overlaps with
-//! receiving the first data.
+//! Each open chunk has its own thread because direct writes block, and so that creating the file
+//! overlaps with receiving the first data.
 
 use super::chunk_file::ChunkFile;
 use super::chunk_format::Owner;
@@ -75,7 +75,9 @@ impl ChunkWriter {
             .map_err(|error| {
                 Error::new(
                     Code::Overloaded,
-                    format!("can not start a thread: {error}; too many chunks are written at once"),
+                    format!(
+                        "cannot start a thread: {error}; too many chunks are being written at once"
+                    ),
                 )
             })?;
         Ok(ChunkWriter { commands, failure })
@@ -92,7 +94,7 @@ impl ChunkWriter {
     pub async fn append(&self, pieces: Vec<Bytes>, crcs: &[Crc]) -> Result<()> {
         if pieces.iter().map(Bytes::len).sum::<usize>() > FRAME_LEN_MAX {
             return Err(Error::malformed(format!(
-                "a frame has more than {FRAME_LEN_MAX} bytes"
+                "a frame exceeds {FRAME_LEN_MAX} bytes"
             )));
         }
         self.send(Command::Append {
@@ -133,7 +135,7 @@ impl ChunkWriter {
         self.failure
             .get()
             .cloned()
-            .unwrap_or_else(|| Error::new(Code::Stopping, "the writer of the chunk has ended"))
+            .unwrap_or_else(|| Error::new(Code::Stopping, "the chunk writer has stopped"))
     }
 }
 
@@ -285,7 +287,10 @@ impl Task {
     fn not_read_back(&self, error: Error) -> Error {
         match error.kind() {
             Kind::Corrupt => {
-                let text = format!("a copy does not read back: {}", error.text);
+                let text = format!(
+                    "a new replica failed read-back verification: {}",
+                    error.text
+                );
                 self.shared.health.fail(text)
             }
             _ => error,
@@ -325,7 +330,7 @@ impl Task {
             Ok(false) => self.throw_away(path),
             Err(error) => {
                 tracing::warn!(
-                    "{name} could not be ended at its last flush: {error}; the next start does it"
+                    "cannot truncate {name} to its last flush: {error}; the next start will do so"
                 );
                 self.keep();
             }
@@ -347,7 +352,7 @@ impl Task {
             Purpose::Copy => remove(path),
         };
         if let Err(error) = thrown_away {
-            tracing::warn!("{error}; the next start does it");
+            tracing::warn!("{error}; the next start will clean up");
         }
         if self.purpose == Purpose::New {
             self.claim.spend();
@@ -362,6 +367,6 @@ fn remove(path: &Path) -> Result<()> {
 /// Answers a caller who may have gone away; what was done stays done.
 fn answer(reply: oneshot::Sender<Result<()>>, result: Result<()>) {
     if reply.send(result).is_err() {
-        tracing::debug!("nobody waits for this answer any more");
+        tracing::debug!("the caller stopped waiting for the reply");
     }
 }

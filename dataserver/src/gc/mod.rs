@@ -1,8 +1,8 @@
-//! Collection on a disk (DESIGN §5.4): deletes what the metaservers have doomed, asks them about what they may
-//! not know, empties the trash in time, and compacts segments.
+//! Garbage collection on one disk: deletes chunks that are pending delete, asks the metaservers
+//! about chunks they may not know, empties the trash and compacts segments.
 //!
-//! That a chunk is doomed is a word that never grows old (see the metaserver's `state/collect`), so nothing here
-//! depends on when it is heard, or from which leader.
+//! A decision to delete a chunk is final (see the metaserver's garbage collection), so it does not
+//! matter when it arrives or which leader sent it.
 
 pub mod pending_delete;
 mod schedule;
@@ -71,7 +71,7 @@ impl FailureLog {
             Ok(()) => self.told_at = None,
             Err(error) if error.code == Code::Stopping => {}
             Err(error) if self.told_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) => {
-                tracing::warn!("{} was broken off: {error}", self.what);
+                tracing::warn!("{} was aborted: {error}", self.what);
                 self.told_at = Some(Instant::now());
             }
             Err(_) => {}
@@ -80,7 +80,7 @@ impl FailureLog {
 }
 
 async fn tidy(disk: Disk, every: Duration, cancel: CancellationToken) {
-    let mut complaints = FailureLog::of(format!("tidying disk {}", disk.identity().disk));
+    let mut complaints = FailureLog::of(format!("maintenance of disk {}", disk.identity().disk));
     loop {
         let pause = tokio::time::sleep(every);
         if cancel.run_until_cancelled(pause).await.is_none() {
@@ -109,7 +109,7 @@ async fn collect(
         not_deleted: None,
         cancel: cancel.clone(),
     };
-    let mut complaints = FailureLog::of(format!("collection on disk {}", collector.id));
+    let mut complaints = FailureLog::of(format!("garbage collection on disk {}", collector.id));
     loop {
         let pause = tokio::time::sleep(EVERY.min(every));
         if cancel.run_until_cancelled(pause).await.is_none() {
@@ -130,7 +130,7 @@ async fn blocking<T: Send + 'static>(
     let disk = disk.clone();
     tokio::task::spawn_blocking(move || work(disk))
         .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("work on a disk was lost: {error}"))))
+        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
 struct Collector {
@@ -271,7 +271,7 @@ impl Collector {
                 gone.push((pool, chunk));
             }
             if deleted > 0 {
-                tracing::info!("{deleted} chunks of disk {id} were deleted");
+                tracing::info!("deleted {deleted} chunks from disk {id}");
             }
             Ok((gone, failed))
         });
@@ -288,7 +288,7 @@ impl Collector {
         match answer.unwrap_or_else(stopping)? {
             MetaReply::Due { chunks, next } => Ok((chunks, next)),
             MetaReply::Noted => Ok((Chunks::new(), None)),
-            _ => Err(Error::malformed("an answer to another question")),
+            _ => Err(Error::malformed("unexpected reply type")),
         }
     }
 }

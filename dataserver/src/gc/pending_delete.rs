@@ -1,6 +1,7 @@
-//! Chunks that the metaservers have doomed, as far as this dataserver has heard since its start.
+//! The chunks that this dataserver has learned are pending delete since it started.
 //!
-//! A disk that has deleted its copy hears of the chunk again from disks that have not yet: it is not to be fetched.
+//! Disks that have not deleted such a chunk yet still list it. This set keeps repair from fetching
+//! it again.
 
 use quarry_common::ids::{ChunkId, PoolId};
 use std::collections::{HashSet, VecDeque};

@@ -1,4 +1,5 @@
-//! When a disk asks about what it has, and how far it is. Pure: no clock, no network, no disk.
+//! Schedules a disk's garbage collection passes and tracks their progress. Pure: no clock, network
+//! or disk.
 
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use std::collections::VecDeque;

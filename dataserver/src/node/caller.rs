@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection.
+//! Identifies the peer of a connection from its certificate.
 
 use quarry_common::ids::ServerId;
 use quarry_common::token::CertificateHash;

@@ -1,4 +1,4 @@
-//! The disks of a dataserver, together.
+//! The set of disks of a dataserver, and their status reports.
 
 use crate::disk::Disk;
 use quarry_common::ids::DiskId;
@@ -41,7 +41,7 @@ impl Disks {
             ),
             None => Error::new(
                 Code::NotMember,
-                format!("disk {disk} is not in this dataserver"),
+                format!("disk {disk} does not belong to this dataserver"),
             ),
         })
     }

@@ -1,4 +1,4 @@
-//! Work on disks: each has its own threads, so that one that hangs keeps nobody from the others.
+//! Limits concurrent blocking IO per disk, so that a hung disk cannot starve the others of threads.
 
 use crate::disk::Disk;
 use quarry_common::ids::DiskId;
@@ -46,7 +46,7 @@ impl DiskIoLimiter {
         disk: DiskId,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
-        let unknown = || Error::bug(format!("disk {disk} has no turns"));
+        let unknown = || Error::bug(format!("disk {disk} has no IO queue"));
         let turns = Arc::clone(self.0.get(&disk).ok_or_else(unknown)?);
         let working = async {
             let stopping = |_| Error::new(Code::Stopping, "this dataserver is stopping");
@@ -57,9 +57,7 @@ impl DiskIoLimiter {
                 work()
             };
             let done = tokio::task::spawn_blocking(work).await;
-            done.unwrap_or_else(|error| {
-                Err(Error::bug(format!("work on a disk was lost: {error}")))
-            })
+            done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
         };
         in_time(wait, disk, working).await
     }
@@ -79,7 +77,7 @@ async fn in_time<T>(
     working: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let late = |_| {
-        let text = format!("disk {disk} does not answer");
+        let text = format!("disk {disk} is not responding");
         Err(Error::new(Code::Overloaded, text))
     };
     let done = tokio::time::timeout(wait, working).await;

@@ -1,4 +1,4 @@
-//! What a dataserver knows of the cluster: the map, the keys, and how long it may believe itself.
+//! The dataserver's view of the cluster: the cluster map, the keys and the write lease.
 
 use quarry_common::ids::{ChunkId, Epoch, KeyNumber, PoolId};
 use quarry_common::limits::WRITE_LEASE;
@@ -141,7 +141,7 @@ impl Membership {
         self.keys().receipt.clone().ok_or_else(|| {
             Error::new(
                 Code::NoLease,
-                "this dataserver has no key for receipts yet: its next heartbeat brings one",
+                "this dataserver has no receipt key yet: it gets one with its next heartbeat",
             )
         })
     }
@@ -189,7 +189,8 @@ impl Membership {
         Err(Error::new(
             Code::Overloaded,
             format!(
-                "this dataserver's map (epoch {}) is older than the caller's ({epoch}), and the metaservers gave no newer one in time",
+                "this dataserver's cluster map (epoch {}) is older than the caller's ({epoch}), and the \
+                 metaservers did not send a newer one in time",
                 map.epoch
             ),
         ))
@@ -217,7 +218,7 @@ pub fn check_epoch(row: &Row, epoch: Epoch, chunk: ChunkId) -> Result<()> {
     Err(Error::new(
         Code::OldMap,
         format!(
-            "the members of chunk {chunk}'s group changed in epoch {}, the write is of epoch {epoch}",
+            "the placement group of chunk {chunk} changed members in epoch {}, but the write is for epoch {epoch}",
             row.epoch
         ),
     ))

@@ -1,4 +1,4 @@
-//! What the parts of a running dataserver share.
+//! The state that all parts of a running dataserver share.
 
 pub mod caller;
 pub mod disks;
@@ -133,7 +133,7 @@ impl Node {
         let request = codec::encode(request).into();
         let asked = peer.requests.call(request, SMALL_WRITE_WAIT);
         let answer = peer.while_alive(DataRequest::ping(), asked).await?;
-        let answer: Result<DataReply, Error> = codec::decode("a dataserver's answer", &answer)?;
+        let answer: Result<DataReply, Error> = codec::decode("a dataserver's reply", &answer)?;
         answer
     }
 }

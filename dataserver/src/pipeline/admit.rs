@@ -1,4 +1,4 @@
-//! Whether a write is taken, and where it goes on.
+//! Decides whether to accept a write, and finds the next hop.
 
 use super::core::HopPosition;
 use crate::disk::Disk;
@@ -68,7 +68,7 @@ pub async fn admit(
     let chunk_len_max = map.pool(pool)?.chunk_len_max;
     if capacity > chunk_len_max {
         return Err(Error::malformed(format!(
-            "a chunk of {capacity} bytes was announced, those of pool {pool} have at most {chunk_len_max}"
+            "the announced chunk size of {capacity} bytes exceeds the limit of pool {pool}, {chunk_len_max} bytes"
         )));
     }
     let (_, row) = map.locate(pool, chunk)?;
@@ -102,7 +102,7 @@ fn check_members(map: &ClusterMap, pool: PoolId, row: &Row) -> Result<()> {
     Err(Error::new(
         Code::TooFewDisks,
         format!(
-            "pool {} needs {needed} disks in different hosts for a write, {} are up: start the other dataservers",
+            "pool {} needs {needed} disks on different hosts for a write, but only {} are up: start the other dataservers",
             pool_of.name,
             row.present()
         ),
@@ -118,14 +118,14 @@ fn after(map: &ClusterMap, row: &Row, disk: DiskId, caller: Caller) -> Result<Ve
         Err(Error::new(
             Code::NotMember,
             format!(
-                "disk {disk} {what} in the map of epoch {}; its members are disks {}",
+                "disk {disk} {what} in the map of epoch {}; the members are disks {}",
                 map.epoch,
                 named.join(", ")
             ),
         ))
     };
     let Some(at) = chain.iter().position(|member| *member == disk) else {
-        return refuse("is no member of the chunk's group");
+        return refuse("is not a member of the chunk's placement group");
     };
     let before = at.checked_sub(1).map(|before| chain[before]);
     let right = match (caller, before) {
@@ -136,7 +136,7 @@ fn after(map: &ClusterMap, row: &Row, disk: DiskId, caller: Caller) -> Result<Ve
         }
     };
     if !right {
-        return refuse("is not the next in the chunk's pipeline");
+        return refuse("is not next in the chunk's pipeline");
     }
     Ok(chain[at + 1..].to_vec())
 }

@@ -1,9 +1,9 @@
-//! The bookkeeping of one hop of a pipeline, without IO (DESIGN §4.2).
+//! The state machine of one pipeline hop, without IO.
 //!
-//! Three points of a chunk are kept apart: what was *received*, what is *durable* here, and what was
-//! *acknowledged* to the hop before. `durable <= received`, and `acknowledged` goes beyond neither what is
-//! durable here nor what the next member has acknowledged. [`super::hop`] reads streams, calls the
-//! `handle_*` functions in the order in which things happen, and carries out what they return.
+//! It tracks three positions in the chunk: *received*, *durable* on this disk, and *acknowledged*
+//! to the previous hop. `durable <= received`, and `acknowledged` exceeds neither `durable` nor
+//! what the next member has acknowledged. [`super::hop`] reads the streams, calls the `handle_*`
+//! functions in event order and executes the actions that they return.
 
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
@@ -161,7 +161,7 @@ impl Core {
             return Vec::new();
         }
         if self.sealing {
-            return self.refuse(Error::malformed("a frame came after the seal"));
+            return self.refuse(Error::malformed("received a frame after the seal"));
         }
         match head {
             Head::Data { offset, len } => self.handle_data_head(offset, len),
@@ -181,14 +181,14 @@ impl Core {
     fn handle_data_head(&mut self, offset: u32, len: u32) -> Vec<Action> {
         if offset != self.received {
             let text = format!(
-                "a frame starts at {offset} of the chunk where {} was due",
+                "a frame starts at chunk offset {offset}, expected {}",
                 self.received
             );
             return self.refuse(Error::malformed(text));
         }
         if len > self.place.capacity.saturating_sub(offset) {
             let text = format!(
-                "{len} bytes at {offset} are more than the {} announced for the chunk",
+                "{len} bytes at offset {offset} exceed the announced chunk size of {} bytes",
                 self.place.capacity
             );
             return self.refuse(Error::malformed(text));
@@ -203,7 +203,7 @@ impl Core {
             return Vec::new();
         }
         let Some(len) = self.expected.take() else {
-            return self.refuse(Error::bug("data was received without a head"));
+            return self.refuse(Error::bug("received data without a frame header"));
         };
         for (part_len, crc) in parts(self.received, len).zip(crcs) {
             self.crc = self.crc.then(*crc, part_len as u64);
@@ -215,7 +215,7 @@ impl Core {
     fn handle_point(&mut self, point: SyncPoint) -> Vec<Action> {
         if (point.len, point.crc) != (self.received, self.crc) {
             let text = format!(
-                "{} bytes with CRC {:?} were to be made durable, {} with {:?} were received",
+                "a sync expects {} bytes with CRC {:?}, but {} bytes with CRC {:?} were received",
                 point.len, point.crc, self.received, self.crc
             );
             return self.refuse(Error::new(Code::DamagedOnTheWay, text));
@@ -224,7 +224,7 @@ impl Core {
             self.sealing = true;
         } else if self.flushes == FLUSHES_MAX {
             let text = format!(
-                "chunk {} was flushed {FLUSHES_MAX} times: seal it and go on in another",
+                "chunk {} has reached the limit of {FLUSHES_MAX} flushes: seal it and continue in a new chunk",
                 self.place.chunk
             );
             return self.refuse(Error::new(Code::FlushesUsedUp, text));
@@ -249,7 +249,7 @@ impl Core {
             return Vec::new();
         }
         let Some(first) = self.pending.iter_mut().find(|pending| !pending.durable) else {
-            return self.refuse(Error::bug("a sync ended that nobody asked for"));
+            return self.refuse(Error::bug("a sync completed that was not requested"));
         };
         first.durable = true;
         self.durable = first.point.len;
@@ -289,7 +289,7 @@ impl Core {
             }
             _ => {
                 let text = format!(
-                    "the next member acknowledged {len} bytes with {} words, which were not asked for",
+                    "unexpected acknowledgement from the next member: {len} bytes with {} signatures",
                     macs.len()
                 );
                 self.fail(next, Error::malformed(text))
@@ -322,7 +322,7 @@ impl Core {
         match self.pending.front() {
             None => self.refuse(silent("the writer sent nothing")),
             Some(pending) if !pending.durable => self.refuse(silent("the disk did not sync")),
-            Some(_) => self.handle_next_lost(silent("the next member did not answer")),
+            Some(_) => self.handle_next_lost(silent("the next member did not reply")),
         }
     }
 

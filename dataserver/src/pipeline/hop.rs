@@ -1,8 +1,9 @@
-//! One hop of a pipeline over its streams and its disk; the bookkeeping is in [`super::core`].
+//! Drives the state machine in [`super::core`] with one hop's streams and disk.
 //!
-//! Four loops run in one task. One reads what comes from the hop before, one what the next member answers,
-//! one feeds the disk, and the fourth owns the bookkeeping: it takes their events and carries out what
-//! follows. When it ends, the others go with it; a chunk writer that is let go ends at its last flush.
+//! Four loops run in one task. One reads from the previous hop, one reads the next member's
+//! replies, and one feeds the disk. The fourth owns the state machine: it takes their events and
+//! executes the resulting actions. When it ends, the others are dropped, and a dropped chunk writer
+//! ends the chunk at its last flush.
 
 use super::admit::{self, Admitted, Next};
 use super::core::{AckPermit, Action, Core, SyncPoint};
@@ -58,7 +59,7 @@ pub async fn serve(
     let Ok(_permit) = node.write_streams.try_acquire() else {
         let error = Error::new(
             Code::Overloaded,
-            "this dataserver writes as many chunks at once as it can",
+            "this dataserver has reached its limit of concurrent chunk writes",
         );
         return answer_failure(&mut writer, Some(header.target.disk), error).await;
     };
@@ -69,14 +70,14 @@ pub async fn serve(
 }
 
 async fn answer_failure(writer: &mut BulkWriter, disk: Option<DiskId>, error: Error) {
-    tracing::debug!("a chunk goes no further at disk {disk:?}: {error}");
+    tracing::debug!("a chunk write failed at disk {disk:?}: {error}");
     let reply = WriteReply::Failed { disk, error };
     let sent = async {
         writer.write_message(&reply).await?;
         writer.finish()
     };
     if let Err(error) = sent.await {
-        tracing::debug!("the writer did not hear of a failure: {error}");
+        tracing::debug!("cannot report a failure to the writer: {error}");
     }
 }
 
@@ -114,7 +115,7 @@ impl Hop {
                     Err(Error::new(
                         Code::Unreachable,
                         format!(
-                            "dataserver {} at {} does not answer",
+                            "dataserver {} at {} is not responding",
                             next.server, next.address
                         ),
                     ))
@@ -254,8 +255,8 @@ async fn read_replies(next: Option<(BulkReader, Peer)>, replies: mpsc::Sender<Re
         return std::future::pending().await;
     };
     loop {
-        let ended = || Error::new(Code::Disconnected, "the next member ended its stream");
-        let reading = reader.read_message("a reply of the next member");
+        let ended = || Error::new(Code::Disconnected, "the next member closed its stream");
+        let reading = reader.read_message("the next member's reply");
         let reply = peer.while_alive(DataRequest::ping(), reading).await;
         let reply = reply.and_then(|reply| reply.ok_or_else(ended));
         let last = reply.is_err();
@@ -383,7 +384,7 @@ impl Owner<'_> {
 
     fn give_up(&mut self, stuck: Stalled) -> Vec<Action> {
         let silent = |what: &str| {
-            let text = format!("{what} took nothing for {} s", SYNC_WAIT.as_secs());
+            let text = format!("{what} accepted no data for {} s", SYNC_WAIT.as_secs());
             Error::new(Code::Disconnected, text)
         };
         match stuck {
@@ -470,7 +471,7 @@ impl Owner<'_> {
                 };
                 if let Err(error) = self.upstream.write_message(&reply).await {
                     let actions = self.core.handle_failure(error);
-                    tracing::debug!("the writer has gone: {actions:?}");
+                    tracing::debug!("the writer disconnected: {actions:?}");
                 }
             }
             Action::Fail { disk, error } => {
@@ -478,7 +479,7 @@ impl Owner<'_> {
             }
             Action::Finish => {
                 if let Err(error) = self.upstream.finish() {
-                    tracing::debug!("the writer has gone: {error}");
+                    tracing::debug!("the writer disconnected: {error}");
                 }
             }
         }
@@ -494,7 +495,7 @@ impl Owner<'_> {
         match tokio::time::timeout(SYNC_WAIT, writing).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
-                tracing::debug!("the next member takes no more: {error}");
+                tracing::debug!("the next member stopped accepting data: {error}");
                 self.next_broken = true;
             }
             Err(_) => {

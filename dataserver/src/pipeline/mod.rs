@@ -1,7 +1,7 @@
-//! Writing: a chunk goes to every member of its group along a pipeline (DESIGN §4.2).
+//! The write path: a chunk passes along a pipeline through every member of its placement group.
 //!
-//! [`core`] is the bookkeeping of one hop, [`hop`] carries it out over streams and a disk, and [`small`]
-//! does the same for chunks that fit one message. [`admit`] decides whether a write is taken at all.
+//! [`admit`] decides whether to accept a write. [`core`] is the state machine of one hop, and
+//! [`hop`] drives it with streams and a disk. [`small`] handles chunks that fit in one message.
 
 pub mod admit;
 pub mod core;

@@ -1,4 +1,4 @@
-//! A chunk of at most 64 KiB: one message to every member, one answer.
+//! Writes a chunk of at most 64 KiB with one request and one reply per member.
 
 use super::admit::{self, Admitted, Next};
 use crate::node::Node;
@@ -26,7 +26,7 @@ pub async fn write(
 ) -> Result<Vec<MemberMac>> {
     if data.is_empty() || data.len() > SMALL_CHUNK_LEN_MAX {
         return Err(Error::malformed(format!(
-            "a small chunk can not have {} bytes",
+            "invalid length for a small chunk: {} bytes",
             data.len()
         )));
     }
@@ -96,6 +96,6 @@ async fn pass_on(
         | DataReply::FileTicket(_)
         | DataReply::Listed { .. }
         | DataReply::Pong
-        | DataReply::Merged { .. } => Err(named(Error::malformed("an answer to another question"))),
+        | DataReply::Merged { .. } => Err(named(Error::malformed("unexpected reply type"))),
     }
 }

@@ -1,4 +1,5 @@
-//! The files of chunks for clients on this host, which read them past the network (DESIGN §4.3).
+//! Short-circuit reads: passes chunk files to clients on this host, so that they bypass the
+//! network.
 
 use super::Readable;
 use super::tickets::{Granted, Tickets};
@@ -109,14 +110,18 @@ pub async fn hand_out(node: Arc<Node>, listener: UnixListener, tasks: TaskTracke
                     let redeemed = tokio::time::timeout(REDEEM_WAIT, redeem(&node, &mut stream));
                     match redeemed.await {
                         Ok(Ok(())) => {}
-                        Ok(Err(error)) => tracing::debug!("a caller got no file: {error}"),
-                        Err(_) => tracing::debug!("a caller for a file showed no ticket"),
+                        Ok(Err(error)) => {
+                            tracing::debug!("cannot pass a chunk file to a local client: {error}")
+                        }
+                        Err(_) => {
+                            tracing::debug!("a local client did not present a ticket in time")
+                        }
                     }
                     drop(permit);
                 });
             }
             Err(error) => {
-                tracing::warn!("a caller for a file can not be heard: {error}");
+                tracing::warn!("cannot accept a local client: {error}");
                 tokio::time::sleep(ACCEPT_AGAIN).await;
             }
         }
@@ -126,11 +131,11 @@ pub async fn hand_out(node: Arc<Node>, listener: UnixListener, tasks: TaskTracke
 /// Serves one caller.
 async fn redeem(node: &Node, stream: &mut UnixStream) -> Result<()> {
     let mut secret = Secret::default();
-    let broken = |error: io::Error| Error::malformed(format!("its socket: {error}"));
+    let broken = |error: io::Error| Error::malformed(format!("socket error: {error}"));
     stream.read_exact(&mut secret).await.map_err(broken)?;
     let tickets = node.files.as_ref().map(|files| &files.tickets);
     let granted = tickets.and_then(|tickets| tickets.redeem(&secret, Instant::now()));
-    let granted = granted.ok_or_else(|| Error::malformed("it has no ticket that is good"))?;
+    let granted = granted.ok_or_else(|| Error::malformed("invalid or expired ticket"))?;
     let disk = node.disks.get(granted.disk)?;
     let opening = move |disk: &Disk| disk.open_file(granted.pool, granted.chunk);
     let file = node.turns.take(disk, opening).await?;

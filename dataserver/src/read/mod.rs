@@ -1,4 +1,4 @@
-//! Reading: any member or holder serves what it has, with the checksums as they were stored (DESIGN §4.3).
+//! The read path: any member or holder serves its copy, with the stored checksums.
 
 pub mod files;
 pub mod stream;
@@ -58,7 +58,7 @@ fn check_place(map: &ClusterMap, pool: PoolId, chunk: ChunkId, server: ServerId)
     Err(Error::new(
         Code::NotMember,
         format!(
-            "dataserver {server} has neither member nor holder of chunk {chunk}'s group in the map of epoch {}",
+            "dataserver {server} has no member or holder of the placement group of chunk {chunk} in the map of epoch {}",
             map.epoch
         ),
     ))
@@ -109,7 +109,7 @@ impl Readable<'_> {
             return Err(Error::new(
                 Code::NotMember,
                 format!(
-                    "disk {disk} is neither member nor holder of chunk {chunk}'s group in the map of epoch {}",
+                    "disk {disk} is neither a member nor a holder of the placement group of chunk {chunk} in the map of epoch {}",
                     map.epoch
                 ),
             ));
@@ -160,7 +160,7 @@ impl Readable<'_> {
                 Error::new(Code::ChunkMissing, text)
             }
             Relation::Partial | Relation::None | Relation::Unknown => {
-                Error::new(Code::NotYet, text).context("not yet here")
+                Error::new(Code::NotYet, text).context("not replicated here yet")
             }
         }
     }
@@ -181,7 +181,7 @@ impl Readable<'_> {
 pub async fn small(node: &Node, caller: Caller, wanted: ReadChunk) -> Result<DataReply> {
     if wanted.len == 0 || wanted.len > SMALL_READ_LEN_MAX {
         return Err(Error::malformed(format!(
-            "{} bytes can not be read at once: 1 to {SMALL_READ_LEN_MAX} can",
+            "invalid read length {}: expected 1 to {SMALL_READ_LEN_MAX} bytes",
             wanted.len
         )));
     }

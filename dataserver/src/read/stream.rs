@@ -1,4 +1,4 @@
-//! A chunk, or a part of it, as frames on a stream of its own.
+//! Streams a chunk, or a range of it, as frames on a dedicated stream.
 
 use super::Readable;
 use crate::disk::ChunkData;
@@ -48,7 +48,12 @@ async fn answer(
     loop {
         let from = now.offset + now.data.len() as u32;
         let send = tokio::time::timeout(READER_WAIT, send_frame(writer, &now));
-        let late = |_| Err(Error::new(Code::Disconnected, "the reader takes nothing"));
+        let late = |_| {
+            Err(Error::new(
+                Code::Disconnected,
+                "the reader is not accepting data",
+            ))
+        };
         if from >= end {
             send.await.unwrap_or_else(late)?;
             return writer.finish();
@@ -73,7 +78,7 @@ async fn begin<'a>(
     let end = wanted.offset.checked_add(wanted.len);
     let Some(wanted_end) = end.filter(|_| wanted.len > 0) else {
         return Err(Error::malformed(format!(
-            "{} bytes at {} of a chunk can not be read",
+            "invalid chunk read: {} bytes at offset {}",
             wanted.len, wanted.offset
         )));
     };
@@ -84,7 +89,7 @@ async fn begin<'a>(
     let first = readable.read(start, first_len).await?;
     if wanted_end > first.chunk_len {
         let text = format!(
-            "chunk {} has {} bytes on disk {}, bytes up to {wanted_end} were asked for",
+            "chunk {} has {} bytes on disk {}, but bytes up to {wanted_end} were requested",
             wanted.chunk, first.chunk_len, wanted.disk
         );
         return Err(readable.lacking(wanted_end, text));

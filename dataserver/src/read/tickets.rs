@@ -1,4 +1,4 @@
-//! Tickets for the files of chunks: secrets that are good once, soon, and for one chunk (DESIGN §4.3).
+//! Tickets for short-circuit reads: short-lived, single-use secrets for one chunk file each.
 
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::limits::{TICKET_LIFE, TICKETS_MAX};

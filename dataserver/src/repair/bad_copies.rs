@@ -1,7 +1,8 @@
-//! Replaces bad and missing copies of a disk that is a complete member (DESIGN §4.3).
+//! Repairs bad and missing copies on a disk that is a complete member.
 //!
-//! A read that finds damage, a reader that reports it, what a start finds missing, and the marks of bad copies wake it. A copy is verified before
-//! it is set aside, and stays until a good one was read back.
+//! Repair is triggered by a read that finds damage, a reader's report, a file that is missing at
+//! startup, or a quarantine marker. A copy is verified before it is quarantined, and is kept until
+//! its replacement has been read back.
 
 use super::core::Group;
 use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
@@ -124,7 +125,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                     entry.put_off();
                 }
                 (Err(error), Some(entry)) => {
-                    tracing::debug!("{name} of disk {id} has no good copy yet: {error}");
+                    tracing::debug!("cannot repair {name} on disk {id} yet: {error}");
                     entry.put_off();
                 }
             }
@@ -164,7 +165,7 @@ async fn suspects(node: &Node, disk: &Disk) -> Vec<ChunkName> {
         let is_bad = |(name, end): &(ChunkName, u32)| match is_good(&looking, *name, *end) {
             Ok(good) => !good,
             Err(error) => {
-                tracing::warn!("{name} can not be looked at: {error}");
+                tracing::warn!("cannot verify {name}: {error}");
                 false
             }
         };
@@ -208,7 +209,12 @@ async fn repair_copy(
     match state_of(row, id) {
         Some(MemberState::Complete) => {}
         // It lists what it lacks, and is asked again when it has everything.
-        Some(MemberState::Filling) => return Err(Error::new(Code::Busy, "its group is filled")),
+        Some(MemberState::Filling) => {
+            return Err(Error::new(
+                Code::Busy,
+                "its placement group is being backfilled",
+            ));
+        }
         // It deletes it.
         None => return Ok(RepairOutcome::Done),
     }

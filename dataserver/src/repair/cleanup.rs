@@ -1,8 +1,8 @@
-//! Deletes what a disk no longer is to hold (DESIGN §4.5).
+//! Deletes the chunks of placement groups that a disk has left.
 //!
-//! Two reasons are needed for each chunk: the group is clean without the disk, and every member has listed the
-//! chunk, under that row, with the same length and CRC. And nothing newer may be known at the deletion itself. An
-//! error anywhere ends the work on the group.
+//! Each deletion needs two independent reasons: the group is clean without this disk, and every
+//! member has listed the chunk in that epoch with the same length and CRC. In addition, no newer
+//! epoch may be known at the moment of deletion. Any error aborts the work on the group.
 
 use super::bad_copies::committed;
 use super::core::Group;
@@ -84,7 +84,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         });
         let mut pause = LOOK_EVERY;
         for group in groups.unwrap_or_else(|error| {
-            tracing::warn!("the groups of disk {id} can not be listed: {error}");
+            tracing::warn!("cannot list the placement groups of disk {id}: {error}");
             Vec::new()
         }) {
             let Some(row) = cleanup_permit(&map, group, id).filter(|_| !rest.contains_key(&group))
@@ -100,7 +100,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                 }) => {
                     if deleted > 0 {
                         tracing::info!(
-                            "disk {id} left group {pool}.{pg}: {deleted} chunks deleted"
+                            "disk {id} left placement group {pool}.{pg}: {deleted} chunks deleted"
                         );
                     }
                     if open > 0 {
@@ -111,7 +111,9 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!("disk {id} stays in group {pool}.{pg}: {error}");
+                    tracing::debug!(
+                        "disk {id} keeps its chunks of placement group {pool}.{pg}: {error}"
+                    );
                     pause = LOOK_SOON;
                 }
             }
@@ -225,7 +227,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("work on a disk was lost: {error}"))))
+        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
 /// Walks through a member's list of a group, in the order of ours.

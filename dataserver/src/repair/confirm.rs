@@ -1,5 +1,5 @@
-//! The word of a present member for a chunk that was written under former ones: the law of publishing
-//! (DESIGN §4.2.7).
+//! Confirms a chunk that was written before its placement group changed members. Such a chunk may
+//! be published only with the signature of a current member.
 
 use super::bad_copies::is_good_again;
 use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
@@ -48,11 +48,13 @@ pub async fn answer(
     if !matches!(caller, Caller::Metaserver(_)) {
         return Err(Error::new(
             Code::WrongRole,
-            "only a metaserver asks for the confirmation of a chunk",
+            "only a metaserver may request the confirmation of a chunk",
         ));
     }
     if len == 0 || len > CHUNK_LEN_MAX {
-        return Err(Error::malformed(format!("a chunk of {len} bytes")));
+        return Err(Error::malformed(format!(
+            "invalid chunk length: {len} bytes"
+        )));
     }
     let found = node.disks.get(disk)?;
     // From here on no deletion of a former member's chunks is allowed that an older map allowed.
@@ -60,7 +62,7 @@ pub async fn answer(
     let (_, row) = map.locate(pool, chunk)?;
     check_epoch(row, epoch, chunk)?;
     if row.next_after(disk).is_err() {
-        let text = format!("disk {disk} is no member of chunk {chunk}'s group");
+        let text = format!("disk {disk} is not a member of the placement group of chunk {chunk}");
         return Err(Error::new(Code::NotMember, text));
     }
     let wanted = ExpectedChunk {
@@ -73,7 +75,7 @@ pub async fn answer(
         let busy = |_| Error::new(Code::Overloaded, "too many chunks are being confirmed");
         let _permit = node.confirms.try_acquire().map_err(busy)?;
         let late = |_| {
-            let text = format!("chunk {chunk} could not be fetched in time");
+            let text = format!("timed out fetching chunk {chunk}");
             Err(Error::new(Code::Overloaded, text))
         };
         let sources = row.sources();
@@ -99,11 +101,11 @@ async fn get(node: &Node, disk: &Disk, wanted: ExpectedChunk, sources: &[DiskId]
         Outcome::Stored => Ok(()),
         Outcome::Nobody if is_good_again(node, disk, wanted).await? => Ok(()),
         Outcome::Nobody => {
-            let text = format!("nobody has {len} bytes of chunk {chunk} with that checksum");
+            let text = format!("no disk has {len} bytes of chunk {chunk} with that checksum");
             Err(Error::new(Code::ChunkMissing, text))
         }
         Outcome::Later(error) => {
-            let text = format!("chunk {chunk} can not be fetched now: {error}");
+            let text = format!("cannot fetch chunk {chunk} now: {error}");
             Err(Error::new(Code::Overloaded, text))
         }
     }

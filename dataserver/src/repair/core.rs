@@ -1,10 +1,13 @@
-//! What a disk does to fill the groups that it has joined, without IO (DESIGN §4.5).
+//! Plans the backfill of the placement groups that a disk has joined, without IO.
 //!
-//! A filling member has everything once it has everything that its sources list, and the epochs that they covered when
-//! they were listed are, together with its own, all before it joined. Every listing carries the epoch of the group's row: when the
-//! members change, the group begins anew. Then the metaservers are asked what is referenced: a source may have lost some of it, and
-//! what is listed and can be had from nobody may be nobody's. [`super::worker`] tells of maps, pages and copies by the `handle_*` functions and
-//! carries out what [`Core::next`] returns.
+//! A backfilling member is complete when it has every chunk that its sources list, and the epochs
+//! that those listings cover, together with its own, include all epochs before it joined. Every
+//! listing carries the group's epoch, and a change of members restarts the group's backfill. The
+//! member then asks the metaservers which chunks are referenced: a source may have lost some, and a
+//! listed chunk that no disk can supply may be garbage.
+//!
+//! [`super::worker`] reports maps, pages and copies through the `handle_*` functions, and executes
+//! the actions that [`Core::next`] returns.
 
 mod backfill;
 

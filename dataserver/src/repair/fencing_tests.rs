@@ -1,5 +1,5 @@
-//! Traces of the model of the data plane that go through a source of repair: what a listing takes over, the hop that
-//! is to acknowledge at the same time must know.
+//! Histories from the data plane model that involve a repair source. When a listing announces a new
+//! epoch, a hop that is about to acknowledge a write must see that epoch too.
 
 use super::core::{Action, Core};
 use super::list;

@@ -1,4 +1,4 @@
-//! Copying a chunk from another disk to ours: whole, checked, durable and read back.
+//! Copies a whole chunk from another disk, verifies it, syncs it and reads it back.
 
 use crate::disk::{CopyWriter, Disk};
 use crate::node::Node;
@@ -97,15 +97,21 @@ pub async fn fetch(
             Ok(()) => return Outcome::Stored,
             Err(Failure::Own(error)) => return Outcome::Later(error),
             Err(Failure::CanNot(error)) => {
-                tracing::debug!("disk {source} can not give chunk {}: {error}", wanted.chunk);
+                tracing::debug!(
+                    "cannot fetch chunk {} from disk {source}: {error}",
+                    wanted.chunk
+                );
             }
             // A disk that is out and silent will hardly ever give it; if it does come back, it brings it.
             Err(Failure::Unknown(error)) if is_out(&map, *source) => {
-                tracing::debug!("disk {source}, which is out, is silent: {error}");
+                tracing::debug!("disk {source} is out and not responding: {error}");
             }
             // One that was set aside may end in the middle, where its disk can not read it.
             Err(Failure::Unknown(error)) if is_bad_there(node, &map, *source, wanted).await => {
-                tracing::debug!("disk {source} can not give chunk {}: {error}", wanted.chunk);
+                tracing::debug!(
+                    "cannot fetch chunk {} from disk {source}: {error}",
+                    wanted.chunk
+                );
             }
             Err(Failure::Unknown(error)) => later = Some(error),
         }
@@ -181,7 +187,7 @@ pub async fn stat(
     };
     match node.call(found.server, &server.address, &request).await? {
         DataReply::Chunk(found) => Ok(found),
-        _ => Err(Error::malformed("an answer to another question")),
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }
 
@@ -221,7 +227,7 @@ async fn copy(
     }
     copied?;
     if node.doomed.contains(wanted.pool, wanted.chunk) {
-        let text = "the metaservers have doomed the chunk meanwhile";
+        let text = "the metaservers marked the chunk for deletion in the meantime";
         return Err(Failure::CanNot(Error::new(Code::ChunkMissing, text)));
     }
     // The seal syncs, reads back, and only then replaces what was there.
@@ -295,7 +301,7 @@ async fn open(
                 pieces: vec![data],
                 crcs,
             })),
-            _ => Err(Error::malformed("an answer to another question")),
+            _ => Err(Error::malformed("unexpected reply type")),
         };
     }
     let opening = async {
@@ -304,11 +310,11 @@ async fn open(
         let (mut writer, mut reader) = (BulkWriter::new(send), BulkReader::new(recv));
         writer.write_message(&request).await?;
         writer.finish()?;
-        let ended = || Error::new(Code::Disconnected, "the source ended its stream");
-        let reply = reader.read_message("a source's answer").await?;
+        let ended = || Error::new(Code::Disconnected, "the source closed its stream");
+        let reply = reader.read_message("the source's reply").await?;
         match reply.ok_or_else(ended)? {
             ReadReply::Data { start: 0, .. } => Ok(Feed::Stream(reader)),
-            ReadReply::Data { .. } => Err(Error::malformed("a chunk's data came out of order")),
+            ReadReply::Data { .. } => Err(Error::malformed("chunk data arrived out of order")),
             ReadReply::Failed(error) => Err(error),
         }
     };
@@ -317,7 +323,7 @@ async fn open(
 
 async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let late = |_| {
-        let text = format!("the source gave nothing for {} s", SOURCE_WAIT.as_secs());
+        let text = format!("the source sent nothing for {} s", SOURCE_WAIT.as_secs());
         Err(Error::new(Code::Disconnected, text))
     };
     let done = tokio::time::timeout(SOURCE_WAIT, work).await;
@@ -342,7 +348,7 @@ async fn take_all(
         }
         at += len as u32;
         if at == wanted.len && crc != wanted.crc {
-            let text = "its bytes are not those that were listed";
+            let text = "the data does not match the listing";
             return Err(Failure::CanNot(Error::new(Code::ChecksumMismatch, text)));
         }
         if priority == Priority::Paced {
@@ -385,7 +391,9 @@ async fn next(node: &Node, feed: &mut Feed, wanted: ExpectedChunk, at: u32) -> R
                 let mut head = [0; frame::HEAD_LEN];
                 head.copy_from_slice(&reader.read_small(frame::HEAD_LEN).await?);
                 let Head::Data { offset, len } = Head::decode(&head)? else {
-                    return Err(Error::malformed("a source sent something else than data"));
+                    return Err(Error::malformed(
+                        "the source sent an unexpected message instead of data",
+                    ));
                 };
                 let crcs = reader.read_small(4 * frame::crcs_of(offset, len)).await?;
                 Ok(Frame {
@@ -403,7 +411,7 @@ async fn next(node: &Node, feed: &mut Feed, wanted: ExpectedChunk, at: u32) -> R
 fn check(mut frame: Frame, at: u32, wanted_len: u32) -> Result<Frame> {
     let len: usize = frame.pieces.iter().map(Bytes::len).sum();
     if frame.offset != at || len == 0 {
-        return Err(Error::malformed("a chunk's data came out of order"));
+        return Err(Error::malformed("chunk data arrived out of order"));
     }
     frame::check_crcs(frame.offset, &frame.pieces, &frame.crcs)?;
     let mut left = (wanted_len - at) as usize;
@@ -435,7 +443,7 @@ async fn report(node: &Node, map: &ClusterMap, source: DiskId, wanted: ExpectedC
         Err(error) => Err(error),
     };
     if let Err(error) = told {
-        tracing::debug!("disk {source} did not hear of its bad copy: {error}");
+        tracing::debug!("cannot report a bad copy to disk {source}: {error}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Listing groups for those who fill a member (DESIGN §4.5).
+//! Serves placement group listings to dataservers that are backfilling.
 
 use crate::disk::Disk;
 use crate::node::Node;
@@ -37,7 +37,7 @@ pub async fn answer(node: &Node, caller: Caller, wanted: ListChunks) -> Result<D
     if !matches!(caller, Caller::Dataserver(..)) {
         return Err(Error::new(
             Code::WrongRole,
-            "only a dataserver lists what another one has",
+            "only a dataserver may list the chunks of another dataserver",
         ));
     }
     let Page { chunks, next } = page(node, wanted).await?;
@@ -51,7 +51,10 @@ pub async fn answer(node: &Node, caller: Caller, wanted: ListChunks) -> Result<D
 pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     let ascending = wanted.groups.is_sorted_by(|(a, _), (b, _)| a < b);
     if wanted.groups.is_empty() || wanted.groups.len() > GROUPS_MAX || !ascending {
-        let text = format!("a listing of {} groups", wanted.groups.len());
+        let text = format!(
+            "invalid listing request for {} placement groups",
+            wanted.groups.len()
+        );
         return Err(Error::malformed(text));
     }
     let disk = node.disks.get(wanted.disk)?;
@@ -77,7 +80,7 @@ fn check_epochs(map: &ClusterMap, wanted: &ListChunks) -> Result<u32> {
         if known != Some(*epoch) {
             let known = known.map_or("unknown".to_owned(), |known| known.to_string());
             let text = format!(
-                "the lister's epoch of group {}.{pg} is {epoch}, ours is {known}",
+                "the caller has epoch {epoch} for placement group {}.{pg}, but this dataserver has {known}",
                 wanted.pool
             );
             return Err(Error::new(Code::OldMap, text));

@@ -1,8 +1,12 @@
-//! Repair (DESIGN §4.5): every member comes to hold every chunk of its groups, and nobody else keeps them.
+//! Repair ensures that every member holds every chunk of its placement groups, and that other disks
+//! do not keep them.
 //!
-//! Each disk has three loops. [`worker`] fills the groups that the disk has joined, as [`core`] says; [`bad_copies`]
-//! replaces bad and missing copies; [`cleanup`] deletes what the disk no longer is to hold. [`list`] and
-//! [`confirm`] answer other dataservers and the metaservers. All of them copy chunks by [`fetch`].
+//! Each disk runs three loops. [`worker`] backfills the groups that the disk has joined, as planned
+//! by [`core`]. [`bad_copies`] replaces bad and missing copies. [`cleanup`] deletes chunks that the
+//! disk no longer needs to hold.
+//!
+//! [`list`] and [`confirm`] serve requests from other dataservers and the metaservers. All copying
+//! goes through [`fetch`].
 
 pub mod bad_copies;
 pub mod cleanup;

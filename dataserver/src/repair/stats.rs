@@ -1,4 +1,4 @@
-//! What repair did and found on each disk, for reports.
+//! Per-disk repair statistics for status reports.
 
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::wire::meta::DiskReport;

@@ -1,4 +1,5 @@
-//! How fast a dataserver copies: as fast as it can, and slowly while clients are served.
+//! Throttles repair traffic while the dataserver is serving clients. Otherwise repair runs at full
+//! speed.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! Chunks that somebody could not read: they are looked at, and replaced if they are bad.
+//! Queues chunks that failed a read, so that they are verified and, if bad, replaced.
 
 use crate::disk::ChunkName;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};

@@ -1,4 +1,5 @@
-//! Fills the groups that one disk has joined: carries out what [`super::core`] says.
+//! Backfills the placement groups that one disk has joined, by executing the actions of
+//! [`super::core`].
 
 use super::core::{Action, Core, Group};
 use super::fetch::{self, ExpectedChunk, Outcome, Priority, has};
@@ -74,7 +75,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             }
             Some(event) = tasks.join_next() => match event {
                 Ok(event) => handle(&mut core, event, began.elapsed()),
-                Err(error) => tracing::error!("a step of repair was lost: {error}"),
+                Err(error) => tracing::error!("a repair task failed: {error}"),
             },
             () = tokio::time::sleep(LOOK_EVERY) => {}
         }
@@ -100,7 +101,7 @@ fn carry_out(
                 let page = match page {
                     Ok(page) => with_own(&node, &disk, &wanted, page).await,
                     Err(error) => {
-                        tracing::debug!("disk {} was not listed: {error}", wanted.disk);
+                        tracing::debug!("cannot list disk {}: {error}", wanted.disk);
                         Err(error)
                     }
                 };
@@ -116,7 +117,7 @@ fn carry_out(
             tasks.spawn(async move {
                 let outcome = fetch::fetch(&node, &disk, wanted, &sources, Priority::Paced).await;
                 if let Outcome::Later(error) = &outcome {
-                    tracing::debug!("chunk {} can not be copied now: {error}", wanted.chunk);
+                    tracing::debug!("cannot copy chunk {} now: {error}", wanted.chunk);
                 }
                 Event::Copied(group, epoch, wanted, outcome)
             });
@@ -145,11 +146,15 @@ fn handle(core: &mut Core, event: Event, now: Duration) {
         }
         Event::Committed(group, epoch, Err(error)) => {
             let (pool, pg) = group;
-            tracing::warn!("what is referenced in group {pool}.{pg} is not known yet: {error}");
+            tracing::warn!(
+                "cannot list the referenced chunks of placement group {pool}.{pg} yet: {error}"
+            );
             core.handle_ask_failure(group, epoch, now);
         }
         Event::Reported(Ok(())) => {}
-        Event::Reported(Err(error)) => tracing::debug!("a report did not arrive: {error}"),
+        Event::Reported(Err(error)) => {
+            tracing::debug!("cannot report a completed backfill: {error}")
+        }
     }
 }
 
@@ -166,13 +171,15 @@ pub async fn page(node: &Node, wanted: ListChunks) -> Result<Page> {
     let request = DataRequest::List(wanted.clone());
     let reply = node.call(found.server, &server.address, &request).await?;
     let DataReply::Listed { chunks, next } = reply else {
-        return Err(Error::malformed("an answer to another question"));
+        return Err(Error::malformed("unexpected reply type"));
     };
     // Pages go on, through what was asked for: else a listing might not end, or speak for other groups.
     let asked = |pg: &PgId| wanted.groups.iter().any(|(group, _)| group == pg);
     let goes_on = next.is_none_or(|next| Some(next) != wanted.from && asked(&next.0));
     if !goes_on || !chunks.iter().all(|(pg, _)| asked(pg)) {
-        return Err(Error::malformed("a listing of other groups"));
+        return Err(Error::malformed(
+            "the listing covers other placement groups than requested",
+        ));
     }
     Ok(Page { chunks, next })
 }
@@ -237,7 +244,7 @@ pub async fn referenced(
         MetaReply::GroupChunks { chunks, next } if next.is_none() || next != from => {
             Ok((chunks, next))
         }
-        _ => Err(Error::malformed("an answer to another question")),
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }
 
@@ -246,7 +253,7 @@ async fn report(node: &Node, metaservers: Metaservers, complete: Vec<Complete>) 
     let body = MetaBody::ReportComplete(complete);
     match metaservers.call(body, META_WAIT).await? {
         MetaReply::Noted => Ok(()),
-        _ => Err(Error::malformed("an answer to another question")),
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }
 
@@ -262,7 +269,7 @@ impl Progress {
         let filling = core.backfilling();
         let due = self.said_at.is_none_or(|at| at.elapsed() >= SAY_EVERY);
         if filling != self.filling && (due || filling == 0 || self.filling == 0) {
-            tracing::info!("disk {disk} fills {filling} groups");
+            tracing::info!("disk {disk} is backfilling {filling} placement groups");
             self.filling = filling;
             self.said_at = Some(Instant::now());
         }

@@ -1,4 +1,4 @@
-//! Connections and their streams: each to whom it is for.
+//! Dispatches each stream of a connection to its handler.
 
 use crate::merge;
 use crate::node::Node;
@@ -82,7 +82,7 @@ async fn requests(node: Arc<Node>, caller: Caller, send: SendStream, recv: RecvS
 async fn answer(node: &Arc<Node>, caller: Caller, payload: &[u8]) -> Result<DataReply> {
     if payload.len() > DATA_MESSAGE_LEN_MAX {
         return Err(Error::malformed(format!(
-            "a request of {} bytes: dataservers take up to {DATA_MESSAGE_LEN_MAX}",
+            "a request of {} bytes exceeds the dataserver limit of {DATA_MESSAGE_LEN_MAX}",
             payload.len()
         )));
     }
@@ -139,8 +139,8 @@ async fn answer(node: &Arc<Node>, caller: Caller, payload: &[u8]) -> Result<Data
 /// # Errors
 /// `Malformed` for nonsense, an early end, or one that does not come in time.
 async fn header<T: serde::de::DeserializeOwned>(reader: &mut BulkReader) -> Result<T> {
-    let reading = reader.read_message("the header of a stream");
-    let late = |_| Err(Error::malformed("the header of a stream did not come"));
+    let reading = reader.read_message("a stream header");
+    let late = |_| Err(Error::malformed("timed out waiting for a stream header"));
     let header = tokio::time::timeout(HEADER_WAIT, reading).await;
     let nothing = || Error::malformed("a stream ended before its header");
     header.unwrap_or_else(late)?.ok_or_else(nothing)
@@ -173,7 +173,7 @@ async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStr
         (Err(error), _) => error,
         (Ok(_), Err(_)) => Error::new(
             Code::Overloaded,
-            "this dataserver reads as many chunks at once as it can",
+            "this dataserver has reached its limit of concurrent chunk reads",
         ),
     };
     let reply = ReadReply::Failed(refused);
@@ -187,7 +187,7 @@ async fn refuse<T: serde::Serialize>(reader: &mut BulkReader, writer: &mut BulkW
         writer.finish()
     };
     if let Err(error) = told.await {
-        tracing::debug!("a peer did not hear why its stream was refused: {error}");
+        tracing::debug!("cannot tell a peer why its stream was refused: {error}");
     }
     reader.stop(true);
 }

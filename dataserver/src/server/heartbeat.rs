@@ -1,4 +1,5 @@
-//! The sign of life: tells the metaservers of the disks, brings the map and the keys, and holds the lease.
+//! Heartbeats report disk status to the metaservers, fetch the cluster map and keys, and renew the
+//! write lease.
 
 use crate::disk::contacts;
 use crate::metaservers::Metaservers;
@@ -42,8 +43,8 @@ pub async fn run(node: Arc<Node>, metaservers: Metaservers, stop: CancellationTo
     let goodbye = metaservers.call(MetaBody::Goodbye, GOODBYE_WAIT);
     match tokio::time::timeout(GOODBYE_WAIT, goodbye).await {
         Ok(Ok(_)) => {}
-        Ok(Err(error)) => tracing::debug!("no goodbye: {error}"),
-        Err(_) => tracing::debug!("no metaserver heard our goodbye"),
+        Ok(Err(error)) => tracing::debug!("cannot notify the metaservers of the shutdown: {error}"),
+        Err(_) => tracing::debug!("timed out notifying the metaservers of the shutdown"),
     }
 }
 
@@ -56,12 +57,12 @@ async fn beats(node: &Arc<Node>, metaservers: &Metaservers) {
         match beat(node, metaservers, &mut probers).await {
             Ok(()) => {
                 if logged_at.take().is_some() {
-                    tracing::info!("the metaservers are reached again");
+                    tracing::info!("the metaservers are reachable again");
                 }
                 note_metaservers(node, &mut noted);
             }
             Err(error) if logged_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) => {
-                tracing::warn!("no heartbeat: {error}; writes stop when the lease ends");
+                tracing::warn!("heartbeat failed: {error}; writes stop when the lease expires");
                 logged_at = Some(Instant::now());
             }
             Err(_) => {}
@@ -87,7 +88,7 @@ fn note_metaservers(node: &Node, noted: &mut Option<BTreeMap<ServerId, String>>)
         let (path, named) = (disk.path().to_owned(), named.clone());
         tokio::task::spawn_blocking(move || {
             if let Err(error) = contacts::write(&path, &named) {
-                tracing::warn!("who the metaservers are is not noted: {error}");
+                tracing::warn!("cannot save the metaserver addresses: {error}");
             }
         });
     }
@@ -153,7 +154,7 @@ impl Prober {
         };
         // A look that is not over goes on.
         let Ok(ended) = tokio::time::timeout_at(until, running).await else {
-            tracing::warn!("{} does not say how it is", self.last.report.path);
+            tracing::warn!("the health probe of {} timed out", self.last.report.path);
             return;
         };
         self.running = None;
@@ -163,7 +164,10 @@ impl Prober {
                 self.at = Instant::now();
                 self.answered = true;
             }
-            Err(error) => tracing::error!("a look at {} was lost: {error}", self.last.report.path),
+            Err(error) => tracing::error!(
+                "the health probe of {} failed: {error}",
+                self.last.report.path
+            ),
         }
     }
 
@@ -173,7 +177,7 @@ impl Prober {
         if silence < silence_max {
             return self.answered.then_some(known);
         }
-        let why = || format!("does not answer for {} s", silence.as_secs());
+        let why = || format!("not responding for {} s", silence.as_secs());
         known.report.failed.get_or_insert_with(why);
         Some(known)
     }
@@ -192,7 +196,7 @@ async fn beat(node: &Arc<Node>, metaservers: &Metaservers, probers: &mut Probers
     });
     let reply = metaservers.call(body, ANSWER_WAIT).await?;
     let MetaReply::Heartbeat(HeartbeatReply { map, keys }) = reply else {
-        return Err(Error::malformed("an answer to another question"));
+        return Err(Error::malformed("unexpected reply type"));
     };
     let map = follow(&ours, map, metaservers).await?;
     let is_newer = map.is_some();
@@ -216,7 +220,7 @@ async fn follow(
         return Err(Error::new(
             Code::NotLeader,
             format!(
-                "a metaserver's map has epoch {}, ours has {}",
+                "a metaserver's cluster map has epoch {}, but this dataserver's has {}",
                 first.epoch, ours.epoch
             ),
         ));
@@ -234,10 +238,10 @@ async fn follow(
             from: Some(from),
         };
         let MetaReply::Map(page) = metaservers.call(body, ANSWER_WAIT).await? else {
-            return Err(Error::malformed("an answer to another question"));
+            return Err(Error::malformed("unexpected reply type"));
         };
         if page.next.is_some_and(|next| next <= from) {
-            return Err(Error::malformed("pages of the map go backwards"));
+            return Err(Error::malformed("cluster map pages arrived out of order"));
         }
         next = page.next;
         map.apply(page)?;
@@ -336,7 +340,7 @@ mod tests {
         let (soon, long) = (Duration::from_millis(20), Duration::from_secs(60));
         assert!(probers.take(soon, long).await.is_empty());
         let told = probers.take(soon, Duration::ZERO).await.remove(0);
-        assert!(told.report.failed.unwrap().contains("does not answer"));
+        assert!(told.report.failed.unwrap().contains("not responding"));
         drop(go_on);
     }
 }

@@ -1,4 +1,4 @@
-//! The life of a dataserver: look, open, register, serve, stop.
+//! Runs a dataserver: inspects, opens and registers its disks, serves requests, and shuts down.
 
 pub mod dispatch;
 pub mod heartbeat;
@@ -87,14 +87,14 @@ impl Dataserver {
         let disks = directories.into_disks();
         if disks.all().next().is_none() {
             tracing::error!(
-                "no disk of this dataserver serves: it holds nothing until that is mended and it is started again"
+                "this dataserver has no working disk: it stores nothing until you fix a disk and restart it"
             );
         }
         let (files, callers) = match Files::listen() {
             Ok((files, listener)) => (Some(files), Some(listener)),
             Err(error) => {
                 tracing::warn!(
-                    "clients on this host read over the network: no Unix socket can be had: {error}"
+                    "cannot open a Unix socket, so clients on this host read over the network: {error}"
                 );
                 (None, None)
             }
@@ -114,7 +114,7 @@ impl Dataserver {
         let beats = heartbeat::run(Arc::clone(&node), metaservers, cancel.clone());
         let beats = tasks.spawn(beats);
         if !node.membership.wait_for_lease(FIRST_BEAT_WAIT).await {
-            tracing::warn!("no heartbeat was answered yet: writes are refused until one is");
+            tracing::warn!("no heartbeat has succeeded yet: writes are refused until one does");
         }
         let accepting = accept(Arc::clone(&node), endpoint.clone(), tasks.clone());
         let ends = cancel.clone();
@@ -124,7 +124,7 @@ impl Dataserver {
             let ends = cancel.clone();
             tasks.spawn(async move { ends.run_until_cancelled(handing_out).await });
         }
-        tracing::info!("{name} serves at {address}");
+        tracing::info!("{name} is listening on {address}");
         Ok(Dataserver {
             node,
             endpoint,
@@ -160,7 +160,7 @@ impl Dataserver {
             .await
             .is_err()
         {
-            tracing::warn!("some streams have not ended: stopping without them");
+            tracing::warn!("stopping with some streams still open");
         }
         let disks: Vec<Disk> = self.node.disks.all().cloned().collect();
         blocking(move || {
@@ -231,7 +231,7 @@ async fn disks(
             return Err(Error::new(
                 Code::Configuration,
                 format!(
-                    "the metaservers are of cluster {}, this dataserver's identity is of {cluster}",
+                    "the metaservers belong to cluster {}, but this dataserver's identity belongs to {cluster}",
                     registered.cluster
                 ),
             ));
@@ -288,7 +288,7 @@ async fn refused(
 async fn register(metaservers: &Metaservers, registration: Registration) -> Result<Registered> {
     match insist(metaservers, MetaBody::Register(registration)).await? {
         MetaReply::Registered(registered) => Ok(registered),
-        _ => Err(Error::malformed("an answer to another question")),
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }
 
@@ -324,5 +324,5 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)
         .await
-        .unwrap_or_else(|error| Err(Error::bug(format!("work on the disks was lost: {error}"))))
+        .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

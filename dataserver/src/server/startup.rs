@@ -1,9 +1,9 @@
-//! The disks of a starting dataserver: from directories to registered disks.
+//! Turns the configured directories into registered disks at startup.
 //!
-//! An empty directory becomes a disk only after the metaservers have said so: it may be the mount point of
-//! a disk whose file system is not mounted. So: look at all, open those that are disks, register, format
-//! the new ones with the ids that the registration gave, and register their first start. A disk that is broken, or that
-//! the metaservers refuse, keeps no other from serving.
+//! An empty directory is formatted only after the metaservers approve, because it may be the mount
+//! point of a disk that is not mounted. So startup inspects all directories, opens the existing
+//! disks, registers, formats the new disks with the assigned ids, and registers their first start.
+//! A disk that is broken or rejected does not keep the others from serving.
 
 use crate::config::DataserverConfig;
 use crate::disk::{Disk, DiskIdentity, DiskOptions, Space, State, nameless, replacing};
@@ -61,10 +61,10 @@ impl Directories {
                 .collect();
             let end = |inspect: std::io::Result<ScopedJoinHandle<Result<Inspection>>>| {
                 let inspect = inspect.map_err(|error| {
-                    let text = format!("can not start a thread: {error}");
+                    let text = format!("cannot start a thread: {error}");
                     Error::new(Code::Overloaded, text)
                 })?;
-                let lost = |_| Err(Error::bug("a look at a disk was lost"));
+                let lost = |_| Err(Error::bug("a disk inspection thread failed"));
                 inspect.join().unwrap_or_else(lost)
             };
             begun.into_iter().map(end).collect::<Vec<_>>()
@@ -76,7 +76,7 @@ impl Directories {
                         && config.replace_disk.contains(&disk.path)
                     {
                         tracing::warn!(
-                            "replace_disk: {} is not gone: disk {} is there and goes on as it is",
+                            "replace_disk: {} still holds disk {}, which stays in use unchanged",
                             disk.path.display(),
                             there.identity().disk
                         );
@@ -86,7 +86,7 @@ impl Directories {
                 Ok(Err(report)) => broken.push(report),
                 Err(error) if is_breakage(&error) => {
                     tracing::error!(
-                        "{} can not be read and is left out: {error}",
+                        "skipping {}, which cannot be read: {error}",
                         disk.path.display()
                     );
                 }
@@ -153,7 +153,7 @@ impl Directories {
     pub fn format_new(&mut self, ids: &[DiskId]) -> Result<()> {
         if ids.len() != self.found.len() {
             return Err(Error::malformed(format!(
-                "{} disks were registered, the metaserver answered with {} ids",
+                "registered {} disks, but the metaserver returned {} ids",
                 self.found.len(),
                 ids.len()
             )));
@@ -198,7 +198,7 @@ impl Directories {
                 }
                 (Some(error), Found::Empty(path)) => {
                     let path = path.display();
-                    tracing::error!("{path} is left out: {error}");
+                    tracing::error!("skipping {path}: {error}");
                 }
             }
         }
@@ -251,7 +251,7 @@ fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Insp
             return Err(Error::new(
                 Code::Configuration,
                 format!(
-                    "{} is not empty and is no disk of a cluster: name an empty directory, or mount the right file system there",
+                    "{} is not empty and is not a Quarry disk: specify an empty directory, or mount the right file system there",
                     path.display()
                 ),
             ));
@@ -264,7 +264,7 @@ fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Insp
         Err(error) if error.code == Code::NotFound => {
             let Error { text, source, .. } = error;
             let text = format!(
-                "{text}: a part of the disk is missing; put it back; {}",
+                "{text}: part of the disk is missing; restore it; {}",
                 replacing(path)
             );
             let error = Error {
@@ -281,7 +281,7 @@ fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Insp
 
 /// What is reported of a disk that does not serve.
 fn broken(disk: DiskId, path: &Path, error: Error) -> DiskReport {
-    tracing::error!("disk {disk} does not serve: {error}");
+    tracing::error!("disk {disk} is out of service: {error}");
     DiskReport {
         disk: Some(disk),
         path: path.display().to_string(),
@@ -371,7 +371,7 @@ mod tests {
             let directories = Directories::open(&config, CLUSTER).unwrap();
             assert_eq!(failed(&directories), [Some(DiskId(1))], "{folder}");
             let why = directories.broken[0].failed.clone().unwrap();
-            for part in [folder, "put it back", "--replace-disk", "/disk-1'"] {
+            for part in [folder, "restore it", "--replace-disk", "/disk-1'"] {
                 assert!(why.contains(part), "{part} in {why}");
             }
             assert_eq!(served(directories), [2], "{folder}");
@@ -405,7 +405,7 @@ mod tests {
         let refused = Directories::open(&config, CLUSTER).err().unwrap();
         assert_eq!(refused.code, Code::Configuration);
         let replaced = format!("--replace-disk {}'", path.display());
-        for part in ["'identity' is gone", "backup", &replaced] {
+        for part in ["'identity' file is missing", "backup", &replaced] {
             assert!(refused.text.contains(part), "{part} in {refused}");
         }
     }

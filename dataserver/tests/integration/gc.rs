@@ -1,4 +1,5 @@
-//! A disk deletes what the metaservers have doomed, and asks about what they may not know.
+//! A disk deletes chunks that are pending delete, and asks the metaservers about chunks they may
+//! not know.
 
 use crate::harness::{Cluster, POOL, pattern, until};
 use bytes::Bytes;

@@ -1,4 +1,4 @@
-//! How dataservers start and stop.
+//! Tests of dataserver startup and shutdown.
 
 use crate::harness::meta::Meta;
 use crate::harness::{CLUSTER, Cluster, assert_code, pattern, until};

@@ -1,4 +1,5 @@
-//! Three dataservers over loopback: what is acknowledged is on all of them, and nothing else is said.
+//! Tests of the write pipeline with three dataservers: a write is acknowledged only if all of them
+//! have it.
 
 use crate::harness::client::before;
 use crate::harness::{Cluster, POOL, assert_code, capability, capability_key, pattern, until};

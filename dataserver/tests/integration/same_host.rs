@@ -1,4 +1,4 @@
-//! Files of chunks for clients on the same host: a descriptor for a ticket, and nothing else.
+//! Tests of short-circuit reads: a valid ticket yields one file descriptor, and nothing else does.
 
 use crate::harness::client::Client;
 use crate::harness::{Cluster, POOL, assert_code, capability, pattern};

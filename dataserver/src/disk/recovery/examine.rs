@@ -1,4 +1,4 @@
-//! What a chunk file is, by itself.
+//! Determines the state of a chunk file from its contents alone.
 
 use crate::disk::chunk_file::Prefix;
 use crate::disk::chunk_format::{FOOTER_LEN_MAX, FlushRecord, Footer, Header, Owner};
@@ -70,7 +70,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     let failed = |error| io_error("read", path, error);
     let of_another = |owner: Owner| {
         Ok(FileState::Damaged(format!(
-            "the file is that of chunk {} of pool {} on disk {} of cluster {}",
+            "the file belongs to chunk {} of pool {} on disk {} of cluster {}",
             owner.chunk, owner.pool, owner.disk, owner.cluster
         )))
     };
@@ -102,7 +102,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
                 || checksum::whole(&blocks, u64::from(len)) != crc
             {
                 return Ok(FileState::Damaged(
-                    "its length is not what its footer says".into(),
+                    "its length does not match its footer".into(),
                 ));
             }
             // A power cut while it was sealed may have left the footer and not the data before it. Whole blocks
@@ -149,7 +149,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     }
     if !records.is_empty() {
         return Ok(FileState::Damaged(
-            "the bytes of none of its flushes verify".into(),
+            "none of its flushed prefixes passes verification".into(),
         ));
     }
     match Header::decode(&front) {
@@ -158,7 +158,7 @@ pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
         _ if Footer::is_hinted(&end) => Ok(FileState::Damaged("its footer is damaged".into())),
         // It may also be torn, and was then never acknowledged: nothing refers to the chunk, and collection removes it.
         _ if has_damaged_record(&front) => Ok(FileState::Damaged(
-            "none of its flush records is whole".into(),
+            "none of its flush records is intact".into(),
         )),
         _ => Ok(FileState::Nothing),
     }

@@ -1,4 +1,4 @@
-//! The records of a segment, read from its bytes.
+//! Scans a segment's bytes for records.
 
 use crate::disk::health::is_bad_sector;
 use crate::disk::layout::SECTOR_LEN;

@@ -1,4 +1,4 @@
-//! Large chunks.
+//! Tests of large chunks.
 
 use super::*;
 use crate::disk::layout::{DATA_AT, SECTOR_LEN};

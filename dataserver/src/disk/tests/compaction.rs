@@ -1,4 +1,4 @@
-//! Segments that are mostly dead give their room back, and no live chunk goes with them.
+//! Compaction reclaims mostly dead segments and loses no live chunk.
 
 use super::*;
 use crate::disk::segment_format::SegmentId;

@@ -1,4 +1,4 @@
-//! What is left of a deleted chunk.
+//! Tests of chunk deletion and what it leaves behind.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Promises of a disk, each named by a test.
+//! Tests of a disk's guarantees, one per test.
 
 mod chunks;
 mod compaction;

@@ -1,4 +1,4 @@
-//! Random operations, restarts and crashes against a model.
+//! Checks random operations, restarts and crashes against a model.
 
 use super::*;
 use rand::rngs::StdRng;

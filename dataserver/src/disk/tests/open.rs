@@ -1,4 +1,4 @@
-//! Directories that are no disk, or not the right one.
+//! Tests of opening a directory that is not a disk, or is the wrong disk.
 
 use super::*;
 
@@ -90,7 +90,7 @@ fn an_empty_or_missing_directory_or_a_file_is_refused_with_the_remedy() {
     assert!(
         refused(dir.path(), CLUSTER)
             .text
-            .contains("is no disk of a cluster")
+            .contains("is not a Quarry disk")
     );
 }
 

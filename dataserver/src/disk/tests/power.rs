@@ -1,4 +1,5 @@
-//! A power cut and a full disk, on file systems of their own. They need root, a loop device and xfs_io.
+//! Tests of power loss and a full disk, on dedicated file systems. They need root, a loop device
+//! and xfs_io.
 
 use super::*;
 use std::process::Command;

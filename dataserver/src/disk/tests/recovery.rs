@@ -1,4 +1,4 @@
-//! What survives a crash, and what damage does.
+//! Tests of recovery from crashes and damage.
 
 use super::*;
 use crate::disk::chunk_format::FOOTER_LEN_MAX;

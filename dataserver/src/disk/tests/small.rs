@@ -1,4 +1,4 @@
-//! Small chunks.
+//! Tests of small chunks.
 
 use super::*;
 

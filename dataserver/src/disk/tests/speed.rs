@@ -1,4 +1,5 @@
-//! Figures, printed by `cargo test --release -p quarry-dataserver disk_speed -- --ignored --nocapture`.
+//! Disk benchmarks: `cargo test --release -p quarry-dataserver disk_speed -- --ignored
+//! --nocapture`.
 
 use super::*;
 use std::time::Instant;

@@ -1,3 +1,5 @@
+//! Tests of the hop state machine, alone and in a chain.
+
 use super::*;
 use quarry_common::ids::KeyNumber;
 use rand::rngs::StdRng;

@@ -1,3 +1,5 @@
+//! Tests of when a disk may delete the chunks of a placement group that it has left.
+
 use super::*;
 use quarry_common::ids::{Epoch, OpenNumber, ServerId};
 use quarry_common::map::{

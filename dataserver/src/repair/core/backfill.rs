@@ -1,4 +1,4 @@
-//! A group that is being filled: what is missing, who may have it, and what comes next.
+//! The backfill state of one placement group: missing chunks, possible sources and the next step.
 
 use crate::repair::fetch::is_out;
 use quarry_common::checksum::Crc;

@@ -1,4 +1,4 @@
-//! A client's side of the data plane, without retries.
+//! A data plane client without retries.
 
 use super::{CLUSTER, POOL, capability};
 use bytes::Bytes;

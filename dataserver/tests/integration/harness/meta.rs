@@ -1,4 +1,5 @@
-//! A stand-in for the metaserver: registers disks, answers heartbeats from a map made by hand.
+//! A fake metaserver that registers disks and answers heartbeats from a cluster map that the test
+//! builds.
 
 use super::{CLUSTER, POOL, capability_key, receipt_key};
 use bytes::Bytes;

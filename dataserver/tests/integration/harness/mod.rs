@@ -1,5 +1,5 @@
-//! Dataservers in one process over loopback, with a stand-in for the metaserver that answers from a
-//! map made by hand.
+//! Runs dataservers in one process over loopback, against a fake metaserver.
+
 #![allow(dead_code, missing_docs)]
 
 pub mod client;

@@ -1,4 +1,4 @@
-//! Copies that are damaged, gone, cut short or lost: who finds them, and what takes their place.
+//! Tests that damaged, missing, truncated and lost copies are detected and replaced.
 
 use super::*;
 use crate::harness::until;

@@ -1,4 +1,4 @@
-//! Members that come, go and catch up.
+//! Tests of members that join, leave and catch up.
 
 use super::*;
 use crate::harness::until;

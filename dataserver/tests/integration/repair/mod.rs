@@ -1,4 +1,4 @@
-//! Members that come, go, and lose what they had: in the end every member holds every chunk.
+//! Repair tests: members join, leave and lose data, and in the end every member holds every chunk.
 
 mod bad_copies;
 mod members;

@@ -1,4 +1,4 @@
-//! What a member answers metaservers and other dataservers: confirmations, listings, reads for repair.
+//! Tests of the requests that a member serves for repair: confirmations, listings and reads.
 
 use super::*;
 use crate::harness::client::before;

@@ -1,4 +1,4 @@
-//! How fast a disk is rebuilt.
+//! Measures how fast a disk is rebuilt.
 
 use super::*;
 

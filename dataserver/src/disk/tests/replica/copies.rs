@@ -1,4 +1,5 @@
-//! Copies that repair makes: new ones, in the place of bad ones, of less than there is, that fail, that wait.
+//! Tests of writing replicas: new, replacing a bad copy, shorter than the existing copy, failing
+//! and blocked.
 
 use super::*;
 
@@ -194,7 +195,7 @@ async fn a_copy_that_does_not_read_back_leaves_what_was_there_and_fails_the_disk
     let sealed = writer.seal(5_000_000, Crc::of(&data)).await;
     assert_eq!(code(sealed), Code::DiskFailed);
     settled(&disk).await;
-    assert!(disk.failure().unwrap().contains("read back"));
+    assert!(disk.failure().unwrap().contains("read-back"));
     let found = disk.stat(POOL, ChunkId(1)).unwrap().unwrap();
     assert_eq!(found.state, ChunkState::Sealed);
     for disk in [&disk, &open(&crashed(&dir))] {

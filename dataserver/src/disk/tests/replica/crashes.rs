@@ -1,4 +1,4 @@
-//! What crashes, old indexes, deletions and compaction leave of copies.
+//! Tests of replicas across crashes, stale indexes, deletion and compaction.
 
 use super::*;
 use crate::disk::segment_format::SegmentId;

@@ -1,4 +1,4 @@
-//! What others are told of a group.
+//! Tests of placement group listings.
 
 use super::*;
 use crate::disk::listing::Page;

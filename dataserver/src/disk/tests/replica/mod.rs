@@ -1,4 +1,4 @@
-//! Copies that repair makes, and what others are told of a group.
+//! Tests of the disk operations that repair uses.
 
 mod copies;
 mod crashes;

@@ -1,4 +1,5 @@
-//! Looks at chunks: prefixes and their CRCs, bad copies that are found, and those that are good again.
+//! Tests of chunk verification: prefix CRCs, detecting bad copies, and releasing them from
+//! quarantine.
 
 use super::*;
 

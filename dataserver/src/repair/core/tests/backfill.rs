@@ -1,4 +1,5 @@
-//! What a filling member lists, copies and asks for, in what order and how much at a time, and when it reports.
+//! Tests of what a backfilling member lists, copies and requests, its order and concurrency, and
+//! when it reports completion.
 
 use super::*;
 

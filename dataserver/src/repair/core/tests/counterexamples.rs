@@ -1,4 +1,4 @@
-//! Traces of the model: what weaker rules would lose.
+//! Counterexamples from the model: histories in which weaker rules would lose data.
 
 use super::*;
 

@@ -1,4 +1,4 @@
-//! Random histories, each from a seed.
+//! Tests with random histories, each generated from a seed.
 
 use super::*;
 use rand::rngs::StdRng;

@@ -1,4 +1,4 @@
-//! The planner in a world of lists: no network, no disk, no clock.
+//! Tests of the backfill planner against simulated listings, without network, disk or clock.
 
 mod backfill;
 mod counterexamples;
