@@ -1,10 +1,11 @@
-//! How many calls a second a directory answers, or the client library without FUSE: for `scripts/bench-mount.sh`.
+//! Measures calls per second in a directory, or through the client library without FUSE. Used by
+//! `scripts/bench-mount.sh`.
 //!
-//!     calls make DIR COUNT               makes so many empty files, 16 at a time
-//!     calls stat DIR SECONDS             attributes of one file, again and again
-//!     calls lookup DIR SECONDS           attributes of all files of a directory, in turns
-//!     calls sync DIR SECONDS             writes 4 KiB at random into a file of 64 MiB, each synced
-//!     calls sync-library PATH SECONDS    the same through the client library, in the cluster of QUARRY_CLUSTER
+//!     calls make DIR COUNT               creates empty files, 16 at a time
+//!     calls stat DIR SECONDS             stats one file repeatedly
+//!     calls lookup DIR SECONDS           stats each file of a directory in turn
+//!     calls sync DIR SECONDS             writes and syncs random 4 KiB blocks of a 64 MiB file
+//!     calls sync-library PATH SECONDS    the same through the client library, using QUARRY_CLUSTER
 
 use bytes::Bytes;
 use quarry_client::{Client, ClientFile, OpenOptions};
@@ -94,7 +95,7 @@ async fn sync_library(path: &str, duration: Duration) -> Done<f64> {
 async fn main() -> Done<()> {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let [what, place, number] = &args[..] else {
-        eprintln!("calls: make, stat, lookup, sync or sync-library, then a path and a number");
+        eprintln!("usage: calls make|stat|lookup|sync|sync-library PATH NUMBER");
         std::process::exit(2);
     };
     let (dir, number) = (Path::new(place), number.parse::<u32>()?);
@@ -102,7 +103,10 @@ async fn main() -> Done<()> {
     let rate = match what.as_str() {
         "make" => make(dir, number as usize)?,
         "stat" => {
-            let first = names(dir)?.into_iter().next().ok_or("there is no file")?;
+            let first = names(dir)?
+                .into_iter()
+                .next()
+                .ok_or("the directory is empty")?;
             rate(duration, |_| Ok(fs::symlink_metadata(&first).map(drop)?))?
         }
         "lookup" => {
@@ -114,7 +118,7 @@ async fn main() -> Done<()> {
         }
         "sync" => sync(dir, duration)?,
         "sync-library" => sync_library(place, duration).await?,
-        other => return Err(format!("'{other}' is nothing that is measured").into()),
+        other => return Err(format!("unknown benchmark '{other}'").into()),
     };
     println!("{rate:.0}");
     Ok(())

@@ -1,7 +1,7 @@
-//! A file system in this process's memory, for `scripts/bench-mount.sh`: what FUSE and the library allow at best on this machine,
-//! with the settings of a mount.
+//! An in-memory file system with a mount's FUSE settings. `scripts/bench-mount.sh` uses it to
+//! measure the best that FUSE and the fuser library can do on this machine.
 //!
-//!     in_memory DIR      mounts at DIR until it is umounted
+//!     in_memory DIR      mounts at DIR and serves until it is unmounted
 
 use fuser::{
     BsdFileFlags, Config, Errno, FileAttr, FileHandle, FileType, Filesystem, FopenFlags,
@@ -164,10 +164,11 @@ impl Filesystem for InMemory {
             InitFlags::FUSE_READDIRPLUS_AUTO,
         ] {
             if config.add_capabilities(flag).is_err() {
-                eprintln!("this kernel does not offer {flag:?}");
+                eprintln!("this kernel does not support {flag:?}");
             }
         }
-        let refused = |nearest| std::io::Error::other(format!("{nearest} would be allowed"));
+        let refused =
+            |nearest| std::io::Error::other(format!("the nearest allowed value is {nearest}"));
         config.set_max_write(LEN_MAX).map_err(refused)?;
         let ahead = config.set_max_readahead(LEN_MAX);
         let ahead = ahead.or_else(|nearest| config.set_max_readahead(nearest));
@@ -488,7 +489,7 @@ impl Filesystem for InMemory {
 
 fn main() -> std::io::Result<()> {
     let Some(place) = std::env::args_os().nth(1) else {
-        eprintln!("in_memory: name an empty directory to mount at");
+        eprintln!("usage: in_memory EMPTY_DIR");
         std::process::exit(2);
     };
     let mut config = Config::default();

@@ -1,8 +1,13 @@
-//! A cluster as a file system of this machine: FUSE on top of the client library (DESIGN §5.2).
+//! Mounts a cluster as a local file system, using FUSE on top of the client library.
 //!
-//! The kernel asks, one request a system call and more; `fs` answers each. Everything that
-//! makes an outage invisible is the client library's: here are names for inodes, handles, whose rights count, and what
-//! FUSE wants to have said in its own way.
+//! The client library handles retries and failover. This crate adds what FUSE needs:
+//!
+//! - `fs` handles each request from the kernel, and `snapshots` those under `.snapshot`.
+//! - `coherence` keeps the kernel's caches consistent with the cluster.
+//! - `permissions` decides who checks permissions, and as which user.
+//! - `state` holds what requests share, such as open handles and listings.
+//! - `fuse` converts attributes, errors and interrupts.
+//! - `lifecycle` mounts and unmounts, as configured by `options`.
 
 mod coherence;
 mod fs;

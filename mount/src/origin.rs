@@ -1,4 +1,4 @@
-//! What a local path is in a cluster that is mounted on this machine.
+//! Resolves a local path inside a mount to its cluster and inode.
 
 use crate::fs::ORIGIN;
 use quarry_common::ids::{ClusterId, InodeId};
@@ -6,7 +6,8 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-/// The cluster and the inode that a local path leads to; `None` if it leads to no mount of ours, or nowhere.
+/// The cluster and inode that a local path refers to, or `None` if it does not exist or is not in a
+/// Quarry mount.
 pub fn origin(path: &Path) -> Option<(ClusterId, InodeId)> {
     let value = xattr::get_deref(path, OsStr::from_bytes(ORIGIN)).ok()??;
     parse(&value)

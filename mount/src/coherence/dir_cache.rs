@@ -1,27 +1,30 @@
-//! Listings that the kernel keeps in the pages of a directory (`FOPEN_CACHE_DIR`; fs/fuse/readdir.c of Linux 7.2).
+//! Tracks the listings that the kernel caches in a directory's pages (`FOPEN_CACHE_DIR`;
+//! fs/fuse/readdir.c in Linux 7.2).
 //!
-//! It fills them with what it is answered, and uses them once it has been told the end. Positions are counted anew in each listing,
-//! and it would go on in one with the position of another. So one open directory at a time has a [`Claim`] to the pages, and all
-//! others ask. And it may lose them in the middle and ask for the rest, so what they hold is kept here too.
+//! The kernel fills the pages from `readdir` replies and uses them once it has seen the end. Each
+//! listing numbers its positions afresh, and the kernel would continue one listing at a position
+//! from another. So only one open handle at a time holds a [`Claim`] on the pages, and the others
+//! send requests. The kernel may also evict pages mid-listing and request the rest, so the mount
+//! keeps a copy of their entries.
 
 use crate::state::listing::Entries;
 use quarry_common::ids::{InodeId, Version};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Entries of all listings, beside those that are open: 15 MB.
+/// Limit on the entries of all cached listings of closed directories: 15 MB.
 const ENTRIES_MAX: usize = 1 << 16;
 
-/// A state of a directory of whose end the metaserver would tell.
+/// A version of a directory that is covered by the invalidation stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirVersion {
-    /// The number of the watch.
+    /// The id of the invalidation stream.
     pub watch: u64,
-    /// The last change of the directory.
+    /// The version of the directory's last change.
     pub modified_at: Version,
 }
 
-/// What the kernel has of directories.
+/// Mirrors the directory listings in the kernel's page cache.
 #[derive(Debug, Default)]
 pub struct DirCache(Mutex<State>);
 
@@ -29,7 +32,7 @@ pub struct DirCache(Mutex<State>);
 struct State {
     claimed: HashMap<InodeId, ListingState>,
     closed: HashMap<InodeId, (DirVersion, Arc<Entries>)>,
-    /// The entries in `closed`.
+    /// The total number of entries in `closed`.
     count: usize,
 }
 
@@ -40,18 +43,19 @@ impl State {
     }
 }
 
-/// The pages of a directory that is open.
+/// The state of the kernel's pages of an open directory.
 #[derive(Debug)]
 enum ListingState {
-    /// There are none.
+    /// The kernel has no pages.
     None,
-    /// They are being filled, by a listing that began in this state if it is known.
+    /// A listing is filling the pages. Holds the directory's version when the listing began, if
+    /// known.
     Filling(Option<DirVersion>),
-    /// They hold all of it.
+    /// The pages hold the complete listing.
     Whole(DirVersion, Arc<Entries>),
 }
 
-/// The right to the pages of a directory, until this is dropped.
+/// Exclusive use of a directory's pages, released on drop.
 #[derive(Debug)]
 pub struct Claim {
     cache: Arc<DirCache>,
@@ -63,7 +67,8 @@ impl DirCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A directory is opened. Unless another has the claim: the claim, and what the pages hold if the kernel is to keep them.
+    /// Claims a directory's pages at `opendir`, unless another handle has them. Also returns the
+    /// cached entries if they are current, in which case the kernel keeps its pages.
     pub fn claim(
         self: &Arc<Self>,
         dir: InodeId,
@@ -88,9 +93,11 @@ impl DirCache {
         ))
     }
 
-    /// An inode has changed: whether its pages are to be dropped, since somebody might rewind and read them.
+    /// Records that an inode changed. Returns whether its pages must be invalidated, because an
+    /// open handle could rewind and read them.
     pub fn handle_changed(&self, inode: InodeId) -> bool {
-        // Its stamp may be the new one already, by an answer that came before the word of its names.
+        // The version cannot be trusted: a reply may have updated it before the invalidation of the
+        // directory's names arrived.
         let mut state = self.state();
         state.take_closed(inode);
         let pages = state.claimed.get_mut(&inode);
@@ -98,14 +105,14 @@ impl DirCache {
         matches!(before, Some(ListingState::Whole(..)))
     }
 
-    /// The directories to which somebody has the claim.
+    /// The directories whose pages are claimed.
     pub fn claimed(&self) -> Vec<InodeId> {
         self.state().claimed.keys().copied().collect()
     }
 }
 
 impl Claim {
-    /// The kernel asks for the beginning: whether it has pages that are to be dropped first.
+    /// Records that the kernel starts a listing. Returns whether it has pages to invalidate first.
     pub fn handle_begun(&self, now: Option<DirVersion>) -> bool {
         let before = self
             .cache
@@ -115,7 +122,8 @@ impl Claim {
         !matches!(before, Some(ListingState::None))
     }
 
-    /// The kernel is about to be told the end: whether its pages are to be dropped first. `whole` is the listing, if it is one page.
+    /// Records that a listing is about to end. Returns whether the pages must be invalidated first.
+    /// `whole` is the listing, if it fits in one page of entries.
     pub fn handle_ended(&self, now: Option<DirVersion>, whole: Option<Arc<Entries>>) -> bool {
         let mut state = self.cache.state();
         let pages = match (state.claimed.get(&self.dir), now, whole) {

@@ -1,18 +1,18 @@
-//! Directories of which something is so for a while, for one reason or several.
+//! Reference counts that mark directories as busy or stale while any guard is alive.
 
 use quarry_common::ids::InodeId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
-/// How many marks each directory has.
+/// A reference count per directory.
 #[derive(Debug, Default)]
 pub struct DirRefCounts {
     dirs: Mutex<HashMap<InodeId, u32>>,
     cleared: Notify,
 }
 
-/// Directories have a mark until this is dropped.
+/// A reference to one or two directories, released on drop.
 #[derive(Debug)]
 pub struct DirRef {
     marks: Arc<DirRefCounts>,
@@ -24,7 +24,7 @@ impl DirRefCounts {
         self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks one directory, or two.
+    /// Takes a reference to one or two directories.
     pub fn mark(self: &Arc<Self>, one: InodeId, other: Option<InodeId>) -> DirRef {
         let (marks, dirs) = (self.clone(), [Some(one), other]);
         for dir in dirs.iter().flatten() {
@@ -33,12 +33,12 @@ impl DirRefCounts {
         DirRef { marks, dirs }
     }
 
-    /// Whether a directory has any.
+    /// Whether a directory is referenced.
     pub fn contains(&self, dir: InodeId) -> bool {
         self.dirs().contains_key(&dir)
     }
 
-    /// Waits until it has none. Cancel-safe.
+    /// Waits until a directory is no longer referenced. Cancel-safe.
     pub async fn cleared(&self, dir: InodeId) {
         loop {
             let cleared = self.cleared.notified();

@@ -1,7 +1,8 @@
-//! What the kernel remembers, in bounded room.
+//! Inode cache eviction.
 //!
-//! It keeps every inode that it was told of until the machine is short of memory, and so must we. When there are too many it is
-//! asked to forget some (Linux 6.18), chosen as by the clock algorithm: a hand goes round, and passes over files that were opened.
+//! The kernel keeps every inode until the machine is short of memory, and the mount must keep state
+//! for each. Above a limit, the mount asks the kernel to evict some (Linux 6.18). It picks them
+//! with the clock algorithm, which spares recently opened files.
 
 use crate::state::MountState;
 use fuser::Notifier;
@@ -12,37 +13,37 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// Rounds of the hand that a file outlasts after it was opened: its pages would go with it.
+/// Sweeps that a file survives after it was opened. Evicting it would also discard its pages.
 const ROUNDS_IF_OPENED: u8 = 4;
 
-/// The hand passes so many at a time, while all requests wait.
+/// Limit on the entries that one sweep visits, because it blocks all requests.
 const PASSED_MAX: usize = 1 << 16;
 
-/// How often they are counted. A listing brings some tens of thousands meanwhile.
+/// How often the cache size is checked. A listing can add tens of thousands of inodes in this time.
 const COUNT_EVERY: Duration = Duration::from_millis(100);
 
-/// Of snapshots such a part as many are remembered as of the present.
+/// The limit for snapshot inodes is the limit for live inodes divided by this.
 const SNAPSHOT_DIVISOR: usize = 4;
 
-/// Something for each inode that the kernel remembers.
+/// Holds a value for each inode that the kernel has cached, and picks inodes to evict.
 #[derive(Debug)]
 pub struct InodeCache<K, T> {
-    /// Boxed: inodes come in ascending order, which leaves the nodes of the tree half empty.
+    /// Boxed, because inodes arrive in ascending order, which leaves the tree's nodes half empty.
     entries: BTreeMap<K, Box<Entry<T>>>,
-    /// Those that the kernel was asked to forget, and that were not opened since.
+    /// Inodes that the kernel was asked to evict and that were not opened since.
     requested: BTreeSet<K>,
-    /// Where the hand goes on.
+    /// Where the next sweep of `entries` starts.
     hand: Bound<K>,
-    /// Where it goes on among those that were asked for.
+    /// Where the next sweep of `requested` starts.
     second_hand: Bound<K>,
 }
 
 #[derive(Debug)]
 struct Entry<T> {
     value: T,
-    /// How often the kernel was told of it, less what it has forgotten.
+    /// The FUSE lookup count.
     lookups: u64,
-    /// How often the hand passes over it.
+    /// The number of sweeps that this entry still survives.
     rounds: u8,
 }
 
@@ -58,7 +59,8 @@ impl<K, T> Default for InodeCache<K, T> {
 }
 
 impl<K: Copy + Ord, T> InodeCache<K, T> {
-    /// The kernel is told of an inode, and will forget it as often. Returns what is kept for it: `new` the first time.
+    /// Increments an inode's lookup count and returns its value, inserting `new` on the first
+    /// lookup.
     pub fn add_lookup(&mut self, key: K, new: T) -> &mut T {
         let new = || {
             Box::new(Entry {
@@ -72,7 +74,7 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
         &mut entry.value
     }
 
-    /// The kernel forgets so many lookups.
+    /// Decrements an inode's lookup count and removes the entry at zero.
     pub fn forget(&mut self, key: &K, lookups: u64) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.lookups = entry.lookups.saturating_sub(lookups);
@@ -83,22 +85,22 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
         }
     }
 
-    /// What is kept for an inode.
+    /// The value of an inode.
     pub fn get(&self, key: &K) -> Option<&T> {
         self.entries.get(key).map(|entry| &entry.value)
     }
 
-    /// The same, to be changed.
+    /// The value of an inode, mutably.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut T> {
         self.entries.get_mut(key).map(|entry| &mut entry.value)
     }
 
-    /// All inodes.
+    /// All cached inodes.
     pub fn keys(&self) -> impl Iterator<Item = &K> {
         self.entries.keys()
     }
 
-    /// A file is opened: others are forgotten before it.
+    /// Records that a file was opened, so that others are evicted before it.
     pub fn handle_opened(&mut self, key: &K) {
         if let Some(entry) = self.entries.get_mut(key) {
             entry.rounds = ROUNDS_IF_OPENED;
@@ -106,9 +108,11 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
         }
     }
 
-    /// The next that are to be forgotten so that `most` are left. The kernel keeps those that are in use, and directories in which it
-    /// remembers a name, also one that is not there. These do not count, or all others would go for them: it is asked again, for as many
-    /// as there are new ones.
+    /// Picks the next inodes to evict so that `most` remain.
+    ///
+    /// The kernel keeps inodes that are in use, and directories that have a cached dentry, even a
+    /// negative one. These do not count towards the limit, or they would push out everything else.
+    /// Their eviction is requested again, one for each new candidate.
     pub fn eviction_candidates(&mut self, most: usize) -> Vec<K> {
         let new = self.sweep((self.entries.len() - self.requested.len()).saturating_sub(most));
         let again = self.requested.range((self.second_hand, Bound::Unbounded));
@@ -123,7 +127,7 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
         found
     }
 
-    /// Moves the hand until it has found so many that the kernel was not asked for.
+    /// Advances the clock hand until it has found `wanted` inodes that are not yet requested.
     fn sweep(&mut self, wanted: usize) -> Vec<K> {
         let mut found = Vec::new();
         let next = self.entries.range_mut((self.hand, Bound::Unbounded));
@@ -143,7 +147,8 @@ impl<K: Copy + Ord, T> InodeCache<K, T> {
     }
 }
 
-/// Has the kernel forget inodes whenever it remembers more than `most`; ends if it can not.
+/// Asks the kernel to evict inodes whenever it caches more than `most`. Returns if the kernel does
+/// not support this.
 pub async fn evict_inodes(state: Arc<MountState>, notifier: Notifier, most: usize) {
     loop {
         sleep(COUNT_EVERY).await;
@@ -196,7 +201,7 @@ mod tests {
     #[test]
     fn directories_go_after_their_files_however_long_a_listing_is() {
         let (mut all, most) = (InodeCache::default(), 100);
-        // Each tenth is a directory, of the nine that follow.
+        // Every tenth inode is the directory of the nine that follow.
         for key in 0..100_000 {
             all.add_lookup(key, ());
             for requested in all.eviction_candidates(most) {

@@ -1,4 +1,5 @@
-//! The inodes that the kernel knows, and their numbers there.
+//! The inode table: maps inode ids to the kernel's numbers, and records what the kernel has cached
+//! about each inode.
 
 use crate::coherence::eviction::InodeCache;
 use fuser::INodeNo;
@@ -10,42 +11,45 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Whoever asked for something has taken the answer up after this, however busy the machine is.
+/// The time within which a caller has processed a reply, even on a busy machine.
 pub const REPLY_GRACE: Duration = Duration::from_millis(500);
 
-/// What the kernel has written into its pages has come here after this.
+/// The time within which a write into the kernel's pages reaches the mount.
 const WRITE_GRACE: Duration = Duration::from_secs(1);
 
-/// The inodes that the kernel knows.
+/// The inodes that the kernel has cached.
 ///
-/// Its number of an inode is ours, which is never used again: generations are not needed. But the root of a mount is 1 for the
-/// kernel, whatever directory it is, and what is 1 for us takes its number: it is above what is mounted and never seen.
+/// The kernel's inode number is the cluster's inode id. Ids are never reused, so FUSE generations
+/// are not needed. The exception is the mounted directory, which the kernel always numbers 1. It
+/// swaps numbers with the cluster's root, which lies above it and is never visible.
 #[derive(Debug)]
 pub struct InodeTable {
     root: InodeId,
     cached: Mutex<InodeCache<InodeId, CachedInode>>,
     hasher: RandomState,
-    /// How often names were taken from the kernel to make room for others.
+    /// How often dentries were evicted from the kernel to free space.
     dentry_evictions: AtomicU64,
 }
 
-/// What is remembered of an inode while the kernel knows it.
+/// What the kernel was sent about a cached inode.
 #[derive(Clone, Copy, Debug)]
 struct CachedInode {
-    /// The permission bits that were told last, and what extended attributes there are.
+    /// The permission bits last reported to the kernel. `xattrs` is from the same reply.
     mode: u16,
     xattrs: HasXattrs,
-    /// The version of the contents that is the oldest of which it was told: it may have ignored all others.
+    /// The oldest content version reported to the kernel, which may have ignored all later ones.
     contents: Version,
-    /// Owner and group, unless it was told others too and may have ignored either. What is no newer than the version it does ignore.
+    /// The owner and group, or `None` if the kernel was also sent others and may have ignored
+    /// either. It is certain to ignore attributes that are no newer than the version.
     owners: Option<((Uid, Gid), Version)>,
-    /// When it was told last, if that is so still.
+    /// When attributes were last reported to the kernel, or `None` if they are outdated.
     reported_at: Option<Instant>,
-    /// By which name the kernel was told of it last so that it believes that for long, and its attributes too.
+    /// The last dentry through which the kernel received this inode with a long TTL for both the
+    /// dentry and the attributes.
     cached_dentry: Option<DentryKey>,
-    /// The kernel's pages.
+    /// The state of the file's page cache.
     pages: PageState,
-    /// When they were dropped last.
+    /// When the pages were last invalidated.
     invalidated_at: Option<Instant>,
 }
 
@@ -58,33 +62,33 @@ impl CachedInode {
     }
 }
 
-/// A name in a directory during one watch, as a number. That two share one costs a question.
+/// A hash of a dentry, valid for one invalidation stream. A collision costs one extra request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DentryKey(u64);
 
-/// What is known of the kernel's pages of a file.
+/// The state of a file's page cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PageState {
-    /// It has none.
+    /// The kernel has no pages.
     #[default]
     None,
-    /// They are of these contents.
+    /// All pages are from this version.
     Of(ContentVersion),
-    /// Some may be older than others.
+    /// Some pages may be older than others.
     Mixed,
 }
 
-/// What extended attributes an inode has.
+/// The kinds of extended attributes that an inode has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HasXattrs {
-    /// Any.
+    /// It has at least one extended attribute.
     pub any: bool,
-    /// Access control lists.
+    /// It has an access control list.
     pub lists: bool,
 }
 
 impl HasXattrs {
-    /// What its attributes say.
+    /// Reads the flags from an inode's attributes.
     pub fn of(attr: &Attr) -> HasXattrs {
         HasXattrs {
             any: attr.has_xattrs,
@@ -93,17 +97,18 @@ impl HasXattrs {
     }
 }
 
-/// Contents that a file had.
+/// A version of a file's contents as the kernel's page cache sees it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ContentVersion {
-    /// Their version.
+    /// The file's data version.
     pub version: Version,
-    /// How often this client had lost bytes by then, which are in the kernel's pages and nowhere else.
+    /// The client's count of failed writes at that time. Lost bytes exist only in the kernel's
+    /// pages, so a loss makes the pages stale.
     pub losses: u64,
 }
 
 impl InodeTable {
-    /// None but the root is known.
+    /// Creates an empty table for a mount of the directory `root`.
     pub fn new(root: InodeId) -> InodeTable {
         InodeTable {
             root,
@@ -125,22 +130,23 @@ impl InodeTable {
         }
     }
 
-    /// The kernel's number of an inode.
+    /// The kernel's number for an inode.
     pub fn number(&self, inode: InodeId) -> INodeNo {
         INodeNo(self.swapped(inode.0))
     }
 
-    /// The inode of a number.
+    /// The inode that a kernel number refers to.
     pub fn inode(&self, number: INodeNo) -> InodeId {
         InodeId(self.swapped(number.0))
     }
 
-    /// The directory that is mounted.
+    /// The mounted directory.
     pub fn root(&self) -> InodeId {
         self.root
     }
 
-    /// The kernel is told of an inode by a name, and will forget it as often. Returns whether the inode is new to it.
+    /// Increments an inode's lookup count for a reply that names it. Returns whether the inode is
+    /// new to the kernel.
     pub fn add_lookup(&self, attr: &Attr) -> bool {
         let (mode, xattrs) = (attr.mode, HasXattrs::of(attr));
         let mut cached = self.cached();
@@ -161,26 +167,28 @@ impl InodeTable {
         is_new
     }
 
-    /// A name in a directory during a watch, until names are taken from the kernel for others.
+    /// The key of a dentry. It changes with the invalidation stream and with each dentry eviction.
     pub fn dentry_key(&self, watch: u64, parent: InodeId, name: &[u8]) -> DentryKey {
         let taken = self.dentry_evictions.load(Ordering::Relaxed);
         DentryKey(self.hasher.hash_one((watch, taken, parent, name)))
     }
 
-    /// Names are taken from the kernel: nobody knows any more by which ones it believes anything. (Measured before: `find -size` over 300,000
-    /// files looked each of them up.)
+    /// Records that dentries were evicted, which invalidates all dentry keys. Without this, `find
+    /// -size` over 300,000 files looks up each one separately.
     pub fn handle_dentries_evicted(&self) {
         self.dentry_evictions.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// The kernel is told of an inode by a name, and believes both for long; `None`: it does not any more.
+    /// Records that the kernel caches this inode and dentry with a long TTL, or with `None` that it
+    /// no longer does.
     pub fn set_cached_dentry(&self, inode: InodeId, by: Option<DentryKey>) {
         if let Some(cached) = self.cached().get_mut(&inode) {
             cached.cached_dentry = by;
         }
     }
 
-    /// Whether the kernel was told of an inode by that name, and believes it still, unless it needed the room.
+    /// Whether the kernel still caches the inode under this dentry, unless it evicted it under
+    /// memory pressure.
     pub fn is_dentry_cached(&self, inode: InodeId, by: DentryKey) -> bool {
         let cached = self.cached();
         cached
@@ -188,26 +196,26 @@ impl InodeTable {
             .is_some_and(|cached| cached.cached_dentry == Some(by))
     }
 
-    /// The kernel is told attributes of what it knows.
+    /// Records attributes that are reported to the kernel for a cached inode.
     pub fn note(&self, attr: &Attr) {
         if let Some(cached) = self.cached().get_mut(&attr.inode) {
             cached.note(attr);
         }
     }
 
-    /// It is told them as the answer to setting some, which it never ignores.
+    /// Records the owner and group in a `setattr` reply, which the kernel never ignores.
     pub fn note_owners(&self, attr: &Attr) {
         if let Some(cached) = self.cached().get_mut(&attr.inode) {
             cached.owners = Some(((attr.uid, attr.gid), attr.modified_at));
         }
     }
 
-    /// Whom the kernel takes for owner and group, if that is sure.
+    /// The owner and group that the kernel has cached, if that is certain.
     pub fn owners(&self, inode: InodeId) -> Option<(Uid, Gid)> {
         Some(self.cached().get(&inode)?.owners?.0)
     }
 
-    /// Whether the kernel was told attributes of no older contents than these.
+    /// Whether the kernel was never sent attributes of contents older than `contents`.
     pub fn has_seen_only(&self, inode: InodeId, contents: Version) -> bool {
         let cached = self.cached();
         cached
@@ -215,19 +223,19 @@ impl InodeTable {
             .is_none_or(|cached| cached.contents == contents)
     }
 
-    /// What was told of its mode and lists is not so any more.
+    /// Marks the recorded mode and extended-attribute flags as outdated.
     pub fn expire_reported(&self, inode: InodeId) {
         if let Some(cached) = self.cached().get_mut(&inode) {
             cached.reported_at = None;
         }
     }
 
-    /// The permission bits that the kernel was told last, if that was not longer ago.
+    /// The permission bits last reported to the kernel, if that was at most `at_most` ago.
     pub fn mode(&self, inode: InodeId, at_most: Duration) -> Option<u16> {
         self.noted(inode, at_most).map(|cached| cached.mode)
     }
 
-    /// What extended attributes it had when the kernel was told of it last, if that was not longer ago.
+    /// The extended-attribute flags as of the last reply, if that was at most `at_most` ago.
     pub fn xattrs(&self, inode: InodeId, at_most: Duration) -> Option<HasXattrs> {
         self.noted(inode, at_most).map(|cached| cached.xattrs)
     }
@@ -240,7 +248,8 @@ impl InodeTable {
         })
     }
 
-    /// Whether the kernel was told of an inode just now: it may not know it yet, since whoever asked has not woken up.
+    /// Whether the inode was reported so recently that the kernel may not have instantiated it yet,
+    /// because the caller has not woken up.
     pub fn was_just_reported(&self, inode: InodeId) -> bool {
         let cached = self.cached();
         let cached = cached.get(&inode);
@@ -248,13 +257,13 @@ impl InodeTable {
         reported_at.is_some_and(|at| at.elapsed() < REPLY_GRACE)
     }
 
-    /// All inodes that the kernel knows.
+    /// All cached inodes.
     pub fn all(&self) -> Vec<InodeId> {
         self.cached().keys().copied().collect()
     }
 
-    /// The kernel's pages of a file. What was read before the last open is not newer than they, so that the contents then
-    /// count, whatever was read or written since.
+    /// The state of a file's page cache. Pages read before the last open are no newer than the
+    /// contents at that open, so that version counts, whatever was read or written since.
     pub fn pages(&self, inode: InodeId) -> PageState {
         let cached = self.cached();
         cached
@@ -262,7 +271,7 @@ impl InodeTable {
             .map_or(PageState::None, |cached| cached.pages)
     }
 
-    /// The kernel was told to keep its pages, or to drop them.
+    /// Records the state of the page cache after the kernel was told to keep or invalidate it.
     pub fn set_page_state(&self, inode: InodeId, pages: PageState) {
         let mut all = self.cached();
         all.handle_opened(&inode);
@@ -271,21 +280,23 @@ impl InodeTable {
         }
     }
 
-    /// The kernel's pages of a file are being dropped, or were just now.
+    /// Records that a file's pages are being invalidated, or just were.
     pub fn record_invalidation(&self, inode: InodeId) {
         if let Some(cached) = self.cached().get_mut(&inode) {
             cached.invalidated_at = Some(Instant::now());
         }
     }
 
-    /// Whether the pages of a file may have been dropped after the kernel had written something into them that came here at a time.
+    /// Whether an invalidation may have run between the kernel copying a write into its pages and
+    /// that write reaching the mount at `came_at`.
     pub fn invalidation_raced(&self, inode: InodeId, came_at: Instant) -> bool {
         let cached = self.cached();
         let invalidated_at = cached.get(&inode).and_then(|cached| cached.invalidated_at);
         invalidated_at.is_some_and(|at| came_at.saturating_duration_since(at) < WRITE_GRACE)
     }
 
-    /// The contents of a file were changed here, through the kernel's pages, and by nobody else in between.
+    /// Advances the cached version after a write through this mount's page cache, provided that no
+    /// other client changed the file in between.
     pub fn handle_written(&self, inode: InodeId, from: Version, to: Version) {
         if let Some(cached) = self.cached().get_mut(&inode)
             && let PageState::Of(contents) = &mut cached.pages
@@ -295,12 +306,12 @@ impl InodeTable {
         }
     }
 
-    /// The kernel forgets so many lookups of an inode.
+    /// Decrements an inode's lookup count.
     pub fn forget(&self, number: INodeNo, lookups: u64) {
         self.cached().forget(&self.inode(number), lookups);
     }
 
-    /// As [`InodeCache::eviction_candidates`].
+    /// See [`InodeCache::eviction_candidates`].
     pub fn eviction_candidates(&self, most: usize) -> Vec<INodeNo> {
         let eviction_candidates = self.cached().eviction_candidates(most).into_iter();
         eviction_candidates

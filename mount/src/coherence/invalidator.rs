@@ -1,15 +1,16 @@
-//! Taking back what the kernel was told, when others change it.
+//! Invalidates the kernel's dentries and attributes when other clients change them.
 //!
-//! The kernel believes names and attributes for long only where the metaserver would tell of changes ([`MountState::ttl_for`]). What it
-//! does with these notifications was read in fs/fuse of Linux 6.18, and tried:
+//! Only entries that the invalidation stream covers get long TTLs ([`MountState::ttl_for`]). The
+//! code relies on this behaviour of the kernel, taken from fs/fuse in Linux 6.18 and confirmed by
+//! experiment:
 //!
-//! - Attributes are dropped without a lock, and an answer that is on its way does not bring them back. But an inode that is on
-//!   its way itself is not known yet.
-//! - A name is dropped under the lock of its directory. Whoever makes, moves or removes something there holds it until the
-//!   metaserver has answered, and so does who changes the directory itself.
-//! - What is mounted below a name that is dropped is taken away with it, so names that may still be right only expire. For the
-//!   same reason the whole cache is never dropped at once (`FUSE_NOTIFY_INC_EPOCH`), after which a process may besides not
-//!   find out where it is.
+//! - Invalidating attributes takes no lock, and a reply in flight does not restore them. However,
+//!   an inode whose first reply is still in flight cannot be invalidated yet.
+//! - Invalidating a dentry takes its directory's lock. A request that creates, renames or removes
+//!   an entry, or changes the directory itself, holds that lock until the metaserver replies.
+//! - Removing a dentry detaches any mounts below it, so dentries that may still be valid are only
+//!   expired. For the same reason the whole cache is never invalidated at once
+//!   (`FUSE_NOTIFY_INC_EPOCH`), which can also make `getcwd` fail.
 
 use crate::coherence::dir_refs::DirRef;
 use crate::coherence::inodes::{PageState, REPLY_GRACE};
@@ -27,39 +28,80 @@ use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-/// How soon it is looked again whether the kernel knows an inode, or whose lock a name waits for.
+/// How often to check again whether the kernel has instantiated an inode, or whether this mount
+/// holds the directory lock that an invalidation waits for.
 const RETRY_INTERVAL: Duration = Duration::from_millis(1);
 
-/// Nobody waits longer for a name to be dropped, which it will be when its directory is free, or for a look at an open file.
-pub const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
+/// The longest wait for a dentry invalidation, which still completes once its directory is
+/// unlocked, or for the attributes of an open file.
+const INVALIDATE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Pages that are being read or written are waited for so long: who writes them out may wait for others to be told, who may
-/// wait for us.
+/// The longest wait for pages that are being read or written. Their write-back may be waiting for
+/// another mount's invalidation, which may in turn be waiting for this mount.
 pub const PAGES_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Who may have a directory locked itself waits no longer for names in it to be dropped, which takes that lock.
+/// The longest wait for dentry invalidation by a caller that may itself hold the directory lock,
+/// which the invalidation needs.
 const LOCKED_DIR_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Names in directories as the kernel numbers them.
+/// Dentries, each as the kernel's number of the directory and a name.
 type Names = Vec<(INodeNo, Vec<u8>)>;
 
-/// Why names are taken from the kernel.
+/// How to invalidate dentries.
 #[derive(Clone)]
 pub enum DentryAction {
-    /// They may still be right.
+    /// They may still be valid: the kernel revalidates them on their next use.
     Expire,
-    /// They lead elsewhere by now. Held until they are dropped, with the mark of their directory if nobody waited for that.
+    /// They are known to be wrong. The field lives until they are removed, and holds their
+    /// directory's entry in `stale_dirs` if the removal was not awaited.
     Remove { _mark: Arc<OnceLock<DirRef>> },
 }
 
 impl MountState {
-    /// Waits until the kernel has no wrong names in a directory, before it is told its attributes. Where it checks permissions it
-    /// asks for those at each step of a path, and so no path leads through such a name.
+    /// Marks one or two directories as locked by a request until the guard is dropped.
+    pub fn mark_busy(&self, one: INodeNo, other: Option<INodeNo>) -> DirRef {
+        let inode = |number| self.inodes.inode(number);
+        self.busy_dirs.mark(inode(one), other.map(inode))
+    }
+
+    /// Invalidates an inode's attributes, so that the kernel requests them on their next use.
+    pub fn invalidate_attrs(&self, inode: InodeId) {
+        self.inodes.set_cached_dentry(inode, None);
+        let Some(notifier) = self.notifier.get() else {
+            return;
+        };
+        if let Err(error) = notifier.inval_attributes(self.inodes.number(inode)) {
+            // Usually the mount has ended.
+            tracing::debug!("inode {inode}: {error}");
+        }
+    }
+
+    /// Like [`MountState::invalidate_attrs`], but with a timeout, for use during a read.
+    ///
+    /// The read keeps pages locked until its reply. An unmount waits for anything blocked on those
+    /// pages, and the kernel accepts no notifications during an unmount.
+    pub async fn invalidate_attrs_bounded(&self, inode: InodeId) {
+        self.inodes.set_cached_dentry(inode, None);
+        let (Some(notifier), number) = (self.notifier.get().cloned(), self.inodes.number(inode))
+        else {
+            return;
+        };
+        let dropping = tokio::task::spawn_blocking(move || notifier.inval_attributes(number));
+        if let Ok(Ok(Ok(_))) = timeout(INVALIDATE_TIMEOUT, dropping).await {
+            return;
+        }
+        tracing::debug!("invalidating the attributes of inode {inode} failed or timed out");
+    }
+
+    /// Waits until a directory has no stale dentries, before its attributes are returned.
+    ///
+    /// When the kernel checks permissions, it needs these attributes at each step of a path, so no
+    /// path resolves through a stale dentry.
     pub async fn wait_for_stale_dentries(&self, dir: InodeId) {
         let (begun, mut limit) = (Instant::now(), LOCKED_DIR_TIMEOUT);
         while self.stale_dirs.contains(dir) && begun.elapsed() < limit {
             if self.busy_dirs.contains(dir) {
-                // Another has it locked.
+                // Another request holds the lock, so this caller does not.
                 limit = INVALIDATE_TIMEOUT;
             }
             let _elapsed = timeout(RETRY_INTERVAL, self.stale_dirs.cleared(dir)).await;
@@ -67,7 +109,7 @@ impl MountState {
     }
 }
 
-/// The kernel, as one who is told of changes.
+/// Applies the client's invalidation stream to the kernel's caches.
 #[derive(Clone)]
 pub struct Invalidator {
     state: Weak<MountState>,
@@ -76,7 +118,7 @@ pub struct Invalidator {
 }
 
 impl Invalidator {
-    /// Of a mount.
+    /// Creates the invalidator of a mount.
     pub fn new(state: Weak<MountState>, notifier: Notifier, runtime: Handle) -> Invalidator {
         Invalidator {
             state,
@@ -85,14 +127,14 @@ impl Invalidator {
         }
     }
 
-    /// Has names looked up again when they are used next, as soon as their directories are free.
+    /// Expires dentries as soon as their directories are unlocked, without waiting.
     pub fn expire_dentries(&self, names: Names) {
         if !names.is_empty() {
             self.invalidate_dentries(names, DentryAction::Expire);
         }
     }
 
-    /// Drops the pages of a file or directory that is open, if others have changed its contents.
+    /// Invalidates the pages of an open file or directory if another client changed its contents.
     async fn invalidate_changed_pages(&self, state: &MountState, inode: InodeId) {
         if state.dir_cache.handle_changed(inode) {
             state.invalidate_pages(inode).await;
@@ -103,7 +145,7 @@ impl Invalidator {
         };
         match timeout(INVALIDATE_TIMEOUT, file.attr_placed()).await {
             Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
-            // It is gone, or the metaserver is: nobody knows.
+            // The file is gone or the metaserver is unreachable, so the version is unknown.
             Ok(Err(_)) | Err(_) => {
                 state.inodes.set_page_state(inode, PageState::Mixed);
                 state.invalidate_pages(inode).await;
@@ -111,7 +153,7 @@ impl Invalidator {
         }
     }
 
-    /// Drops attributes, also of an inode of which the kernel has not taken notice yet.
+    /// Invalidates attributes, retrying if the kernel has not instantiated the inode yet.
     async fn invalidate_attrs(&self, state: &MountState, inode: InodeId) {
         let number = state.inodes.number(inode);
         state.inodes.set_cached_dentry(inode, None);
@@ -124,8 +166,10 @@ impl Invalidator {
         }
     }
 
-    /// Has names looked up again, one directory after the other. Those in directories that this
-    /// mount is changing come later: a thread that waits for the lock of one can not be killed, and nobody unmounts meanwhile.
+    /// Invalidates dentries on a blocking thread, one directory at a time.
+    ///
+    /// Dentries in directories that this mount is changing are deferred: a thread that waits for
+    /// such a directory's lock cannot be killed, and blocks unmounting.
     fn invalidate_dentries(&self, mut names: Names, action: DentryAction) -> JoinHandle<()> {
         if let Some(state) = self.state.upgrade() {
             let is_busy = |(parent, _): &(INodeNo, _)| {
@@ -145,7 +189,7 @@ impl Invalidator {
                     DentryAction::Expire => notifier.expire_entry(parent, name),
                 };
                 if let Err(error) = dropped {
-                    // Above all that it is no directory any more, or that the mount has ended.
+                    // Usually the parent is no longer a directory, or the mount has ended.
                     tracing::debug!("cannot invalidate a dentry in {parent}: {error}");
                 }
             }
@@ -168,8 +212,11 @@ impl Invalidator {
         }
     }
 
-    /// The same of one directory, until it is done or the directory is locked by a request that may wait for others to be told,
-    /// who may wait for us: then it is done when that has ended.
+    /// Invalidates dentries of one directory and waits for that, unless a request of this mount
+    /// holds the directory lock.
+    ///
+    /// That request may be waiting for another mount's invalidation, which may be waiting for this
+    /// mount. The invalidation then completes after the request.
     pub async fn invalidate_dentries_in(
         &self,
         state: &MountState,
@@ -186,7 +233,8 @@ impl Invalidator {
         }
     }
 
-    /// The same of names that others have changed. If that has to wait, so do paths through the directory ([`MountState::wait_for_stale_dentries`]).
+    /// Removes dentries that another client changed. If the removal is deferred, paths through the
+    /// directory wait for it ([`MountState::wait_for_stale_dentries`]).
     async fn remove_dentries(&self, state: &MountState, dir: InodeId, names: Names) {
         let mark = Arc::new(OnceLock::new());
         let _mark = mark.clone();
@@ -198,7 +246,7 @@ impl Invalidator {
         }
     }
 
-    /// Drops everything: these names, listings, and the attributes of all inodes.
+    /// Invalidates the given dentries, all open listings and the attributes of all inodes.
     async fn invalidate_all(&self, state: &MountState, known: &KnownNames) {
         let notifier = self.notifier.clone();
         let inodes = state.inodes.all().into_iter();
@@ -232,7 +280,7 @@ impl Watcher for Invalidator {
                 return;
             };
             for inode in &changes.inodes {
-                // The pages first: the kernel is to find new ones when it hears of a new length.
+                // Pages go first, so that the kernel reads fresh data once it learns a new size.
                 self.invalidate_changed_pages(&state, *inode).await;
                 self.invalidate_attrs(&state, *inode).await;
             }
@@ -240,7 +288,7 @@ impl Watcher for Invalidator {
             for (dir, name) in changes.names {
                 if name == SEARCH_RIGHT {
                     state.recheck_search_permission(dir).await;
-                    // Once more, as when all has changed.
+                    // Repeat for replies in flight, as in `all_changed`.
                     let state = state.clone();
                     self.runtime.spawn(async move {
                         sleep(REPLY_GRACE).await;
@@ -268,7 +316,8 @@ impl Watcher for Invalidator {
             }
             state.invalidate_attrs(change.inode);
             if state.dir_cache.handle_changed(change.inode) {
-                // The kernel knows by itself that the listing is old, unless whoever changed it was killed before the answer.
+                // The kernel notices by itself that the listing is stale, unless the process that
+                // changed the directory was killed before the reply.
                 let (state, dir) = (state.clone(), change.inode);
                 self.runtime
                     .spawn(async move { state.invalidate_pages(dir).await });
@@ -297,7 +346,8 @@ impl Watcher for Invalidator {
                 return;
             };
             self.invalidate_all(&state, &names).await;
-            // Once more, when everybody has taken up what was answered before: that would count again.
+            // Repeat once callers have processed earlier replies, which would otherwise bring stale
+            // entries back.
             let again = self.clone();
             self.runtime.spawn(async move {
                 sleep(REPLY_GRACE).await;

@@ -1,4 +1,4 @@
-//! What the kernel has looked for lately, so that the cluster is asked less often.
+//! Tracks recent lookups in order to save requests to the metaserver.
 
 use crate::state::listing::PAGE_ENTRIES;
 use quarry_common::ids::InodeId;
@@ -7,24 +7,25 @@ use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
-/// So many names are remembered, and directories: 500 KB.
+/// Limit on tracked names, and on tracked directories: 500 KB.
 const TRACKED_MAX: usize = 1 << 14;
 
-/// As many entries are listed while one name is looked up.
+/// Listing this many entries takes as long as one lookup.
 const ENTRIES_PER_LOOKUP: u64 = 32;
 
-/// What was looked for lately.
+/// Statistics of recent lookups.
 #[derive(Debug, Default)]
 pub struct LookupStats {
     hasher: RandomState,
-    /// Names that were not there, and are not known one by one.
+    /// Hashes of missing names that were answered from a complete listing.
     missed: Mutex<HashSet<u64>>,
-    /// How many names of a directory were asked for since all were.
+    /// Lookups per directory since it was last listed.
     lookups: Mutex<HashMap<InodeId, u64>>,
 }
 
 impl LookupStats {
-    /// A name is not there: whether that is new. That two share a number costs a question.
+    /// Records a missing name and returns whether this is its first miss. A hash collision costs
+    /// one extra request.
     pub fn is_new(&self, parent: InodeId, name: &[u8]) -> bool {
         let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
         if missed.len() >= TRACKED_MAX {
@@ -33,7 +34,8 @@ impl LookupStats {
         missed.insert(self.hasher.hash_one((parent, name)))
     }
 
-    /// A name in a directory with so many entries is to be asked for: whether so many were that all are better asked for at once.
+    /// Records a lookup in a directory of `entries` entries. Returns whether lookups have become so
+    /// frequent that listing the directory is cheaper.
     pub fn should_list(&self, dir: InodeId, entries: u64) -> bool {
         let mut dirs = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
         if dirs.len() >= TRACKED_MAX {

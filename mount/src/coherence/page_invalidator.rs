@@ -1,8 +1,9 @@
-//! Has the kernel drop pages of files.
+//! Sends page cache invalidations to the kernel without blocking on reads in flight.
 //!
-//! It keeps pages locked while they are read. Who tells it to drop those waits there in a thread until the read is answered, which takes for
-//! ever where nobody has the chunk, and nobody can unmount meanwhile (`killsb` in fs/fuse of Linux 6.18). So all others are dropped at
-//! once, and those when they have been read.
+//! The kernel locks pages while it reads them, and invalidating a locked page blocks a thread until
+//! the read completes. If the chunk is unavailable that can take forever, and prevents unmounting
+//! (`killsb` in fs/fuse, Linux 6.18). So pages that are being read are invalidated after their
+//! read, and all others at once.
 
 use crate::coherence::inodes::InodeTable;
 use fuser::Notifier;
@@ -14,19 +15,20 @@ use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
 
-/// Of a page of the kernel.
+/// The kernel's page size in bytes.
 pub const PAGE_LEN: u64 = 4_096;
 
-/// Every page of a file.
+/// The range that covers every page of a file.
 pub const ALL: Range<u64> = 0..END;
 
-/// No file is longer.
+/// The maximum file size.
 const END: u64 = i64::MAX as u64;
 
-/// The page that is locked to make a file longer is so far from its end, where those read who follow it.
+/// Extending a file locks one page. It lies this far before the end, away from readers that follow
+/// the file's tail.
 const LOCKED_BEFORE_END: u64 = 64 << 20;
 
-/// Drops pages, in order with reads that are under way.
+/// Invalidates pages in order with the reads in flight.
 pub struct PageInvalidator {
     inodes: Arc<InodeTable>,
     notifier: OnceLock<Notifier>,
@@ -43,13 +45,13 @@ struct Reads {
 struct Read {
     number: u64,
     range: Range<u64>,
-    /// Its pages are to be dropped: what it brings may be old.
+    /// The read may return stale data, so its pages must be invalidated when it ends.
     is_stale: bool,
-    /// Who waits until they are.
+    /// Tasks that wait for that invalidation.
     waiting: Vec<Waiter>,
 }
 
-/// Dropped when the pages are.
+/// Dropped once the pages are invalidated.
 type Waiter = oneshot::Sender<()>;
 
 impl Reads {
@@ -65,13 +67,13 @@ impl Reads {
         self.next
     }
 
-    /// Whether the page at an offset is being read.
+    /// Whether the page at `offset` is being read.
     fn cover(&self, inode: InodeId, offset: u64) -> bool {
         let mut reads = self.in_flight.get(&inode).into_iter().flatten();
         reads.any(|read| read.range.contains(&offset))
     }
 
-    /// Returns its pages if they are to be dropped, and who waits for that.
+    /// Ends a read. If it is stale, returns its range and the tasks that wait for its invalidation.
     fn end(&mut self, inode: InodeId, number: u64) -> Option<(Range<u64>, Vec<Waiter>)> {
         let reads = self.in_flight.get_mut(&inode)?;
         let at = reads.iter().position(|read| read.number == number)?;
@@ -82,7 +84,8 @@ impl Reads {
         read.is_stale.then_some((read.range, read.waiting))
     }
 
-    /// What of a range can be dropped now. The rest is being read and follows; each receiver ends then.
+    /// Marks the reads that overlap `range` as stale. Returns the subranges that can be invalidated
+    /// at once, and one receiver per read that closes when its pages are invalidated.
     fn mark_stale(
         &mut self,
         inode: InodeId,
@@ -92,7 +95,7 @@ impl Reads {
         for read in self.in_flight.get_mut(&inode).into_iter().flatten() {
             if read.range.start < range.end && range.start < read.range.end {
                 let (waiting, end) = oneshot::channel();
-                // There may be many over time who have given up.
+                // Waiters that timed out would otherwise accumulate.
                 read.waiting.retain(|waiting| !waiting.is_closed());
                 read.waiting.push(waiting);
                 read.is_stale = true;
@@ -115,7 +118,7 @@ impl Reads {
     }
 }
 
-/// The kernel is reading until this is dropped, when it has its answer.
+/// Registers a read in flight. Drop it after the reply is sent.
 pub struct ReadGuard {
     page_invalidator: Arc<PageInvalidator>,
     inode: InodeId,
@@ -125,13 +128,13 @@ pub struct ReadGuard {
 impl Drop for ReadGuard {
     fn drop(&mut self) {
         let ended = self.page_invalidator.reads().end(self.inode, self.number);
-        // There is none any more when the mount ends, nor pages.
+        // When the mount ends there is no runtime, and there are no pages either.
         if let Some((range, waiting)) = ended
             && Handle::try_current().is_ok()
         {
             let (page_invalidator, inode) = (self.page_invalidator.clone(), self.inode);
             tokio::spawn(async move {
-                // Somebody else may be reading them by now.
+                // Another read of these pages may have started.
                 page_invalidator.invalidate_pages(inode, range, true).await;
                 drop(waiting);
             });
@@ -140,7 +143,7 @@ impl Drop for ReadGuard {
 }
 
 impl PageInvalidator {
-    /// One that can not reach the kernel yet.
+    /// Creates an invalidator that is not yet connected to the kernel.
     pub fn new(inodes: Arc<InodeTable>) -> PageInvalidator {
         PageInvalidator {
             inodes,
@@ -149,7 +152,7 @@ impl PageInvalidator {
         }
     }
 
-    /// The kernel can be told from now on.
+    /// Connects the invalidator to the kernel.
     pub fn begin(&self, notifier: Notifier) {
         self.notifier.get_or_init(|| notifier);
     }
@@ -158,7 +161,7 @@ impl PageInvalidator {
         self.reads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kernel wants to read.
+    /// Registers a read by the kernel.
     pub fn read(self: &Arc<Self>, inode: InodeId, offset: u64, len: u32) -> ReadGuard {
         ReadGuard {
             page_invalidator: self.clone(),
@@ -167,7 +170,8 @@ impl PageInvalidator {
         }
     }
 
-    /// Tells the kernel, in a thread, where it waits for who uses the pages. Whether it knows the file.
+    /// Sends the invalidation on a blocking thread, where it waits for locked pages. The result is
+    /// whether the kernel has the file cached.
     fn notify(&self, inode: InodeId, ranges: Vec<Range<u64>>, record: bool) -> JoinHandle<bool> {
         let (notifier, inodes) = (self.notifier.get().cloned(), self.inodes.clone());
         spawn_blocking(move || {
@@ -182,7 +186,7 @@ impl PageInvalidator {
             note();
             let number = inodes.number(inode);
             let all = ranges.into_iter().all(|Range { start, end }| {
-                // 0 is all that follows.
+                // A length of 0 means "to the end of the file".
                 let len = if end == END { 0 } else { end - start };
                 let dropped = notifier.inval_inode(number, start as i64, len as i64);
                 if let Err(error) = &dropped {
@@ -195,19 +199,23 @@ impl PageInvalidator {
         })
     }
 
-    /// Drops pages of a file, after those who use them; false if the kernel does not know it. Who does not wait for the end has them dropped all
-    /// the same. `record`: bytes that are written into them meanwhile may be lost from there ([`InodeTable::invalidation_raced`]).
+    /// Invalidates a range of pages once their current users are done. Returns false if the kernel
+    /// does not have the file cached. The invalidation completes even if the caller stops waiting.
+    ///
+    /// With `record`, concurrent buffered writes can detect that their bytes may have been
+    /// discarded from the pages ([`InodeTable::invalidation_raced`]).
     pub async fn invalidate_pages(&self, inode: InodeId, range: Range<u64>, record: bool) -> bool {
         let (now, later) = self.reads().mark_stale(inode, &range);
         let is_known = self.notify(inode, now, record).await.unwrap_or(false);
         for end in later {
-            // That it is closed says that they are dropped.
+            // The channel closes when the pages are invalidated.
             end.await.ok();
         }
         is_known
     }
 
-    /// Makes a file at least so long for the kernel, which locks one page for that. False if that page is being read: nothing was done.
+    /// Extends the kernel's cached size of a file to at least `len`, which locks one page. Returns
+    /// false, having done nothing, if that page is being read.
     pub async fn try_grow(self: &Arc<Self>, inode: InodeId, len: u64) -> bool {
         let Some(notifier) = self.notifier.get().filter(|_| len > 0).cloned() else {
             return true;
@@ -220,12 +228,12 @@ impl PageInvalidator {
             if let Err(error) =
                 notifier.grow(page_invalidator.inodes.number(inode), at, (len - at) as u32)
             {
-                // Above all that it has forgotten the file.
+                // Usually the kernel has evicted the file.
                 tracing::debug!("cannot extend the cached size of inode {inode}: {error}");
             }
             true
         });
-        // Else the mount ends.
+        // The task fails only when the mount is ending.
         growing.await.unwrap_or(true)
     }
 }
@@ -250,7 +258,7 @@ mod tests {
         assert!(ends[0].try_recv() == Err(oneshot::error::TryRecvError::Empty));
         drop(waiting);
         assert!(ends[0].try_recv() == Err(oneshot::error::TryRecvError::Closed));
-        // What is read elsewhere does not matter.
+        // Reads of other ranges do not matter.
         let third = reads.begin(FILE, 0, 1);
         assert_eq!(reads.mark_stale(FILE, &(10..20)).0, []);
         let (second_page, _) = reads.mark_stale(FILE, &(page(1)..page(2)));

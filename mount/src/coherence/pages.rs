@@ -1,18 +1,21 @@
-//! The kernel's pages of files.
+//! Decides when to invalidate a file's page cache.
 //!
-//! Where the metaserver tells of changes, the kernel drops pages only when it is told to: it would drop all of a file each time
-//! that it hears of a new time or length, also after this machine's own writes. So they are dropped here,
+//! With an invalidation stream, the kernel's automatic invalidation is off: it would discard a
+//! whole file on every new size or mtime, even after this machine's own writes. The mount
+//! invalidates pages instead:
 //!
-//! - when another machine has changed a file that is open;
-//! - before the kernel is told attributes of other contents than those of its pages: what was the end of the file when its last
-//!   page was read would show zeros in place of what follows now;
-//! - at an open, where the contents are others than before;
-//! - when bytes were written past them, or they were dropped while bytes that were written into them were on their way;
-//! - and while nobody tells of changes, when a look at the file shows some.
+//! - when another machine changes an open file;
+//! - before it reports attributes of other contents than the cached ones, because the cached last
+//!   page would show zeros past the old end of the file;
+//! - at `open`, if the contents have changed;
+//! - after a write that bypassed the page cache, or that raced with an invalidation;
+//! - when polling finds a change while the stream is down.
 //!
-//! That an open file has grown the kernel is told right after its pages were dropped, and not by an answer (fs/fuse/inode.c of Linux
-//! 7.2, `fuse_change_attributes_i`). It ignores an answer that the next change overtakes, and whoever asked reads up to the old end.
-//! And whoever gets a new length clears the last page beyond it, as soon as that is not locked: by then the file may be longer still.
+//! When an open file grows, the new size is sent by notification right after the invalidation, not
+//! in a reply (`fuse_change_attributes_i` in fs/fuse/inode.c, Linux 7.2). The kernel ignores a
+//! reply that the next change overtakes, so the caller would read only to the old end. Also, a
+//! caller that receives a new size zeroes the last page beyond it once that page is unlocked, and
+//! by then the file may have grown again.
 
 use crate::coherence::inodes::{ContentVersion, PageState};
 use crate::coherence::invalidator::PAGES_TIMEOUT;
@@ -25,17 +28,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-/// How often open files are looked at while nobody tells of changes.
+/// How often open files are polled while there is no invalidation stream.
 const POLL_INTERVAL: Duration = Duration::from_millis(900);
 
-/// A look at one of them takes no longer.
+/// The timeout for polling one file.
 const POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// An answer is with the kernel after this, mostly.
+/// The time within which a reply usually reaches the kernel.
 const REPLY_DELAY: Duration = Duration::from_millis(1);
 
 impl MountState {
-    /// What the contents of a file are.
+    /// The content version that these attributes describe.
     pub fn contents(&self, attr: &Attr) -> ContentVersion {
         ContentVersion {
             version: attr.data_version,
@@ -43,8 +46,11 @@ impl MountState {
         }
     }
 
-    /// Drops the pages of a file that may be of other contents than these attributes, which the kernel is to be told next. (It
-    /// does not believe them then if it has asked already, since they may be older than the order to drop: it asks again.)
+    /// Invalidates a file's pages unless they match `attr`, which is about to be sent to the
+    /// kernel.
+    ///
+    /// The kernel ignores attributes that it requested before an invalidation, because they may be
+    /// older, and requests them again.
     pub async fn revalidate_pages(&self, attr: &Attr) {
         if self.invalidator.get().is_none() {
             return;
@@ -55,13 +61,15 @@ impl MountState {
             pages => pages == PageState::Of(contents),
         };
         if !fits {
-            // If somebody reads them for long they are dropped after that, and the next look at the file does the rest.
+            // If a slow read holds the pages, they are invalidated after it, and the next
+            // revalidation does the rest.
             timeout(PAGES_TIMEOUT, self.refresh_pages(attr)).await.ok();
         }
     }
 
-    /// Drops the pages of a file, after those that are being read, and makes it as long as these attributes say: what is read
-    /// from then on is not older than they. False if the kernel does not take it.
+    /// Invalidates a file's pages, waiting for reads in flight, and extends its cached size to
+    /// `attr.size`. Later reads are at least as new as `attr`. Returns false if the kernel rejects
+    /// the invalidation.
     pub async fn refresh_pages(&self, attr: &Attr) -> bool {
         let (inode, contents) = (attr.inode, self.contents(attr));
         if !self
@@ -80,7 +88,8 @@ impl MountState {
             sleep(REPLY_DELAY).await;
         }
         if is_truncated() {
-            // Its new last page may have been read meanwhile, and would seem to go on with zeros.
+            // The new last page may have been read meanwhile, and would appear to continue with
+            // zeros.
             self.inodes.set_page_state(inode, PageState::Mixed);
             return self
                 .page_invalidator
@@ -91,7 +100,7 @@ impl MountState {
         true
     }
 
-    /// Drops the pages of a file, which may be older than its contents by now.
+    /// Invalidates the pages of a file whose contents may have changed under them.
     pub async fn invalidate_stale_pages(&self, inode: InodeId) {
         if self.inodes.pages(inode) != PageState::None {
             self.inodes.set_page_state(inode, PageState::Mixed);
@@ -99,27 +108,30 @@ impl MountState {
         }
     }
 
-    /// Drops the pages of a file; false if somebody uses them for long, and they are dropped later.
+    /// Invalidates all pages of a file. Returns false on timeout; the invalidation then completes
+    /// later.
     pub async fn invalidate_pages(&self, inode: InodeId) -> bool {
         if self.invalidator.get().is_none() {
-            // The kernel does so by itself.
+            // The kernel invalidates pages by itself (`FUSE_AUTO_INVAL_DATA`).
             return true;
         }
         let dropping = self.page_invalidator.invalidate_pages(inode, ALL, true);
         timeout(PAGES_TIMEOUT, dropping).await.unwrap_or(false)
     }
 
-    /// Bytes were written past the kernel's pages. Those that somebody reads meanwhile it drops only if the writer waits for it, not if that
-    /// is told later (libaio, io_uring): the next reader would find what was there before.
+    /// Invalidates the range of a write that bypassed the page cache.
+    ///
+    /// The kernel discards pages read during such a write only if the write is synchronous. After
+    /// an asynchronous one (libaio, io_uring), the next reader would see the old data.
     pub async fn after_direct_write(&self, inode: InodeId, offset: u64, len: u32) {
         let range = offset..offset + u64::from(len);
-        // If somebody reads them for long it is done after that.
+        // If a slow read holds the pages, they are invalidated after it.
         let dropping = self.page_invalidator.invalidate_pages(inode, range, false);
         timeout(PAGES_TIMEOUT, dropping).await.ok();
     }
 
-    /// Bytes were written through the kernel's pages. If those were dropped while the write was on its way, somebody may have read them again
-    /// before it came here, and has them as they were.
+    /// Invalidates the range of a buffered write that raced with an invalidation. A reader may have
+    /// refilled the pages with old data before the write reached the mount.
     pub async fn after_buffered_write(
         &self,
         inode: InodeId,
@@ -140,7 +152,7 @@ impl MountState {
         }
         let page_invalidator = self.page_invalidator.clone();
         tokio::spawn(async move {
-            // A page that is written in part may be locked until the write is answered.
+            // A partially written page may stay locked until the write's reply arrives.
             sleep(REPLY_DELAY).await;
             for part in parts.into_iter().filter(|part| !part.is_empty()) {
                 page_invalidator.invalidate_pages(inode, part, false).await;
@@ -149,7 +161,8 @@ impl MountState {
     }
 }
 
-/// Looks at open files as long as nobody tells of changes, and once when somebody does again.
+/// Polls open files for changes while there is no invalidation stream, and once more when a new
+/// stream starts.
 pub async fn poll_open_files(state: Arc<MountState>) {
     let mut polled_under = None;
     loop {
@@ -164,15 +177,16 @@ pub async fn poll_open_files(state: Arc<MountState>) {
                 continue;
             }
             match timeout(POLL_TIMEOUT, open.file.attr()).await {
-                // Of libaio and io_uring the kernel ends reads past its pages at the length that it has, without asking.
+                // The kernel cuts asynchronous direct reads (libaio, io_uring) at its cached size
+                // without revalidating it.
                 Ok(Ok(attr)) if !state.uses_invalidations => {
                     all_seen &= state.page_invalidator.try_grow(attr.inode, attr.size).await
                 }
                 Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
-                // It can not be read any more.
+                // The file is no longer readable.
                 Ok(Err(_)) if open.file.check().is_err() => {}
                 Ok(Err(error)) if error.code == Code::Stale => {}
-                // Nobody would tell of what changed before.
+                // Poll again: the stream does not report changes from before it started.
                 Ok(Err(_)) | Err(_) => all_seen = false,
             }
         }

@@ -1,8 +1,8 @@
-//! The right to search a directory, in the mount of a user who may not search all.
+//! Ties dentry caching to search permission in a non-admin's mount.
 //!
-//! The kernel checks no permissions there, and walks along the names that it believes without asking. So it believes names only in
-//! directories that the metaserver has said the user may search, and they are taken from it when that may have changed
-//! ([`SEARCH_RIGHT`]).
+//! There the kernel checks no permissions and follows cached dentries without a request. So it may
+//! cache dentries only in directories where the metaserver has confirmed search permission, and
+//! they expire when that permission may have changed ([`SEARCH_RIGHT`]).
 
 use crate::coherence::invalidator::DentryAction;
 use crate::permissions::access::AccessMask;
@@ -14,17 +14,17 @@ use quarry_common::wire::meta::SEARCH_RIGHT;
 use std::time::Instant;
 
 impl MountState {
-    /// Whether what is known of the names in a directory may be used without asking the metaserver.
+    /// Whether cached dentries of `dir` may be used without asking the metaserver.
     pub fn caches_dentries_in(&self, known: &Known, dir: InodeId) -> bool {
         self.caches_dentries()
             && (self.permissions.is_admin()
                 || known.name(dir, SEARCH_RIGHT, Instant::now()).is_some())
     }
 
-    /// Finds out whether the user may search a directory, unless that is known or would not be kept.
+    /// Asks whether the user may search `dir`, unless the result is cached or could not be cached.
     ///
     /// # Errors
-    /// As any read; not that it may not, which is said of each name.
+    /// Those of any metadata read, except `AccessDenied`, which each lookup reports itself.
     pub async fn fetch_search_permission(&self, dir: InodeId) -> Result<()> {
         let is_wanted = self.caches_dentries() && {
             let known = self.client.known();
@@ -42,10 +42,11 @@ impl MountState {
         Ok(())
     }
 
-    /// Has the names in a directory looked up again, unless the user is known to have the right still.
+    /// Expires the dentries of `dir` unless the user is known to still have search permission.
     ///
-    /// Within a request that changes the directory this is done only after the answer, since the kernel has it locked. But it looks a
-    /// directory up again whose mode it has changed, and that waits for the same.
+    /// During a request that changes the directory, the kernel holds its lock, so the expiry runs
+    /// after the reply. That is safe: the kernel looks a directory up again after changing its
+    /// mode, and that lookup waits for the same expiry.
     pub async fn recheck_search_permission(&self, dir: InodeId) {
         let Some(invalidator) = self.invalidator.get().filter(|_| self.caches_dentries()) else {
             return;

@@ -1,23 +1,29 @@
-//! How long the kernel may believe what it was told. Every such time is decided here.
+//! Decides how long the kernel may cache each dentry and each set of attributes.
 
-use std::time::Duration;
+use crate::state::{Dentry, MountState};
+use quarry_client::Known;
+use quarry_common::wire::meta::{Attr, FileKind};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
-/// How long that is believed of which the metaserver would tell that others change it: the kernel is told then.
+/// The TTL of entries that the invalidation stream covers. It can be long because every change
+/// invalidates them.
 pub const LEASED: Duration = Duration::from_secs(3_600);
 
-/// How long names and attributes in a snapshot are believed: they never change, but the snapshot may be deleted.
+/// The TTL of dentries and attributes in a snapshot. They never change, but the snapshot may be
+/// deleted.
 pub const SNAPSHOT_TTL: Duration = Duration::from_secs(5);
 
-/// How long names and attributes are believed by the clock alone, where nobody tells what others change: while there is no
-/// watch, and of a file with bytes that are not committed. What a change has overtaken is not believed at all.
+/// The TTLs of entries that no invalidation covers: all entries while the stream is down, and the
+/// attributes of a file with uncommitted writes.
 ///
-/// A name is asked for each time it is used then, and the answer has the attributes: whoever opens a file by its name sees it as
-/// it is. Only what stays open is believed for a while.
+/// By default every use of a name causes a lookup, whose reply carries the attributes, so opening a
+/// file by name always sees its current state. Only files that stay open use cached attributes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ttl {
-    /// From a name to its inode.
+    /// The TTL of a dentry.
     pub names: Duration,
-    /// From an inode to its attributes.
+    /// The TTL of attributes.
     pub attributes: Duration,
 }
 
@@ -31,10 +37,10 @@ impl Default for Ttl {
 }
 
 impl Ttl {
-    /// Nothing is believed.
+    /// Caches nothing.
     pub const NONE: Ttl = Ttl::of(Duration::ZERO);
 
-    /// Names and attributes are believed for so long.
+    /// Uses one TTL for both dentries and attributes.
     pub const fn of(both: Duration) -> Ttl {
         Ttl {
             names: both,
@@ -42,8 +48,69 @@ impl Ttl {
         }
     }
 
-    /// Whether names and attributes that nobody asked for yet are worth being told: they are forgotten at once otherwise.
+    /// Whether these TTLs let the kernel cache dentries at all.
     pub fn caches_dentries(&self) -> bool {
         !self.names.is_zero()
+    }
+}
+
+impl MountState {
+    /// The TTLs for a reply with these attributes and, optionally, this dentry. They are long only
+    /// if the reply matches the metadata cache, which the invalidation stream covers.
+    ///
+    /// Hold `known` until the reply is written, so that a concurrent invalidation reaches the
+    /// kernel after the reply.
+    pub fn ttl_for(&self, known: &Known, named: Option<Dentry<'_>>, attr: &Attr) -> Ttl {
+        if self
+            .snapshots
+            .inodes
+            .contains(self.inodes.number(attr.inode))
+        {
+            return Ttl::of(SNAPSHOT_TTL);
+        }
+        let now = Instant::now();
+        let mut ttl = self.ttl;
+        match known.attr(attr.inode, now) {
+            // Make the kernel ask again, and so wait for the stale dentries to be removed.
+            _ if attr.kind == FileKind::Directory && self.stale_dirs.contains(attr.inode) => {
+                ttl.attributes = Duration::ZERO;
+            }
+            Some(known) if known == attr => ttl.attributes = LEASED,
+            // The attributes differ only by this mount's uncommitted writes.
+            Some(known) if known.modified_at == attr.modified_at => {}
+            // A change overtook this reply, and may already have been acknowledged.
+            _ if known.watch(now).is_some() => ttl.attributes = Duration::ZERO,
+            _ => {}
+        }
+        if let Some(Dentry { parent, name }) = named
+            && self.caches_dentries_in(known, parent)
+            && known.name(parent, name, now) == Some(Some(attr.inode))
+        {
+            ttl.names = LEASED;
+        }
+        ttl
+    }
+
+    /// Whether the kernel may cache a negative dentry for this name.
+    pub fn caches_negative(&self, known: &Known, Dentry { parent, name }: Dentry<'_>) -> bool {
+        self.caches_dentries_in(known, parent)
+            && known.name(parent, name, Instant::now()) == Some(None)
+    }
+
+    /// Records at `FUSE_INIT` whether the kernel can expire dentries.
+    pub fn set_caches_dentries(&self, can_expire: bool) {
+        let keeps = can_expire && self.uses_invalidations;
+        self.caches_dentries.store(keeps, Ordering::Relaxed);
+    }
+
+    /// Whether the kernel caches dentries under the invalidation stream.
+    pub fn caches_dentries(&self) -> bool {
+        self.caches_dentries.load(Ordering::Relaxed)
+    }
+
+    /// Whether listings should carry attributes. Without dentry caching, the kernel would discard
+    /// them at once.
+    pub fn uses_readdirplus(&self) -> bool {
+        self.caches_dentries() || self.ttl.caches_dentries()
     }
 }

@@ -1,4 +1,4 @@
-//! Attributes: reading and setting them.
+//! Gets and sets attributes.
 
 use super::names::permissions;
 use crate::fuse::errno::FsResult;
@@ -16,20 +16,20 @@ const SET_UID: u16 = 0o4000;
 const SET_GID: u16 = 0o2000;
 const GROUP_RUNS: u16 = 0o010;
 
-/// What a system call sets.
+/// The attributes that a `setattr` request changes.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Change {
-    /// The mode, the kind of the file in it.
+    /// The mode, including the file type bits.
     pub mode: Option<u32>,
     /// The owner.
     pub uid: Option<u32>,
     /// The group.
     pub gid: Option<u32>,
-    /// The length.
+    /// The size in bytes.
     pub size: Option<u64>,
-    /// Last access.
+    /// The access time.
     pub atime: Option<TimeOrNow>,
-    /// Last change of the contents.
+    /// The modification time.
     pub mtime: Option<TimeOrNow>,
 }
 
@@ -45,14 +45,14 @@ impl Change {
         self.uid.is_some() || self.gid.is_some()
     }
 
-    /// Whether the right to write is not enough for it.
+    /// Whether the change requires ownership, not just write permission.
     fn is_an_owners(&self) -> bool {
         let is_chosen = |time| matches!(time, Some(TimeOrNow::SpecificTime(_)));
         let sets_times = self.size.is_none() && (is_chosen(self.atime) || is_chosen(self.mtime));
         self.is_chown() || self.mode.is_some() || sets_times
     }
 
-    /// All but the length.
+    /// The changes other than the size.
     fn attributes(&self) -> SetAttr {
         SetAttr {
             mode: self.mode.map(permissions),
@@ -116,10 +116,10 @@ impl MountState {
                 }
                 self.settle(inode).await?;
                 if self.permissions.only_kernel_checks() && change.is_chown() {
-                    // The cluster would leave as much of the set-id bits as it leaves to root.
+                    // The cluster would keep the set-id bits that it keeps for root.
                     self.wrote(requester, inode).await?;
                 }
-                // A time that is set is not to be changed by bytes that were written before.
+                // Earlier writes must not overwrite an explicitly set mtime when they commit.
                 let attr = match (set.mtime, file) {
                     (Some(_), Some(file)) if self.writes_as_itself(requester, inode) => {
                         file.set_attr_as(client, set).await?
@@ -136,7 +136,8 @@ impl MountState {
         }
     }
 
-    /// Attributes of an open file that were to be set later are set: before the cluster looks at them for somebody.
+    /// Flushes an open file's deferred attributes, before the cluster checks permissions against
+    /// them.
     pub async fn settle(&self, inode: InodeId) -> FsResult<()> {
         if let Some(file) = self.client.shared_if_open(inode) {
             file.settle().await?;
@@ -144,8 +145,8 @@ impl MountState {
         Ok(())
     }
 
-    /// Whether it makes no difference as whom what was written is committed: it takes set-id bits away unless that is root, or the
-    /// mount itself.
+    /// Whether pending writes may be committed as the requester with the same result. A commit
+    /// clears set-id bits unless it is made by root or by the mount itself.
     fn writes_as_itself(&self, requester: Requester, inode: InodeId) -> bool {
         let mode = self.inodes.mode(inode, self.ttl.attributes);
         let has_none = mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0);
@@ -153,7 +154,8 @@ impl MountState {
         is_root || !self.permissions.kernel_checks() || has_none
     }
 
-    /// Cuts or extends a file. One that is open to be written to may be, whatever its mode says by now.
+    /// Truncates or extends a file. A handle that is open for writing may do so regardless of the
+    /// current mode.
     async fn set_size(
         &self,
         requester: Requester,
@@ -177,8 +179,10 @@ impl MountState {
         }
     }
 
-    /// A file whose contents were changed without CAP_FSETID runs as another user or group no more. The cluster sees to
-    /// that where it knows who wrote; contents of a mount for everybody are written by the mount.
+    /// Clears the set-id bits of a file that was changed without `CAP_FSETID`.
+    ///
+    /// The cluster does this when it knows the writer, but a multi-user mount writes all data as
+    /// itself.
     pub async fn without_privileges(&self, requester: Requester, mut attr: Attr) -> FsResult<Attr> {
         let inode = attr.inode;
         while attr.kind == FileKind::File && self.permissions.kernel_checks() {
@@ -193,7 +197,7 @@ impl MountState {
                 mode: Some(mode),
                 ..SetAttr::default()
             };
-            // The other bits are not to come back if another machine has just taken them.
+            // Do not restore other bits that another machine has just cleared.
             let modified_at = attr.modified_at;
             let list = Op::List {
                 expectations: vec![Expectation::Inode { inode, modified_at }],
@@ -210,8 +214,8 @@ impl MountState {
         Ok(attr)
     }
 
-    /// The same before a write, which asks the cluster only if the file had such bits when the kernel was last told, or that is
-    /// long ago.
+    /// Clears set-id bits before a write. Asks the cluster only if the cached mode has such bits or
+    /// is too old.
     pub async fn wrote(&self, requester: Requester, inode: InodeId) -> FsResult<()> {
         let known = self
             .client

@@ -1,4 +1,4 @@
-//! Contents: reading, writing, holes, copies.
+//! Reads, writes, allocates, seeks in and copies file contents.
 
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
@@ -13,22 +13,23 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// As many bytes are copied in one call at most: its answer is a number of 32 bits.
+/// Limit on the bytes copied per call, because the reply holds a 32-bit count.
 const COPY_MAX: u64 = 1 << 30;
 
-/// Before so many bytes are set aside it is looked whether there is room for them.
+/// `fallocate` checks the free space for requests of at least this size.
 const MUCH: u64 = 64 << 20;
 
-/// A read that takes longer gives its room in memory back until it has the bytes.
+/// A read that takes longer releases its memory reservation until the data arrives.
 const MEMORY_HOLD_MAX: Duration = Duration::from_secs(5);
 
-/// What was read, and its room in memory, which is held until it is answered.
+/// The data of a read, and its memory reservation, which is held until the reply.
 pub type BytesRead = (Vec<Bytes>, Reading);
 
 impl MountState {
     pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> FsResult<BytesRead> {
         if !open.in_snapshot && self.is_direct.load(Ordering::Relaxed) {
-            // The kernel asks for nothing before such a read, and where the bytes are would be believed for a while.
+            // The kernel does not revalidate before a direct read, and cached extents could be
+            // stale.
             open.file.attr_placed().await?;
         }
         let mut room = self.client.room_to_read(len.into()).await;
@@ -36,7 +37,7 @@ impl MountState {
         tokio::pin!(reading);
         let pieces = match timeout(MEMORY_HOLD_MAX, &mut reading).await {
             Ok(pieces) => pieces?,
-            // Nobody may have the bytes for days: others are to read theirs.
+            // The data may be unavailable for days, which must not block other reads.
             Err(_) => {
                 drop(room);
                 let pieces = reading.await?;
@@ -57,11 +58,12 @@ impl MountState {
         (flags, open_flags): (WriteFlags, i32),
     ) -> FsResult<u32> {
         let (len, came_at) = (bytes.len() as u32, Instant::now());
-        // As it is now: fcntl(2) changes it.
+        // Use the current flags, which fcntl(2) can change.
         let appends = open_flags & libc::O_APPEND != 0;
-        // Pages of a mapping are where they are, whatever handle the kernel writes them through.
+        // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
-        // First: whoever is killed in between has changed nothing. Through an overlay the kernel judges by who mounted that.
+        // Clear set-id bits first, so that a caller killed in between has changed no data. Through
+        // an overlay, the kernel decides by the credentials of the overlay's mounter.
         requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if requester.loses_set_id || !is_page && self.permissions.only_kernel_checks() {
             self.wrote(requester, open.file.inode()).await?;
@@ -74,7 +76,8 @@ impl MountState {
                 }
                 open.file.check_appended(&open.reported_losses)?;
                 open.file.append_soon(bytes).await?;
-                // The kernel has put nothing into them: it does not know where the bytes went.
+                // The kernel did not update its pages, because it does not know the append's
+                // offset.
                 if self.inodes.pages(inode) != PageState::None {
                     self.invalidate_pages(inode).await;
                 }
@@ -83,7 +86,7 @@ impl MountState {
                 open.file.write_at(offset, bytes).await?;
                 let inode = open.file.inode();
                 match open.bypasses_page_cache(open_flags) {
-                    // It has them as long as it writes them out.
+                    // The kernel keeps these pages while it writes them back.
                     _ if is_page => {}
                     true => self.after_direct_write(inode, offset, len).await,
                     false => self.after_buffered_write(inode, offset, len, came_at).await,
@@ -104,7 +107,7 @@ impl MountState {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)?;
         self.wrote(requester, open.file.inode()).await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
-        // Whoever wants so much wants to know whether it is there.
+        // A caller that allocates this much wants to know whether the space exists.
         let is_much = len >= MUCH && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
         if is_much && len > self.space.get(&self.client).await?.free {
             let size = open.file.attr().await?.size;
@@ -113,7 +116,7 @@ impl MountState {
             }
         }
         match mode & !libc::FALLOC_FL_KEEP_SIZE {
-            // No room is set aside: there is none that would be a file's alone. Its times change all the same.
+            // Space cannot be reserved for one file, but the file's times still change.
             0 if keeps_size => {
                 open.file.extend(0).await?;
             }
@@ -127,7 +130,7 @@ impl MountState {
         Ok(())
     }
 
-    /// `whence` is SEEK_DATA or SEEK_HOLE; all others are the kernel's.
+    /// Seeks with `SEEK_DATA` or `SEEK_HOLE`. The kernel handles all other modes.
     pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> FsResult<i64> {
         let from = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
         let found = match whence {

@@ -1,4 +1,4 @@
-//! Listing directories.
+//! Opens and lists directories.
 
 use super::ErrorReply;
 use crate::coherence::dir_cache::{Claim, DirVersion};
@@ -20,40 +20,42 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::Arc;
 use std::time::Instant;
 
-/// The positions of `.` and `..` come before those of entries.
+/// The number of positions taken by `.` and `..`, which come first.
 pub const DOTS: u64 = 2;
 
-/// A reply has so many entries with attributes at most: of each it is looked whether it is open here.
+/// Limit on entries with attributes per reply, because each is checked against the open files.
 const WITH_ATTRS_MAX: usize = 256;
 
 /// An open directory.
 pub struct OpenDir {
-    /// With the right to list it to its end.
+    /// A client that keeps read permission for as long as the directory is open.
     client: Client,
     reading: ReadTimes,
     dir: Attr,
     parent: InodeId,
     listing: Listing,
-    /// If the kernel keeps what is listed through this one.
+    /// Set if the kernel caches the listing read through this handle.
     claim: Option<Claim>,
-    /// How the kernel is to treat it.
+    /// The flags for the `opendir` reply.
     pub flags: FopenFlags,
 }
 
-/// What comes after a position in a directory: more than one reply may have room for.
+/// The entries after a position in a directory, possibly more than fit in one reply.
 pub struct Listed {
     open: Arc<OpenDir>,
     position: u64,
     entries: Option<Arc<Entries>>,
-    /// They were asked for just now: else they count as far as it is known that they did not change.
+    /// The entries were just fetched. Otherwise they are valid only if known to be unchanged.
     are_new: bool,
-    /// Attributes of files that are open here, with what was written.
+    /// Attributes of files that are open on this mount, including uncommitted writes.
     written: HashMap<InodeId, Attr>,
 }
 
 impl Listed {
-    /// Whether an entry is still what it was when its page was made, as far as anybody would know. The kernel takes what it is told for
-    /// newer than all that was changed before it asked: old attributes would cut a file, or undo a change of its mode.
+    /// Whether an entry is unchanged since its page was fetched, as far as the mount can know.
+    ///
+    /// The kernel assumes that a reply is newer than every change before its request, so stale
+    /// attributes would truncate a file or undo a mode change.
     fn is_as_found(&self, known: &Known, found: &DirEntry) -> bool {
         let now = Instant::now();
         if known.watch(now).is_none() {
@@ -65,27 +67,28 @@ impl Listed {
     }
 }
 
-/// A name in a directory, as the kernel wants to have it.
+/// A directory entry in the kernel's terms.
 pub struct Entry<'a> {
     dir: InodeId,
     number: INodeNo,
-    /// Where to go on after it.
+    /// The position at which the listing continues after this entry.
     position: u64,
     kind: FileType,
     name: &'a [u8],
-    /// The kernel learns of an inode by this, unless the name is `.` or `..`. `None`: it looks it up when it is used.
+    /// These count as a lookup, except for `.` and `..`. With `None`, the kernel looks the name up
+    /// on first use.
     attr: Option<&'a Attr>,
 }
 
-/// A reply that entries are written into until it is full.
+/// A `readdir` or `readdirplus` reply, which takes entries until it is full.
 pub trait DirReply: ErrorReply {
-    /// Whether attributes go along.
+    /// Whether entries carry attributes.
     const WITH_ATTRS: bool;
 
-    /// Writes one; true if it did not fit.
+    /// Adds an entry. Returns true if it did not fit.
     fn add_entry(&mut self, state: &MountState, known: &Known, entry: &Entry<'_>) -> bool;
 
-    /// Writes a name; the kernel learns of the inode by it if attributes go along. True if it did not fit.
+    /// Adds a name, which counts as a lookup if it has attributes. Returns true if it did not fit.
     fn add_name(
         &mut self,
         number: INodeNo,
@@ -95,7 +98,7 @@ pub trait DirReply: ErrorReply {
         attr: Option<FileAttr>,
     ) -> bool;
 
-    /// Sends it with these.
+    /// Sends the reply.
     fn send(self);
 }
 
@@ -134,7 +137,7 @@ impl DirReply for ReplyDirectoryPlus {
             parent: entry.dir,
             name: entry.name,
         };
-        // The reply has one time for both.
+        // The reply has a single TTL for the dentry and the attributes.
         let ttl = state.ttl_for(known, Some(named), attr);
         let (ttl, unused) = (ttl.names.min(ttl.attributes), Generation(0));
         let watch = known.watch(Instant::now()).filter(|_| ttl == LEASED);
@@ -155,7 +158,7 @@ impl DirReply for ReplyDirectoryPlus {
         name: &[u8],
         attr: Option<FileAttr>,
     ) -> bool {
-        // Without attributes the kernel looks it up when it is used.
+        // Without attributes, the kernel looks the name up on first use.
         let attr = attr.unwrap_or(FileAttr { kind, ..no_attr() });
         let (name, unused) = (OsStr::from_bytes(name), Generation(0));
         self.add(number, position, name, &SNAPSHOT_TTL, &attr, unused)
@@ -166,14 +169,14 @@ impl DirReply for ReplyDirectoryPlus {
     }
 }
 
-/// Answers with the entries that were read.
+/// Replies with the listed entries.
 pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
     let known = state.client.known();
     state.fill(&listed, &known, &mut reply);
     reply.send();
 }
 
-/// The state of a directory that had these attributes when it was opened, if it is known and `..` is the same.
+/// The current version of an open directory, if it is cached and its parent is unchanged.
 fn stamp(known: &Known, opened: &Attr) -> Option<DirVersion> {
     let now = Instant::now();
     let dir = known
@@ -189,7 +192,7 @@ impl MountState {
     pub async fn opendir(&self, number: INodeNo) -> FsResult<OpenDir> {
         let inode = self.inodes.inode(number);
         let (client, dir) = match self.permissions.is_admin() {
-            // The kernel has checked other callers, and an admin may go on whatever becomes of the mode.
+            // The kernel has checked other callers, and an admin keeps access after a mode change.
             true => (self.client.clone(), self.client.stat_inode(inode).await?),
             false => {
                 self.client
@@ -212,7 +215,7 @@ impl MountState {
             parent,
             listing: Listing::new(inode, with_attrs),
             claim: None,
-            // The pages are another's.
+            // The pages belong to another handle.
             flags: FopenFlags::FOPEN_KEEP_CACHE,
         };
         if (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size) {
@@ -221,10 +224,10 @@ impl MountState {
         Ok(open)
     }
 
-    /// Lets the kernel keep the listing, or use the one that it has kept.
+    /// Lets the kernel cache the listing, or use its cached one.
     fn claim_pages(&self, open: &mut OpenDir) {
         let dir = open.dir.inode;
-        // Held, so that a change that is told meanwhile finds the claim.
+        // Hold the lock, so that a concurrent invalidation sees the claim.
         let known = self.client.known();
         let Some((claim, kept)) =
             stamp(&known, &open.dir).and_then(|now| self.dir_cache.claim(dir, now))
@@ -234,7 +237,7 @@ impl MountState {
         drop(known);
         (open.claim, open.flags) = (Some(claim), FopenFlags::FOPEN_CACHE_DIR);
         if let Some(entries) = kept {
-            // It may list them without a word.
+            // The kernel may list them without sending a request.
             if self.atimes.directories && self.client.note_read(&open.reading, None) {
                 self.invalidate_attrs(dir);
             }
@@ -244,14 +247,15 @@ impl MountState {
         }
     }
 
-    /// Tells the claim of an open directory how that is now, and drops its pages if it says so.
+    /// Passes the directory's current version to `is_old`, and invalidates the pages if it returns
+    /// true.
     async fn revalidate_listing(
         &self,
         open: &OpenDir,
         is_old: impl FnOnce(&Claim, Option<DirVersion>) -> bool,
     ) {
         let dir = open.dir.inode;
-        // What is known is held, as above.
+        // Hold the cache's lock, as in `claim_pages`.
         let is_old = |claim| is_old(claim, stamp(&self.client.known(), &open.dir));
         if open.claim.as_ref().is_some_and(is_old) {
             self.invalidate_pages(dir).await;
@@ -299,7 +303,7 @@ impl MountState {
         })
     }
 
-    /// Writes what was listed into a reply, as far as there is room.
+    /// Adds as many listed entries to a reply as fit.
     fn fill<R: DirReply>(&self, listed: &Listed, known: &Known, reply: &mut R) {
         let open = &listed.open;
         let dots: [(&[u8], InodeId); 2] = [(b".", open.dir.inode), (b"..", open.parent)];
@@ -329,14 +333,15 @@ impl MountState {
         };
         let number = listed.position.saturating_sub(DOTS);
         let watch = known.watch(Instant::now());
-        // Told again the kernel would forget what it has found out since: that there are no access control lists, say.
+        // Sending attributes again would make the kernel discard what it has cached since, such as
+        // the absence of ACLs.
         let is_dentry_cached = |found: &DirEntry| {
             let by = watch.map(|watch| self.inodes.dentry_key(watch, open.dir.inode, &found.name));
             by.is_some_and(|by| self.inodes.is_dentry_cached(found.inode, by))
         };
         for (number, found) in entries.from(number).take(most) {
             let written = listed.written.get(&found.inode);
-            // Who may not search the directory gets none.
+            // A caller without search permission gets no attributes.
             let attr = found.attr.as_ref().map(|attr| written.unwrap_or(attr));
             let entry = Entry {
                 dir: open.dir.inode,

@@ -1,44 +1,47 @@
-//! What is agreed with the kernel before its first request.
+//! Negotiates capabilities and limits with the kernel (`FUSE_INIT`).
 
 use crate::coherence::ttl::Ttl;
 use crate::state::MountState;
 use fuser::{InitFlags, KernelConfig, Version};
 use std::sync::atomic::Ordering;
 
-/// A write of the kernel has at most so many bytes; a longer one of a program is several.
+/// The maximum size of a write request. The kernel splits longer writes.
 const WRITE_LEN_MAX: u32 = 1 << 20;
 
-/// Requests of the kernel itself, read-ahead above all, that may wait at a time. Those for bytes that nobody has now wait for long, and others
-/// are not to wait for them; the client takes care of the room in memory.
+/// Limit on outstanding background requests, mostly readahead. It is high because reads of
+/// unavailable data wait for a long time and must not block others. The client bounds their memory.
 const BACKGROUND_MAX: u16 = 1_024;
 
-/// The protocol of Linux 6.1. Older ones may leave it to the file system who makes set-group-id files.
+/// The protocol version of Linux 6.1. Older kernels may leave it to the file system to check who
+/// can create set-group-id files.
 const CHECKS_ALL_SINCE: Version = Version(7, 37);
 
-/// What the kernel is asked to do, where it can.
+/// The capabilities to request if the kernel has them.
 ///
-/// Not `FUSE_ATOMIC_O_TRUNC`: with it open(2) empties a program that runs, and fails with ETXTBSY only then.
+/// `FUSE_ATOMIC_O_TRUNC` is left out: with it, open(2) truncates a running program before it fails
+/// with `ETXTBSY`.
 const WANTED: [InitFlags; 8] = [
-    // The umask does not count in a directory with a default access control list.
+    // The umask does not apply in a directory with a default ACL.
     InitFlags::FUSE_DONT_MASK,
     InitFlags::FUSE_ASYNC_DIO,
     InitFlags::FUSE_PARALLEL_DIROPS,
-    // We clear set-id bits, else it asks for `security.capability` before each write.
+    // The mount clears set-id bits. Otherwise the kernel requests `security.capability` before each
+    // write.
     InitFlags::FUSE_HANDLE_KILLPRIV_V2,
-    // A target never changes, and an inode is never used again.
+    // A link's target never changes, and inode ids are never reused.
     InitFlags::FUSE_CACHE_SYMLINKS,
-    // Locks are the cluster's. Each flag is for one kind.
+    // The cluster manages both kinds of locks.
     InitFlags::FUSE_POSIX_LOCKS,
     InitFlags::FUSE_FLOCK_LOCKS,
-    // Files that are opened to append can be mapped as well.
+    // Allows mapping files that were opened for appending.
     InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP,
 ];
 
-/// Tells the kernel what it is to do and how much at a time.
+/// Requests capabilities and sets limits.
 pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()> {
     let mut wanted = WANTED.to_vec();
     if state.permissions.kernel_checks() {
-        // With it the kernel checks permissions itself.
+        // This makes the kernel check permissions itself.
         wanted.push(InitFlags::FUSE_POSIX_ACL);
         wanted.push(InitFlags::FUSE_SETXATTR_EXT);
     }
@@ -48,10 +51,10 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
                 "-o containers requires Linux 6.1 or newer",
             ));
         }
-        // With it the kernel tells who calls only where something is made.
+        // With this, the kernel sends the caller's ids only in requests that create something.
         wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
     }
-    // Else what is mounted below a name would be taken away when it is to be looked up again.
+    // Without this, revalidating a dentry would detach the mounts below it.
     let can_expire = config
         .capabilities()
         .contains(InitFlags::FUSE_HAS_EXPIRE_ONLY);
@@ -64,11 +67,11 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
         .store(state.ttl == Ttl::NONE && can_map, Ordering::Relaxed);
     wanted.push(match state.uses_invalidations {
         true => InitFlags::FUSE_EXPLICIT_INVAL_DATA,
-        // Pages go when size or time of a file show that another client wrote to it.
+        // The kernel invalidates pages when a new size or mtime shows another client's write.
         false => InitFlags::FUSE_AUTO_INVAL_DATA,
     });
     if state.uses_readdirplus() {
-        // Always: who lists a directory mostly looks at what is in it.
+        // Not adaptive: programs that list a directory usually stat its entries.
         wanted.push(InitFlags::FUSE_DO_READDIRPLUS);
     }
     for flag in wanted {

@@ -1,4 +1,4 @@
-//! Locks: fcntl(2), lockf(3) and flock(2).
+//! File locks: fcntl(2), lockf(3) and flock(2).
 
 use super::open::OpenFile;
 use crate::coherence::inodes::PageState;
@@ -13,7 +13,7 @@ use std::sync::{Arc, PoisonError};
 use std::time::Instant;
 use tokio::sync::oneshot;
 
-/// What a program asks for, in the kernel's words.
+/// A lock request in the kernel's terms.
 #[derive(Clone, Copy, Debug)]
 pub struct LockRequest {
     kind: LockKind,
@@ -24,7 +24,7 @@ pub struct LockRequest {
     pid: u32,
 }
 
-/// What F_GETLK tells: a lock, or that there is none.
+/// The result of `F_GETLK`: a conflicting lock, or `F_UNLCK`.
 #[derive(Clone, Copy, Debug)]
 pub struct LockInfo {
     pub start: u64,
@@ -35,7 +35,7 @@ pub struct LockInfo {
 }
 
 impl LockRequest {
-    /// A range with its last byte.
+    /// A request for a byte range, given by its first and last byte.
     pub fn range(owner: LockOwner, (start, last): (u64, u64), mode: i32, pid: u32) -> LockRequest {
         LockRequest {
             kind: LockKind::Ranges,
@@ -47,7 +47,7 @@ impl LockRequest {
         }
     }
 
-    /// The file as a whole.
+    /// A request for the whole file.
     pub fn whole(owner: LockOwner, mode: i32, pid: u32) -> LockRequest {
         LockRequest {
             kind: LockKind::Whole,
@@ -55,7 +55,7 @@ impl LockRequest {
         }
     }
 
-    /// `None`: to be unlocked.
+    /// The requested lock, or `None` to unlock.
     fn lock(&self) -> Result<Option<Lock>, Errno> {
         let mode = match self.mode {
             libc::F_RDLCK => LockMode::Shared,
@@ -79,8 +79,8 @@ impl OpenFile {
         self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last descriptor is closed: gives back the lock of the file, whose owner the kernel names if there may be one, and those
-    /// of ranges that are this open file's own (F_OFD_SETLK).
+    /// Releases locks when the last descriptor closes: the whole-file lock, whose owner the kernel
+    /// names if there may be one, and this open file's own range locks (`F_OFD_SETLK`).
     pub fn close_locks(
         &self,
         owner: Option<LockOwner>,
@@ -104,7 +104,7 @@ impl OpenFile {
 }
 
 impl MountState {
-    /// Locks or unlocks; with `signalled` it waits until then.
+    /// Locks or unlocks. With `signalled`, waits for the lock until a signal arrives.
     pub async fn lock(
         &self,
         handle: FileHandle,
@@ -113,7 +113,7 @@ impl MountState {
     ) -> FsResult<()> {
         let open = self.files.get(handle)?;
         if open.in_snapshot {
-            // Nobody has one alone, so who shares one has it.
+            // Exclusive locks are impossible in a snapshot, so a shared lock always succeeds.
             return match wanted.mode {
                 libc::F_WRLCK => Err(Errno::EROFS.into()),
                 _ => Ok(()),
@@ -142,9 +142,11 @@ impl MountState {
         Ok(())
     }
 
-    /// The kernel drops its pages of a file and asks for its attributes if the file has changed since it did so last: whoever has a
-    /// lock sees the newest. Not otherwise: it does not believe attributes that it had asked for before such an order, so that
-    /// another one that has the lock as well might read what was there before.
+    /// Invalidates a file's pages and attributes if it changed since the last time, so that a lock
+    /// holder sees the latest data.
+    ///
+    /// An unchanged file is left alone: the kernel ignores attributes that it requested before an
+    /// invalidation, so another holder of the lock could read stale data.
     async fn revalidate_for_lock(&self, file: &Arc<SharedFile>, attr: &Attr) {
         let mut cached = file.cached().lock().await;
         if attr.data_version <= *cached {
@@ -153,15 +155,15 @@ impl MountState {
         let contents = PageState::Of(self.contents(attr));
         let has_invalidations = self.client.known().watch(Instant::now()).is_some();
         if has_invalidations && self.inodes.pages(attr.inode) == contents {
-            // Only this machine has changed it, and the kernel knows of no other length; but the one that it was told when it heard
-            // of the file may have been old by then. Nobody else here has a lock yet.
+            // Only this machine changed the file, so the kernel has the right size, unless the size
+            // was already stale at the first lookup. No other local process holds a lock yet.
             if *cached == Version::default() {
                 self.invalidate_attrs(attr.inode);
             }
             *cached = attr.data_version;
             return;
         }
-        // After those that are being read, however long that takes.
+        // Wait for reads in flight, without a timeout.
         if self.refresh_pages(attr).await {
             *cached = attr.data_version;
         } else {
@@ -172,8 +174,8 @@ impl MountState {
         }
     }
 
-    /// A process has closed a descriptor: what was written is committed, and its locks of ranges go, also those that it has
-    /// through others.
+    /// Handles close(2): commits writes and releases the process's range locks, including those
+    /// taken through other descriptors.
     pub async fn flush(&self, open: Arc<OpenFile>, owner: LockOwner) -> FsResult<()> {
         if open.in_snapshot {
             return Ok(());
@@ -186,7 +188,7 @@ impl MountState {
         synced
     }
 
-    /// What keeps somebody from a lock.
+    /// Finds a lock that conflicts with a request.
     pub async fn blocker(&self, open: Arc<OpenFile>, wanted: LockRequest) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
         let blocker = match open.in_snapshot {
@@ -201,7 +203,7 @@ impl MountState {
                     LockMode::Shared => libc::F_RDLCK,
                     LockMode::Exclusive => libc::F_WRLCK,
                 },
-                // A number of another machine would name somebody else here.
+                // A pid from another machine would name an unrelated process here.
                 pid: if is_here { lock.pid } else { 0 },
             },
             None => LockInfo {

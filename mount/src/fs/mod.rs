@@ -1,4 +1,5 @@
-//! The requests of the kernel: each is answered by the thread that read it, or from a task of its own if it has to wait.
+//! Handles FUSE requests. Each runs on the thread that read it, and moves to its own task only if
+//! it has to wait.
 
 mod attr;
 mod data;
@@ -39,19 +40,19 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-/// A reply may have so many pieces: with the header, what writev(2) takes.
+/// Limit on the buffers of one reply, so that with the header they fit in one writev(2).
 const PIECES_MAX: usize = 1_000;
 
-/// The mount as the kernel sees it.
+/// The FUSE request handler.
 pub struct FileSystem {
     state: Arc<MountState>,
     runtime: Handle,
     interrupts: Arc<Interrupts>,
 }
 
-/// Any reply can be an error instead.
+/// A reply that can carry an error.
 pub trait ErrorReply: Send + 'static {
-    /// Sends it as one.
+    /// Replies with an error.
     fn refuse(self, errno: Errno);
 }
 
@@ -70,16 +71,17 @@ error_reply! {
     ReplyStatfs ReplyStatx ReplyWrite ReplyXattr
 }
 
-/// What a request does.
+/// Describes a request, for logging and for cleanup if its caller is killed.
 struct Operation {
-    /// In the log.
+    /// The operation's name in the log.
     what: &'static str,
-    /// It goes on though its caller does not wait any more.
+    /// The operation runs to completion even if its caller is killed.
     survives_caller: bool,
-    /// What it makes: the kernel goes on believing that there is nothing if its caller is killed before the answer.
+    /// The names that it creates. If the caller is killed before the reply, the kernel keeps its
+    /// negative dentries for them.
     names: Vec<(INodeNo, Vec<u8>)>,
-    /// The file whose contents it changes past the kernel's pages: the kernel drops them after the answer, but not if its caller
-    /// is killed before.
+    /// The file that it changes while bypassing the page cache. The kernel invalidates the pages
+    /// after the reply, but not if the caller is killed first.
     contents: Option<INodeNo>,
 }
 
@@ -95,8 +97,8 @@ impl From<&'static str> for Operation {
 }
 
 impl Operation {
-    /// What is not to be done any more if its caller is killed before: bytes that waited for room would come after those that
-    /// others write meanwhile.
+    /// An operation that is cancelled if its caller is killed. Otherwise a write that waited for
+    /// buffer space could land after later writes by others.
     fn cancellable(what: &'static str) -> Operation {
         Operation {
             survives_caller: false,
@@ -104,7 +106,7 @@ impl Operation {
         }
     }
 
-    /// What changes the contents of a file past the kernel's pages.
+    /// An operation that changes a file's contents while bypassing the page cache.
     fn bypassing_pages(what: &'static str, of: INodeNo) -> Operation {
         Operation {
             contents: Some(of),
@@ -112,7 +114,7 @@ impl Operation {
         }
     }
 
-    /// What makes something of this name.
+    /// An operation that creates a name.
     fn making(what: &'static str, parent: INodeNo, name: &OsStr) -> Operation {
         Operation {
             names: vec![(parent, name.as_bytes().to_vec())],
@@ -122,7 +124,7 @@ impl Operation {
 }
 
 impl FileSystem {
-    /// Answers from tasks of a runtime.
+    /// Creates a handler that runs waiting requests on `runtime`.
     pub fn new(state: Arc<MountState>, runtime: Handle) -> FileSystem {
         FileSystem {
             state,
@@ -131,7 +133,8 @@ impl FileSystem {
         }
     }
 
-    /// Runs a request here until it has to wait. Most never do, and waking another thread takes longer than they.
+    /// Runs a request on this thread until it has to wait. Most never wait, and take less time than
+    /// waking another thread.
     fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
         let _within = self.runtime.enter();
         let mut request = Box::pin(request);
@@ -140,8 +143,8 @@ impl FileSystem {
         }
     }
 
-    /// Does what a request asks for and answers it. If its caller is killed the answer is `EINTR`, and what was begun goes on to
-    /// its end, unless it is [`Operation::cancellable`].
+    /// Runs a request and replies to it. If the caller is killed, the reply is `EINTR` and the work
+    /// runs to completion, unless it is [`Operation::cancellable`].
     fn answer<R, T, F>(
         &self,
         request: &Request,
@@ -173,7 +176,7 @@ impl FileSystem {
                 },
                 () = asked.is_given_up() => {
                     reply.refuse(Errno::EINTR);
-                    // With what it holds until there is an answer.
+                    // Release whatever `finish` holds until the reply.
                     drop(finish);
                     if !survives_caller {
                         return;
@@ -192,8 +195,11 @@ impl FileSystem {
         });
     }
 
-    /// Waits for a lock and answers. Here any signal ends the wait, as on a local disk: the kernel begins anew where the program
-    /// has asked for that. What can not be decided now, since the cluster is away, is given up only by who is killed.
+    /// Waits for a lock and replies.
+    ///
+    /// Any signal ends the wait, as on a local disk, and the kernel restarts the call if the
+    /// program asked for that. While the cluster is unreachable the outcome is unknown, so only a
+    /// killed caller stops waiting.
     fn lock(
         &self,
         request: &Request,
@@ -210,7 +216,7 @@ impl FileSystem {
             tokio::pin!(work);
             let given_up = async {
                 asked.is_signalled().await;
-                // It may have what it wants by now.
+                // The lock may have been granted in the meantime.
                 tell.send(()).ok();
                 asked.is_killed().await;
             };
@@ -231,7 +237,7 @@ impl FileSystem {
     }
 }
 
-/// Tells the kernel what a name leads to, as `tell` does.
+/// Binds a dentry to the function `tell`, which sends the reply.
 fn under<T>(
     parent: INodeNo,
     name: &OsStr,
@@ -248,8 +254,8 @@ fn under<T>(
     }
 }
 
-/// How long the kernel may believe the answer to a request that makes a name. Of an inode that it knew before it takes the
-/// attributes also if it was told meanwhile that they are old (fs/fuse/dir.c, `create_new_entry`).
+/// The TTLs for the reply to a request that creates a name. For an inode that it already has, the
+/// kernel accepts the attributes even after an invalidation (`create_new_entry` in fs/fuse/dir.c).
 fn ttl_for_created(
     state: &MountState,
     known: &Known,
@@ -270,7 +276,7 @@ fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
     reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
 }
 
-/// The answer to a lookup, which may be that there is nothing, and stays so.
+/// Replies to a lookup, with a negative dentry if the name's absence can be cached.
 fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
     let known = state.client.known();
     if let Some(attr) = attr {
@@ -292,7 +298,8 @@ fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
     reply.attr(&ttl.attributes, &state.file_attr(&attr));
 }
 
-/// Older kernels take attributes that were set also if they were told meanwhile that these are old (`fuse_do_setattr`).
+/// Replies to `setattr`. Older kernels accept these attributes even after an invalidation
+/// (`fuse_do_setattr`).
 fn attributes_set(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note_owners(&attr);
     state.inodes.note(&attr);
@@ -307,7 +314,8 @@ fn nothing(_core: &MountState, reply: ReplyEmpty, (): ()) {
     reply.ok();
 }
 
-/// The kernel believes of the new names what it believed of the old ones, so they are dropped if that is not known any more.
+/// Replies to a rename. The kernel carries the old dentries' TTLs over to the new names, so those
+/// that the metadata cache does not cover are expired.
 fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)>) {
     reply.ok();
     if !state.caches_dentries() {

@@ -1,4 +1,4 @@
-//! Names: looking them up, making, moving and removing what they lead to.
+//! Namespace operations: lookup, create, link, rename and remove.
 
 use crate::fuse::attributes::node_kind;
 use crate::fuse::errno::FsResult;
@@ -17,7 +17,7 @@ pub fn permissions(mode: u32) -> u16 {
     (mode & 0o7777) as u16
 }
 
-/// The mode of what a system call makes.
+/// The mode and umask for a new inode.
 pub fn new_mode(mode: u32, umask: u32) -> NewMode {
     NewMode {
         bits: permissions(mode),
@@ -26,7 +26,7 @@ pub fn new_mode(mode: u32, umask: u32) -> NewMode {
 }
 
 impl MountState {
-    /// What a name leads to, if it leads to anything.
+    /// Looks up a name. Returns `None` if it does not exist.
     pub async fn lookup(&self, parent: INodeNo, name: &[u8]) -> FsResult<Option<Attr>> {
         let found = self.find(parent, name).await;
         match found.map_err(|failure| failure.errno("lookup")) {
@@ -49,14 +49,14 @@ impl MountState {
         Ok(self.with_pending_writes(attr).await?)
     }
 
-    /// Who looks at many files of a directory, one after the other, gets all of them with one question.
+    /// Asks the metaserver for a name. After many lookups in one directory, lists it instead.
     async fn ask_for(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
         let dir = self.client.known().attr(parent, Instant::now()).cloned();
         if dir.is_some_and(|dir| {
             self.caches_dentries() && self.lookup_stats.should_list(parent, dir.size)
         }) {
             let most = PAGE_ENTRIES.1;
-            // A user may be allowed to search it and not to list it.
+            // A user may have search permission without read permission.
             if let Err(error) = self.client.list_page(parent, None, most, true).await
                 && error.code != Code::AccessDenied
             {
@@ -69,10 +69,10 @@ impl MountState {
         Ok(self.client.lookup(parent, name).await?)
     }
 
-    /// What is known of a name, to who may search its directory.
+    /// Looks up a name in the metadata cache, if the user may search its directory.
     ///
     /// # Errors
-    /// `ENOENT`: it is known that there is nothing.
+    /// `ENOENT` if the name is known not to exist.
     fn known_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
         let (known, now) = (self.client.known(), Instant::now());
         if !self.caches_dentries_in(&known, parent) {
@@ -81,8 +81,9 @@ impl MountState {
         match known.name(parent, name, now) {
             Some(None) => Err(Errno::ENOENT),
             Some(Some(inode)) => Ok(known.attr(inode, now).cloned()),
-            // Said once without a question. The kernel keeps it only if the metaserver would tell of this very name, so who looks
-            // for it again is better asked for.
+            // Answer the first miss from the complete listing. The kernel can cache a negative
+            // dentry only if the leader tracks this exact name, so a repeated miss goes to the
+            // leader.
             None if known.is_whole(parent, now)
                 && name.len() <= NAME_LEN_MAX
                 && self.lookup_stats.is_new(parent, name) =>
@@ -155,7 +156,7 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        // As where snapshots are file systems of their own: who can copy instead does.
+        // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
         let inode = self.live_inode(number).map_err(|_| Errno::EXDEV)?;
         let attr = client.link_in(inode, parent, name).await?;
         Ok(self.with_pending_writes(attr).await?)
@@ -173,7 +174,8 @@ impl MountState {
         Ok(client.unlink_in(parent, name).await?)
     }
 
-    /// The cluster looks at whose file it is before a name goes from a directory in which each removes only what is his own.
+    /// Flushes a file's deferred attributes before its name is removed, because the cluster checks
+    /// its owner in a sticky directory.
     async fn settle_named(
         &self,
         requester: Requester,
@@ -224,7 +226,7 @@ impl MountState {
                 .await?);
         }
         requester.check_mapped()?;
-        // What overlayfs shows nothing for: a character device 0:0 in the place of what was moved, in the same step.
+        // An overlayfs whiteout is a character device 0:0, created atomically at the old name.
         let rename = Op::Rename {
             from,
             from_name: from_name.to_vec(),

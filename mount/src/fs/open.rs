@@ -1,4 +1,4 @@
-//! Opening and closing files.
+//! Opens, syncs and closes files.
 
 use crate::coherence::inodes::{ContentVersion, PageState};
 use crate::fuse::errno::FsResult;
@@ -14,25 +14,26 @@ use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-/// An open file: what open(2) made, however many descriptors share it.
+/// An open file description, shared by all descriptors that came from one open(2).
 pub struct OpenFile {
-    /// The file, shared by all who have it open here.
+    /// The file, shared by all opens on this mount.
     pub file: Arc<SharedFile>,
-    /// It is read and written past the kernel's pages: it was opened for writes that go to the end, or the mount caches nothing.
+    /// IO bypasses the page cache, because the file was opened for appending or the mount caches
+    /// nothing.
     is_direct: bool,
-    /// It was opened to be written to.
+    /// The file was opened for writing.
     pub is_written: bool,
-    /// The kernel's pages of it are good.
+    /// The kernel's cached pages are still valid.
     keeps_pages: bool,
-    /// A snapshot shows it: it never changes, and has no locks.
+    /// The file is in a snapshot: it never changes and has no locks.
     pub in_snapshot: bool,
-    /// What its contents were when it was opened.
+    /// The content version at open.
     pub version: ContentVersion,
-    /// What its times were, if reading it changes them.
+    /// The file's times at open, if reads update its atime.
     reading: Option<ReadTimes>,
-    /// Who has locked ranges through it and not closed it since.
+    /// The owners that locked ranges through this file and have not closed it since.
     pub lockers: Mutex<BTreeSet<LockOwner>>,
-    /// The losses of appended bytes that were before, or that it was told of.
+    /// The count of failed appends that predate this open or were already reported to it.
     pub reported_losses: AtomicU64,
 }
 
@@ -56,13 +57,13 @@ impl OpenFile {
         }
     }
 
-    /// Whether the kernel writes past its pages through it, with the flags that it has now.
+    /// Whether writes with these open flags bypass the page cache.
     pub fn bypasses_page_cache(&self, flags: i32) -> bool {
         self.is_direct || flags & (libc::O_DIRECT | libc::O_APPEND) != 0
     }
 
-    /// How the kernel is to treat it. Appended bytes go past its cache: where they land the cluster decides, and the kernel would
-    /// keep them at the place where it takes the end for.
+    /// The flags for the `open` reply. Appends bypass the page cache, because the cluster decides
+    /// their offset and the kernel would cache them at its own idea of the end.
     pub fn flags(&self) -> FopenFlags {
         match (self.is_direct, self.keeps_pages) {
             (true, _) => FopenFlags::FOPEN_DIRECT_IO,
@@ -73,7 +74,7 @@ impl OpenFile {
 }
 
 impl MountState {
-    /// As the options of the mount want it: with its times, unless reading does not change them.
+    /// Applies the mount's direct IO and atime options.
     fn with_options(&self, open: OpenFile, attr: &Attr, flags: i32) -> OpenFile {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         OpenFile {
@@ -83,17 +84,19 @@ impl MountState {
         }
     }
 
-    /// A file was read.
+    /// Updates the atime after a read.
     pub async fn note_read(&self, open: &OpenFile) {
         let changed_at = Some(open.file.changed_at());
         let counts = |reading| self.client.note_read(reading, changed_at);
         if open.reading.as_ref().is_some_and(counts) {
-            // The kernel asks again after a read of its own only, not where it has the pages or others read.
+            // The kernel refreshes the atime only after its own read requests, not after cache hits
+            // or other clients' reads.
             self.invalidate_attrs_bounded(open.file.inode()).await;
         }
     }
 
-    /// Opens a file as it is: the kernel empties it afterwards, if nobody runs it.
+    /// Opens a file without truncating it. The kernel truncates it afterwards, unless it is being
+    /// executed.
     pub async fn open(&self, number: INodeNo, flags: i32) -> FsResult<OpenFile> {
         if let Some(snap) = self.snapshots.inodes.get(number) {
             let (file, attr) = snap.open(AccessMask::of_open(flags).bits()).await?;
@@ -104,7 +107,7 @@ impl MountState {
         }
         let inode = self.inodes.inode(number);
         let opened = match self.permissions.is_admin() {
-            // The kernel has checked other callers, and an admin may go on whatever becomes of the mode.
+            // The kernel has checked other callers, and an admin keeps access after a mode change.
             true => self.client.open_shared(inode).await,
             false => {
                 let want = AccessMask::of_open(flags).bits();
@@ -112,14 +115,14 @@ impl MountState {
             }
         };
         let (file, attr) = opened?;
-        // Another one that opens it now is to find no old pages either.
+        // A concurrent open must not find stale pages either.
         self.revalidate_pages(&attr).await;
         let version = self.contents(&attr);
         let keeps_pages = self.inodes.pages(inode) == PageState::Of(version);
         let open = OpenFile::new(file, flags, version, keeps_pages);
         let open = self.with_options(open, &attr, flags);
         if keeps_pages && flags & libc::O_ACCMODE != libc::O_WRONLY {
-            // The kernel has read it before, and may do so again without a word.
+            // The kernel has cached pages and may read them without sending a request.
             self.note_read(&open).await;
         }
         Ok(open)
@@ -138,7 +141,7 @@ impl MountState {
         let made = client.make_shared(parent, Some(name), mode);
         let (file, attr) = match made.await {
             Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {
-                // Somebody else made it since the kernel looked.
+                // Another client created the file after the kernel's lookup.
                 let attr = self.client.lookup(parent, name).await?;
                 let want = AccessMask::of_open(flags).bits();
                 let is_owners =
@@ -146,17 +149,17 @@ impl MountState {
                 if attr.kind != FileKind::File
                     || self.permissions.only_kernel_checks() && !is_owners
                 {
-                    // The kernel looks again, and finds what it is and who may open it.
+                    // The kernel repeats the lookup and checks the file's type and permissions.
                     return Err(Errno::ESTALE.into());
                 }
-                // As its own mode says, which the kernel has not looked at.
+                // The kernel has not checked the existing file's mode.
                 self.settle(attr.inode).await?;
                 client.check_access(attr.inode, want).await?;
                 let number = self.inodes.number(attr.inode);
                 let mut open = self.open(number, flags).await?;
                 let attr = match flags & libc::O_TRUNC {
                     0 => open.file.attr().await?,
-                    // The kernel takes it for new.
+                    // The kernel assumes that the file is new, and will not truncate it.
                     _ if requester.is_root() && !self.permissions.only_kernel_checks() => {
                         open.file.set_len(0).await?
                     }
@@ -195,14 +198,14 @@ impl MountState {
 
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {
         open.file.sync().await?;
-        // Who only reads does not take the error from whoever wrote.
+        // A read-only handle must not consume a writer's error.
         if open.is_written {
             open.file.check_appended(&open.reported_losses)?;
         }
         Ok(())
     }
 
-    /// What was written through a mapping after the last close is synced here; nobody hears of a failure any more, but the log.
+    /// Syncs data written through a mapping after the last close. A failure can only be logged.
     pub async fn release(&self, open: Arc<OpenFile>) -> FsResult<()> {
         if let Err(error) = open.file.sync().await {
             tracing::error!(

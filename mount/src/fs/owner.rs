@@ -1,7 +1,8 @@
-//! What only an owner may do, where the kernel alone checks permissions.
+//! Rechecks ownership for owner-only operations when only the kernel checks permissions.
 //!
-//! Before it judges by a mode the kernel asks for attributes that were taken from it. Before chmod(2), chown(2) and their like it does
-//! not (`setattr_prepare`): who has a file open would stay its owner for good, though another machine has given it to root.
+//! The kernel refreshes invalidated attributes before it checks a mode, but not before chmod(2),
+//! chown(2) and similar calls (`setattr_prepare`). Without this check, a process with the file open
+//! would keep an owner's rights after another machine gave the file to root.
 
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
@@ -12,11 +13,14 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Caller;
 
 impl MountState {
-    /// Makes sure that the kernel has judged a caller by the owner that a file has, or else that the caller's thread may act as that.
-    /// Gives a client that acts as this owner, and so is refused if there is yet another by then. To be called before a request waits.
+    /// Checks that the kernel judged the caller against the file's current owner, or that the
+    /// caller may act as that owner. Must be called before the request waits.
+    ///
+    /// Returns a client that acts as the owner, so the cluster refuses it if the owner changes
+    /// again.
     ///
     /// # Errors
-    /// `ESTALE`, upon which the kernel looks a path up again and judges anew.
+    /// `ESTALE`, which makes the kernel repeat the lookup and the check.
     pub async fn as_owner(&self, requester: Requester, inode: InodeId) -> FsResult<Client> {
         let (users, groups) = requester.acts_as();
         let (told_user, told_group) = self.inodes.owners(inode).unzip();
@@ -29,7 +33,7 @@ impl MountState {
         let is_member = told_group == Some(attr.gid) || groups.contains(attr.gid.0);
         Ok(self.client.act_as(Caller {
             uid: attr.uid,
-            // Only a member keeps the set-group-id bit.
+            // Only a member of the group keeps the set-group-id bit.
             gids: Vec::from_iter((is_member && !requester.loses_set_id).then_some(attr.gid)),
             superuser: false,
             opened: Vec::new(),

@@ -1,4 +1,4 @@
-//! What each request of the kernel is, taken apart and handed on.
+//! Decodes each FUSE request and dispatches it to its handler.
 
 use super::attr::Change;
 use super::dir::{DirReply, listed};
@@ -27,7 +27,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Instant, SystemTime};
 
-/// `statvfs` counts in units of this many bytes.
+/// The block size that `statvfs` reports, in bytes.
 const SPACE_UNIT: u64 = 4_096;
 
 fn owned(name: &OsStr) -> Vec<u8> {
@@ -281,7 +281,7 @@ impl Filesystem for FileSystem {
             let (flags, version) = (open.flags(), open.version);
             let inode = state.inodes.inode(number);
             let handle = state.files.add(open);
-            // Held, so that a change that is told meanwhile finds this noted.
+            // Hold the lock, so that a concurrent invalidation sees the new page state.
             let (known, now) = (state.client.known(), Instant::now());
             let version_now = known.attr(inode, now).map(|attr| attr.data_version);
             let is_old = known.watch(now).is_some() && version_now != Some(version.version);
@@ -296,7 +296,7 @@ impl Filesystem for FileSystem {
             state.inodes.set_page_state(inode, pages);
             drop(known);
             if is_first && !state.inodes.has_seen_only(inode, version.version) {
-                // It may believe a length that was old when it heard of the file.
+                // The kernel may have a size that was already stale at the first lookup.
                 state.invalidate_attrs(inode);
             }
             reply.opened(handle, flags);
@@ -358,7 +358,8 @@ impl Filesystem for FileSystem {
             Ok(open) => open,
             Err(errno) => return reply.error(errno),
         };
-        // Only reads past the pages have an owner. The flags do not tell: any file may be mapped.
+        // Only direct reads have a lock owner. The open flags are not enough, because any file may
+        // be mapped.
         let has_pages = !open.in_snapshot && owner.is_none();
         let begin = || {
             self.state
@@ -371,7 +372,8 @@ impl Filesystem for FileSystem {
             tokio::select! {
                 biased;
                 found = state.read(open, offset, len) => found,
-                // Nobody interrupts what is read ahead, and its pages stay locked. Who else waits for them reads them anew.
+                // Readahead is never interrupted and keeps its pages locked, so it ends when its
+                // process exits. Other waiters read the pages again.
                 () = has_ended(reader), if has_pages => Err(Errno::EINTR.into()),
             }
         };
@@ -399,8 +401,8 @@ impl Filesystem for FileSystem {
             let open_flags = open_flags.0;
             let written = state.write(requester, open.clone(), offset, bytes, (flags, open_flags));
             let written = written.await?;
-            // The kernel itself syncs what it waits for in its cache, but not what is written past it: by libaio and io_uring, and at
-            // the end of a file.
+            // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
+            // (libaio, io_uring) or appends.
             if open.bypasses_page_cache(open_flags) && open_flags & libc::O_DSYNC != 0 {
                 state.sync(open).await?;
             }
@@ -441,7 +443,8 @@ impl Filesystem for FileSystem {
         reply: ReplyEmpty,
     ) {
         let open = self.state.files.remove(handle);
-        // Before the next request is read: whoever wants a lock after this close waits for what it gives back.
+        // Start unlocking before the next request is read, so that a later lock request waits for
+        // it.
         let unlocked = open.as_ref().map(|open| open.close_locks(owner));
         let work = move |state: Arc<MountState>| async move {
             if let Some(unlocked) = unlocked {
@@ -568,13 +571,14 @@ impl Filesystem for FileSystem {
         _flags: OpenFlags,
         reply: ReplyEmpty,
     ) {
-        // No two have one number. The kernel may have forgotten by now which of them it is of.
+        // Handles are unique across both tables. The kernel may have forgotten the inode by now, so
+        // try both.
         self.state.snapshots.dirs.remove(handle);
         self.state.dirs.remove(handle);
         reply.ok();
     }
 
-    /// What was answered is durable already.
+    /// Directory changes are durable before they are acknowledged.
     fn fsyncdir(
         &self,
         _request: &Request,
@@ -661,7 +665,7 @@ impl Filesystem for FileSystem {
         self.answer(request, "access", reply, work, nothing);
     }
 
-    /// No file of ours can do more than read(2) and write(2).
+    /// No ioctls are supported.
     fn ioctl(
         &self,
         _request: &Request,
@@ -676,7 +680,7 @@ impl Filesystem for FileSystem {
         reply.error(Errno::ENOTTY);
     }
 
-    /// A file is ready at any time: the kernel says so itself from now on.
+    /// Files are always ready. After `ENOSYS`, the kernel reports that itself.
     fn poll(
         &self,
         _request: &Request,

@@ -14,34 +14,37 @@ use quarry_common::wire::meta::XattrMode;
 use rustix::thread::CapabilitySet;
 use std::time::Instant;
 
-/// The number of the process of a mount, for `quarry umount`. In no list; answered without asking the cluster, so that it is
-/// there in an outage as well: for a name of the system the kernel asks for no permission, which it might have to ask us for.
+/// An unlisted attribute with the mount's pid, for `quarry umount`.
+///
+/// It works during an outage: the mount answers without the cluster, and the kernel checks no
+/// permissions for `system.` names, which could require a request.
 pub const PROCESS: &[u8] = b"system.quarry.mount.process";
 
-/// The cluster and the inode of a directory or a file, for who has only its local path. As the other: in no list, and answered without
-/// asking the cluster.
+/// An unlisted attribute with a file's cluster and inode id, for programs that have only its local
+/// path. The mount answers without the cluster.
 pub const ORIGIN: &[u8] = b"system.quarry.mount.origin";
 
-/// Names of the system: the cluster has access control lists alone.
+/// The `system` namespace, in which the cluster stores only ACLs.
 const SYSTEM: &[u8] = b"system.";
 
-/// Asked for by each `ls -l` of each name, until it hears that there is no such thing here.
+/// The SELinux label. `ls -l` requests it for every name until it learns that labels are
+/// unsupported.
 const LABEL: &[u8] = b"security.selinux";
 
-/// What a program may do whoever runs it: asked for each time one is run.
+/// File capabilities, requested each time a program is executed.
 const CAPABILITIES: &[u8] = b"security.capability";
 
-/// What only root sees.
+/// The namespace that only root can see.
 const TRUSTED: &[u8] = b"trusted.";
 
-/// How names of the cluster begin.
+/// The namespaces that the cluster stores.
 const KINDS: [&[u8]; 3] = [b"user.", TRUSTED, b"security."];
 
 fn is_acl(name: &[u8]) -> bool {
     name == acl::ACCESS || name == acl::DEFAULT
 }
 
-/// Answers with a value: its length if no room was given for it.
+/// Replies with a value, or with its length if the caller's buffer size is 0.
 pub fn answer(reply: ReplyXattr, value: &[u8], room: u32) {
     match room {
         0 => reply.size(value.len() as u32),
@@ -51,7 +54,7 @@ pub fn answer(reply: ReplyXattr, value: &[u8], room: u32) {
 }
 
 impl MountState {
-    /// Whether an inode is known to have none, so that nobody needs to be asked.
+    /// Whether an inode is known to have no extended attributes.
     fn lacks_xattrs(&self, number: INodeNo) -> bool {
         if let Some(snap) = self.snapshots.inodes.get(number) {
             return !snap.xattrs.any;
@@ -61,8 +64,10 @@ impl MountState {
         attr.is_some_and(|attr| !attr.has_xattrs)
     }
 
-    /// Whether an attribute is known not to be there, as long as the kernel believes the attributes that say so. It asks for access
-    /// control lists after each look at an inode, and ls(1) for each name: nearly always there are none.
+    /// Whether the cached attributes show that an extended attribute is absent.
+    ///
+    /// The kernel requests ACLs after each attribute refresh, and ls(1) does for each name, but
+    /// there are almost never any.
     pub fn lacks_xattr(&self, number: INodeNo, name: &[u8]) -> bool {
         let inode = self.inodes.inode(number);
         let is_asked = KINDS.iter().any(|kind| name.starts_with(kind)) && name != LABEL;
@@ -79,7 +84,7 @@ impl MountState {
         has.is_some_and(|has| !has.any || is_acl(name) && !has.lists)
     }
 
-    /// What an inode is asked of, and what it is there.
+    /// The client and inode id to use for a kernel inode number, live or in a snapshot.
     fn seen(&self, number: INodeNo) -> (Client, InodeId) {
         match self.snapshots.inodes.get(number) {
             Some(snap) => snap.seen(),
@@ -87,8 +92,10 @@ impl MountState {
         }
     }
 
-    /// Whether an inode has an access control list, for the kernel. That keeps a list, or that there is none, until it is told to
-    /// drop the attributes: so it is told now where nobody would do so at the next change.
+    /// Whether an inode has an ACL.
+    ///
+    /// The kernel caches an ACL, or its absence, until the attributes are invalidated. So they are
+    /// invalidated at once if the next change would not do so.
     async fn has_acl(&self, inode: InodeId) -> FsResult<bool> {
         let attr = self.client.stat_inode(inode).await?;
         let ttl = self.ttl_for(&self.client.known(), None, &attr);
@@ -114,12 +121,13 @@ impl MountState {
             let acl = client.get_xattr_inode(inode, name).await?;
             return Ok(self.permissions.acl(&acl)?);
         }
-        // Who lists a directory asks for labels once, if it hears that there is no such thing.
+        // After `EOPNOTSUPP`, ls(1) stops requesting labels.
         let is_no_label = name == LABEL && self.lacks_xattrs(number);
         if name.starts_with(SYSTEM) || is_no_label || name.starts_with(SUBTYPE.as_bytes()) {
             return Err(Errno::EOPNOTSUPP.into());
         }
-        // Bytes that were written take it away when they are committed: nobody runs them with what others might do.
+        // Committing a write clears file capabilities, so commit first: modified code must not run
+        // with them.
         if name == CAPABILITIES
             && let Some(file) = self.client.shared_if_open(self.inodes.inode(number))
         {
@@ -142,7 +150,7 @@ impl MountState {
         Ok(seen.flat_map(|name| [name, &b"\0"[..]].concat()).collect())
     }
 
-    /// The client that sets or removes an attribute for a caller.
+    /// The client that sets or removes an attribute on behalf of a caller.
     async fn setting(&self, requester: Requester, inode: InodeId, name: &[u8]) -> FsResult<Client> {
         let is_alone = self.permissions.only_kernel_checks();
         if is_acl(name) && (is_alone || requester.is_root() && requester.loses_set_id) {
@@ -194,8 +202,9 @@ impl MountState {
         let client = self.setting(requester, inode, name).await?;
         self.settle(inode).await?;
         match client.remove_xattr_inode(inode, name).await {
-            // The kernel removes them as whoever writes, cuts or gives away the file, and goes on only after this answer
-            // (`cap_inode_killpriv`). The cluster takes them away with that change.
+            // The kernel removes capabilities as the user who writes, truncates or chowns the file,
+            // and continues only after this reply (`cap_inode_killpriv`). The cluster clears them
+            // as part of that change.
             Err(error) if name == CAPABILITIES && error.code == Code::NotPermitted => {
                 return Err(Errno::EOPNOTSUPP.into());
             }

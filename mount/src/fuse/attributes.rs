@@ -1,17 +1,17 @@
-//! Attributes as the kernel wants to have them.
+//! Converts attributes to the kernel's format.
 
 use fuser::{FileAttr, FileType, INodeNo};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind, NodeKind};
 use std::time::{Duration, SystemTime};
 
-/// `stat` counts what is stored in units of this many bytes.
+/// The unit of `st_blocks`, in bytes.
 const STAT_BLOCK_LEN: u64 = 512;
 
-/// What programs read and write at a time if they ask: a page.
+/// The preferred IO size (`st_blksize`): one page.
 const PREFERRED_LEN: u32 = 4_096;
 
-/// The kernel's word for a kind.
+/// Converts a file kind to the FUSE file type.
 pub fn file_type(kind: FileKind) -> FileType {
     match kind {
         FileKind::File => FileType::RegularFile,
@@ -24,7 +24,7 @@ pub fn file_type(kind: FileKind) -> FileType {
     }
 }
 
-/// A point in time.
+/// Converts a timestamp.
 pub fn system_time(time: Nanos) -> SystemTime {
     let distance = Duration::from_nanos(time.0.unsigned_abs());
     match time.0 >= 0 {
@@ -33,20 +33,20 @@ pub fn system_time(time: Nanos) -> SystemTime {
     }
 }
 
-/// Numbers of a device as FUSE packs them: 12 bits of the major one within 20 of the minor one.
+/// Packs a device number for FUSE: 12 bits of major number between the 20 bits of minor number.
 fn packed_device(device: u64) -> u32 {
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     (minor & 0xff) | (major << 8) | ((minor & !0xff) << 12)
 }
 
-/// The numbers of a device, as Linux packs them for programs.
+/// Unpacks a FUSE device number into a Linux `dev_t`.
 pub fn device(packed: u32) -> u64 {
     let major = (packed & 0xf_ff00) >> 8;
     let minor = (packed & 0xff) | ((packed >> 12) & 0xf_ff00);
     rustix::fs::makedev(major, minor)
 }
 
-/// What mknod(2) is to make; `None` for a regular file.
+/// The kind of node that mknod(2) creates, or `None` for a regular file.
 pub fn node_kind(mode: u32, packed: u32) -> Option<NodeKind> {
     match mode & libc::S_IFMT {
         libc::S_IFIFO => Some(NodeKind::Fifo),
@@ -57,7 +57,7 @@ pub fn node_kind(mode: u32, packed: u32) -> Option<NodeKind> {
     }
 }
 
-/// Attributes under the kernel's number of the inode, with the owners as they are shown on this machine.
+/// Converts attributes, using the kernel's inode number and the local owner and group.
 pub fn file_attr(attr: &Attr, number: INodeNo, (uid, gid): (u32, u32)) -> FileAttr {
     FileAttr {
         ino: number,
@@ -78,7 +78,7 @@ pub fn file_attr(attr: &Attr, number: INodeNo, (uid, gid): (u32, u32)) -> FileAt
     }
 }
 
-/// Of what does not exist: it has the number 0.
+/// The attributes of a negative dentry, which has inode number 0.
 pub fn no_attr() -> FileAttr {
     let long_ago = SystemTime::UNIX_EPOCH;
     FileAttr {
@@ -105,7 +105,7 @@ pub mod tests {
     use super::*;
     use quarry_common::ids::{Gid, InodeId, Uid, Version};
 
-    /// A regular file of a test.
+    /// The attributes of a regular file, for tests.
     pub fn attr(inode: u64) -> Attr {
         Attr {
             inode: InodeId(inode),

@@ -1,17 +1,17 @@
-//! What a failed call is for the program that made it.
+//! Maps errors to the errno values that programs see.
 
 use fuser::Errno;
 use quarry_common::error::{Error, Kind};
 
-/// The answer to a request of the kernel.
+/// The result of a FUSE request.
 pub type FsResult<T> = Result<T, FsError>;
 
-/// Why there is no better answer.
+/// Why a FUSE request failed.
 #[derive(Debug)]
 pub enum FsError {
-    /// What the cluster said.
+    /// An error from the cluster.
     Cluster(Error),
-    /// What the mount itself refuses, with words that only system calls have.
+    /// An error raised by the mount itself, as an errno.
     Refused(Errno),
 }
 
@@ -28,7 +28,7 @@ impl From<Errno> for FsError {
 }
 
 impl FsError {
-    /// The errno that the program gets; `doing` is for the log.
+    /// The errno for the program. `doing` names the operation in the log.
     pub fn errno(&self, doing: &'static str) -> Errno {
         match self {
             FsError::Cluster(error) => of(doing, error),
@@ -37,11 +37,14 @@ impl FsError {
     }
 }
 
-/// The errno of an error. What POSIX has no word for is `EIO` and goes to the log: there alone stands what happened, and to
-/// what. Never `EAGAIN`: who gets that for a file gives up or turns in circles, and the client library has waited already.
+/// Maps an error to an errno. Errors without a POSIX equivalent become `EIO`, and only the log has
+/// their details.
+///
+/// Never returns `EAGAIN`: programs give up or spin on it, and the client library has already
+/// retried.
 fn of(doing: &'static str, error: &Error) -> Errno {
     let errno = match error.kind() {
-        // A client file that can not be used is nothing that the program asked wrongly.
+        // An unusable client file is not the program's fault.
         Kind::Posix(_) if error.code == quarry_common::Code::Configuration => libc::EIO,
         Kind::Posix(errno) => errno,
         Kind::NoSpace => libc::ENOSPC,

@@ -1,8 +1,9 @@
-//! Requests that their callers do not want to wait for any more.
+//! Aborts requests whose callers are being killed.
 //!
-//! The kernel tells of the first signal that a waiting caller gets, whatever signal that is, and never again; and a caller that
-//! is killed still waits for the answer (fs/fuse/dev.c, `request_wait_answer`). Files of a local disk do not fail because a
-//! timer went off, so a request is given up only when its caller is being killed, which is looked for from the first signal on.
+//! The kernel reports only the first signal that a waiting caller receives, whichever it is, and a
+//! killed caller still waits for the reply (`request_wait_answer` in fs/fuse/dev.c). IO on a local
+//! disk does not fail because a timer fired, so a request is aborted only if its caller is being
+//! killed. The mount polls for that from the first signal on.
 
 use fuser::RequestId;
 use rustix::io::Errno;
@@ -12,22 +13,24 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How often it is looked whether a caller that got a signal is being killed.
+/// How often to check whether a signalled caller is being killed.
 const KILL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How often it is looked whether one is still there for whom the kernel reads ahead.
+/// How often to check whether the process that triggered readahead still exists.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A caller whose process can not be seen from here, as one in a container with another /proc, waits so long after a signal.
+/// How long a caller waits after a signal if its process is not visible, for example in a container
+/// with another /proc.
 const HIDDEN_CALLER_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Signals may be told before the request, which another thread has read, is known here. So many are kept.
+/// Limit on remembered interrupts that arrived before their request, which another thread has read
+/// but not yet registered.
 const EARLY_MAX: usize = 256;
 
 /// SIGKILL in the masks of /proc/PID/status.
 const KILLED: u64 = 1 << (libc::SIGKILL - 1);
 
-/// The requests that are being answered.
+/// The requests in progress.
 #[derive(Debug, Default)]
 pub struct Interrupts(Mutex<Table>);
 
@@ -37,7 +40,7 @@ struct Table {
     early: VecDeque<u64>,
 }
 
-/// A request that is being answered.
+/// A request in progress.
 #[derive(Debug)]
 pub struct PendingRequest {
     interrupts: Arc<Interrupts>,
@@ -51,14 +54,14 @@ impl Interrupts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A request of a thread begins. To be called before the next one is read.
+    /// Registers a request of the thread `pid`. Call this before reading the next request.
     pub fn begin(self: &Arc<Self>, unique: RequestId, pid: u32) -> PendingRequest {
         let (send, signalled) = oneshot::channel();
         let mut table = self.table();
         match table.early.iter().position(|early| *early == unique.0) {
             Some(at) => {
                 table.early.remove(at);
-                // The other end is below.
+                // The receiver is still in scope.
                 send.send(()).ok();
             }
             None => {
@@ -73,12 +76,12 @@ impl Interrupts {
         }
     }
 
-    /// The caller of a request got a signal.
+    /// Records that the caller of a request received a signal.
     pub fn signal(&self, unique: RequestId) {
         let mut table = self.table();
         match table.waiting.remove(&unique.0) {
             Some(waiting) => {
-                // Its answer may be on its way.
+                // The reply may already be in flight.
                 waiting.send(()).ok();
             }
             None => {
@@ -98,20 +101,21 @@ impl Drop for PendingRequest {
 }
 
 impl PendingRequest {
-    /// Waits until the caller is being killed. Cancel-safe, but not to be called again after it has ended.
+    /// Waits until the caller is being killed. Cancel-safe, but must not be called again after it
+    /// returns.
     pub async fn is_given_up(&mut self) {
         self.is_signalled().await;
         self.is_killed().await;
     }
 
-    /// Waits until the caller gets a signal, whatever it is. To be called until it has ended, and not again.
+    /// Waits until the caller receives any signal. Must not be called again after it returns.
     pub async fn is_signalled(&mut self) {
         if (&mut self.signalled).await.is_err() {
             std::future::pending().await
         }
     }
 
-    /// Waits until the caller, which got a signal, is being killed.
+    /// Waits until the signalled caller is being killed.
     pub async fn is_killed(&self) {
         if self.pid == 0 {
             return tokio::time::sleep(HIDDEN_CALLER_TIMEOUT).await;
@@ -122,25 +126,25 @@ impl PendingRequest {
     }
 }
 
-/// Waits until a thread is no more; for ever if it can not be seen from here.
+/// Waits until a thread exits, or forever if it is not visible.
 pub async fn has_ended(thread: u32) {
     let thread = Pid::from_raw(thread.cast_signed());
     loop {
         tokio::time::sleep(EXIT_POLL_INTERVAL).await;
-        // Not by /proc, which may hide it.
+        // Avoid /proc, which may hide the thread.
         if thread.is_some_and(|thread| test_kill_process(thread) == Err(Errno::SRCH)) {
             return;
         }
     }
 }
 
-/// Whether a thread is being killed, or is no more.
+/// Whether a thread is being killed or has exited.
 fn is_being_killed(thread: u32) -> bool {
     let status = crate::permissions::requester::status(thread);
     status.is_empty() || pending_signals(&status) & KILLED != 0
 }
 
-/// The signals that wait for a thread and its process.
+/// The pending signals of a thread and its process.
 fn pending_signals(status: &str) -> u64 {
     let masks = status.lines().filter_map(|line| {
         let mask = line.strip_prefix("SigPnd:");
@@ -174,7 +178,7 @@ mod tests {
     #[tokio::test]
     async fn a_signal_counts_whichever_thread_tells_it_first() {
         let interrupts = Arc::new(Interrupts::default());
-        // Nobody has this number: it is as if it were dead.
+        // No process has this pid, so it counts as dead.
         let dead = u32::MAX;
         let mut known = interrupts.begin(RequestId(2), dead);
         interrupts.signal(RequestId(2));

@@ -1,4 +1,4 @@
-//! Where a mount goes: what stands in the way is told before anything is asked of the cluster.
+//! Checks a mount point and reports problems before the cluster is contacted.
 
 use crate::options::MountOptions;
 use quarry_common::error::{Code, Error, Result};
@@ -6,51 +6,51 @@ use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 
-/// The device of FUSE.
+/// The FUSE device.
 const DEVICE: &str = "/dev/fuse";
 
-/// The program that mounts for whoever is not root.
+/// The program that mounts for non-root users.
 pub const HELPER: &str = "fusermount3";
 
 fn config_error(text: String) -> Error {
     Error::new(Code::Configuration, text)
 }
 
-/// Something that is mounted, from /proc/self/mountinfo.
+/// An entry of /proc/self/mountinfo.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MountEntry {
-    /// Its number as a device: `0:98`.
+    /// The device number, such as `0:98`.
     pub device: String,
-    /// Where.
+    /// The mount point.
     pub place: PathBuf,
-    /// Its flags, and those of its file system: `rw,nosuid,relatime,rw,sync`.
+    /// The mount's flags and its file system's flags: `rw,nosuid,relatime,rw,sync`.
     pub flags: String,
-    /// The type: `fuse.quarry` of ours.
+    /// The file system type: `fuse.quarry` for Quarry.
     pub kind: String,
-    /// What was named as mounted.
+    /// The mount source.
     pub source: String,
 }
 
 impl MountEntry {
-    /// Whether it has a flag.
+    /// Whether a flag is set.
     pub fn has_flag(&self, flag: &str) -> bool {
         self.flags.split(',').any(|there| there == flag)
     }
 
-    /// Whether it is a cluster.
+    /// Whether this is a Quarry mount.
     pub fn is_ours(&self) -> bool {
         self.kind.strip_prefix("fuse.") == Some(crate::SUBTYPE)
     }
 }
 
-/// What is mounted at a place, on top.
+/// The topmost mount at a path.
 pub fn mounted_at(place: &Path) -> std::io::Result<Option<MountEntry>> {
     let table = std::fs::read("/proc/self/mountinfo")?;
     let mut entries = table.split(|byte| *byte == b'\n').filter_map(parse_entry);
     Ok(entries.rfind(|entry| entry.place == place))
 }
 
-/// `36 35 98:0 / /mnt rw,noatime shared:1 - fuse.quarry SOURCE rw`
+/// Parses a line such as `36 35 98:0 / /mnt rw,noatime shared:1 - fuse.quarry SOURCE rw`.
 fn parse_entry(line: &[u8]) -> Option<MountEntry> {
     let words: Vec<&[u8]> = line.split(|byte| *byte == b' ').collect();
     let dash = words.iter().position(|word| *word == b"-")?;
@@ -64,7 +64,7 @@ fn parse_entry(line: &[u8]) -> Option<MountEntry> {
     })
 }
 
-/// The kernel writes a space as `\040`.
+/// Decodes octal escapes, such as `\040` for a space.
 fn unescaped(word: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(word.len());
     let mut rest = word;
@@ -87,10 +87,10 @@ fn unescaped(word: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// The path without links, without looking at what is mounted there: whoever serves that may be dead.
+/// Resolves symbolic links without accessing a mount at the path, whose server may be dead.
 ///
 /// # Errors
-/// The directory that it is in is not there.
+/// The parent directory does not exist.
 pub fn resolved(place: &Path) -> std::io::Result<PathBuf> {
     let absolute = std::path::absolute(place)?;
     match (absolute.parent(), absolute.file_name()) {
@@ -105,7 +105,7 @@ pub fn resolved(place: &Path) -> std::io::Result<PathBuf> {
     }
 }
 
-/// Whether a program is found as the shell finds it.
+/// Whether a program is in `PATH` or a standard directory.
 fn is_installed(program: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let usual = ["/bin", "/sbin", "/usr/bin", "/usr/sbin"].map(PathBuf::from);
@@ -114,10 +114,11 @@ fn is_installed(program: &str) -> bool {
         .any(|folder| folder.join(program).is_file())
 }
 
-/// Checks that a mount can go to a place; returns the place without links, and what a person should know.
+/// Checks that a path can be a mount point. Returns the resolved path and an optional warning for
+/// the user.
 ///
 /// # Errors
-/// `Configuration`, with what to do.
+/// `Configuration`, with advice on how to fix the problem.
 pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf, Option<String>)> {
     let shown = place.display();
     if !Path::new(DEVICE).exists() {
@@ -143,7 +144,7 @@ pub fn check_mountpoint(place: &Path, options: &MountOptions) -> Result<(PathBuf
     let mounted = mounted
         .map_err(|error| config_error(format!("cannot read /proc/self/mountinfo: {error}")))?;
     if let Some(there) = mounted {
-        // As a directory of its own a file system may be used as a place, but not twice by us.
+        // Mounting over another file system is allowed, but not over a Quarry mount.
         if there.is_ours() {
             return Err(config_error(format!(
                 "{shown}: {} is already mounted there: run 'quarry umount {shown}' first",

@@ -1,4 +1,5 @@
-//! The life of a mount: connect, mount, answer until it is umounted, write out what is left.
+//! Runs a mount: connects, mounts, serves requests until it is unmounted, then flushes remaining
+//! writes.
 
 use crate::coherence::eviction::evict_inodes;
 use crate::coherence::inodes::InodeTable;
@@ -27,23 +28,24 @@ use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
 
-/// As long as nobody can wait: without `timeout` an operation waits until the cluster is there again.
+/// Effectively no timeout: without `-o timeout`, operations wait until the cluster is back.
 const FOR_EVER: Duration = Duration::from_secs(50 * 365 * 86_400);
 
-/// Threads that take requests from the kernel. They answer those that need not wait, and hand the others on.
+/// The number of threads that read requests from the kernel. They handle requests that need not
+/// wait, and spawn tasks for the rest.
 const THREADS: usize = 2;
 
-/// What the kernel reads ahead of a program that reads on and on, in KiB: four of its longest requests.
+/// The kernel's readahead for sequential reads, in KiB: four maximum-size requests.
 const READ_AHEAD_KB: &str = "4096";
 
-/// What was written and not synced when a mount ends is written out for so long.
+/// The timeout for flushing unsynced writes when a mount ends.
 const LAST_SYNC: Duration = Duration::from_secs(60);
 
-/// The kernel tells a mount that a file was closed and does not wait: for so long it may count as open.
+/// The kernel releases closed files asynchronously, so a file may count as open for this long.
 const JUST_CLOSED: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A mount that answers.
+/// A mounted file system that is serving requests.
 pub struct Mounted {
     state: Arc<MountState>,
     place: PathBuf,
@@ -52,10 +54,10 @@ pub struct Mounted {
     answering: JoinHandle<std::io::Result<()>>,
 }
 
-/// Connects to a cluster with settings of a mount.
+/// Connects to a cluster with a mount's settings.
 ///
 /// # Errors
-/// As [`Client::connect_with`]; it waits without end for a cluster that is slow to answer.
+/// As [`Client::connect_with`]. Waits indefinitely for a slow cluster.
 async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
     let stall_timeout = options.timeout.unwrap_or(FOR_EVER);
     let disk_cache = options.cache_dir.as_ref().map(|cache| {
@@ -78,10 +80,12 @@ async fn connect(file: ClientFile, options: &MountOptions) -> Result<Client> {
     Client::connect_with(file, options).await
 }
 
-/// Mounts a directory of a cluster at a place that [`crate::check_mountpoint`] found good; `source` is what /proc/mounts shows.
+/// Mounts a directory of a cluster at a path that passed [`crate::check_mountpoint`]. `source` is
+/// the name shown in /proc/mounts.
 ///
 /// # Errors
-/// The cluster can not be reached or does not know the user; there is no such directory; the kernel refuses.
+/// The cluster is unreachable or does not know the user, the directory does not exist, or the
+/// kernel refuses the mount.
 pub async fn mount(
     file: ClientFile,
     source: &str,
@@ -116,7 +120,7 @@ pub async fn mount(
     }
     let reads_count = !options.no_atime && options.read_only != Some(true);
     let inodes = Arc::new(InodeTable::new(root.inode));
-    // The kernel knows it without asking.
+    // The kernel has the root inode without a lookup.
     inodes.add_lookup(&root);
     let state = Arc::new(MountState {
         client,
@@ -146,7 +150,7 @@ pub async fn mount(
     let system = FileSystem::new(state.clone(), Handle::current());
     let config = config(&state, source, options);
     let at = place.to_owned();
-    // It waits for the kernel's first request.
+    // This blocks until the kernel's first request.
     let session = tokio::task::spawn_blocking(move || Session::new(system, &at, &config)).await;
     let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
     let mut session = session.map_err(|error| refused(place, &error))?;
@@ -179,7 +183,7 @@ pub async fn mount(
     })
 }
 
-/// Has sync(2) wait for this mount, where the system allows that.
+/// Makes sync(2) wait for this mount, if the system supports it.
 async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<SyncGuard> {
     let (client, stall_timeout) = (state.client.clone(), options.timeout.unwrap_or(FOR_EVER));
     let listening =
@@ -203,14 +207,15 @@ fn config(state: &MountState, source: &str, options: &MountOptions) -> Config {
     config.clone_fd = true;
     config.mount_options = vec![
         MountOption::FSName(source.to_owned()),
-        // The kernel's own word: the type is shown as fuse.quarry, and the source as it was given.
+        // Pass the kernel's own option, so that the type is shown as fuse.quarry and the source is
+        // unchanged.
         MountOption::CUSTOM(format!("subtype={}", crate::SUBTYPE)),
     ];
     let everybodys = state.permissions.kernel_checks();
     for (option, is_set) in [
         (MountOption::DefaultPermissions, everybodys),
         (MountOption::RO, options.read_only == Some(true)),
-        // As on a local disk, where the uids are those of this machine.
+        // As on a local disk, but only if uids are this machine's.
         (
             MountOption::Suid,
             everybodys && options.no_suid == Some(false),
@@ -233,10 +238,11 @@ fn refused(place: &Path, error: &std::io::Error) -> Error {
 }
 
 impl Mounted {
-    /// Answers until it is umounted, or `stop` ends: then it is umounted as soon as nothing in it is used any more.
+    /// Serves requests until the file system is unmounted. When `stop` completes, unmounts it as
+    /// soon as it is no longer in use.
     ///
     /// # Errors
-    /// The connection to the kernel broke.
+    /// The connection to the kernel failed.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<()> {
         let Mounted {
             state,
@@ -267,10 +273,11 @@ impl Mounted {
     }
 }
 
-/// Makes a mount read-only, or writable again, and the like, which is the kernel's alone; what is not named stays.
+/// Changes the flags of a mount that the kernel enforces, such as read-only. Flags that `options`
+/// does not set are unchanged.
 ///
 /// # Errors
-/// Nothing of ours is there, or the kernel refuses.
+/// There is no Quarry mount at the path, or the kernel refuses.
 pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
     use rustix::mount::MountFlags;
     let failed =
@@ -306,7 +313,8 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
     }
 }
 
-/// Lets the kernel read ahead in requests as long as they may be. Only root may set it; slower without.
+/// Raises the kernel's readahead so that it uses maximum-size requests. Only root may do this;
+/// reads are slower without it.
 fn read_ahead(place: &Path) {
     let Ok(Some(there)) = mounted_at(place) else {
         return;
@@ -317,7 +325,7 @@ fn read_ahead(place: &Path) {
     }
 }
 
-/// Umounts; what is in use is out of sight at once and goes with its last user.
+/// Unmounts. A busy mount is detached at once and ends with its last user.
 fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io::Result<()> {
     match unmounter.unmount() {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
@@ -332,7 +340,7 @@ fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io:
     }
 }
 
-/// Writes out what is still open, or is being closed: nobody waits for it any more.
+/// Flushes files that are still open or being closed. No caller is left to receive errors.
 async fn write_out(state: &MountState) {
     for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
         tracing::error!("inode {inode}: the most recent writes were lost: {error}");

@@ -1,8 +1,9 @@
-//! sync(2): all that write(2) has taken on this machine is durable when it returns.
+//! Makes sync(2) wait until everything written through the mount is durable.
 //!
-//! Linux tells a FUSE server of it only if that has a block device (`fuseblk`, since 6.18), which would have to be the source
-//! of the mount. But sync(2) goes through all file systems. So root's mount has a second one beside it that does nothing
-//! but listen: on a loop device over nothing, and attached to no directory. Both go with the process, however it ends.
+//! Linux forwards sync(2) only to a FUSE server with a block device (`fuseblk`, since 6.18), which
+//! would have to be the mount's source. However, sync(2) visits every file system. So a mount by
+//! root creates a second file system that only listens for it, backed by an empty loop device and
+//! attached to no directory. Both disappear with the process, however it exits.
 
 use crate::fuse::interrupts::Interrupts;
 use fuser::{
@@ -26,16 +27,16 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-/// The protocol of Linux 6.18.
+/// The protocol version of Linux 6.18.
 const SYNCFS_SINCE: Version = Version(7, 45);
 
-/// Others may take a loop device that was free a moment ago: so many are tried.
+/// How many loop devices to try, because another process may take a free one first.
 const ATTEMPTS: u32 = 16;
 
-/// sync(2) is heard until this is dropped.
+/// Listens for sync(2) until dropped.
 #[derive(Debug)]
 pub struct SyncGuard {
-    /// Dropped first: the file system does not end while a sync(2) waits in it.
+    /// Dropped first, because the file system cannot end while a sync(2) waits in it.
     _ending: DropGuard,
     _mount: OwnedFd,
 }
@@ -67,7 +68,8 @@ impl Filesystem for Listener {
         self.runtime.spawn(async move {
             tokio::select! {
                 failed = client.sync_shared(stall_timeout) => {
-                    // sync(2) has no errors. Who has the files open is told.
+                    // sync(2) cannot fail. The error goes to the processes that have the files
+                    // open.
                     for (inode, error) in failed {
                         tracing::warn!("sync: inode {inode}: {error}");
                     }
@@ -80,10 +82,11 @@ impl Filesystem for Listener {
     }
 }
 
-/// From now on sync(2) waits for the open files of a client, for `stall_timeout` at most. Blocks; to be called within a runtime.
+/// Makes sync(2) wait for the client's open files, for at most `stall_timeout`. Blocks, and must be
+/// called within a runtime.
 ///
 /// # Errors
-/// This process is not root's or has no loop devices; the kernel is too old.
+/// The process is not root or has no loop devices, or the kernel is too old.
 pub fn listen(client: Client, stall_timeout: Duration) -> io::Result<SyncGuard> {
     let requests = open("/dev/fuse")?;
     let mount = mount(&requests)?;
@@ -101,7 +104,7 @@ pub fn listen(client: Client, stall_timeout: Duration) -> io::Result<SyncGuard> 
         SessionACL::All,
         Config::default(),
     )?;
-    // Its thread ends with the file system.
+    // The thread ends with the file system.
     session.spawn()?;
     Ok(SyncGuard {
         _ending: ending.drop_guard(),
@@ -113,9 +116,12 @@ fn open(device: &str) -> io::Result<File> {
     File::options().read(true).write(true).open(device)
 }
 
-/// The kernel ends such a file system with a request, and nobody answers that in a process that is being killed. What is
-/// held by a mount ends after all files of the process were closed, `requests` among them; what is held by the context
-/// might end before. So the context is gone before the first request is answered, until which the last is not sent.
+/// Creates the detached `fuseblk` mount.
+///
+/// The kernel ends such a file system with a request, which a process that is being killed never
+/// answers. A file system held by a mount ends after all of the process's files are closed,
+/// including `requests`. One held by the context might end earlier. So the context is closed before
+/// the first request is answered; until then the kernel does not send the final one.
 fn mount(requests: &File) -> io::Result<OwnedFd> {
     let context = fsopen("fuseblk", FsOpenFlags::FSOPEN_CLOEXEC)?;
     let (path, _device) = loop_device()?;
@@ -137,12 +143,13 @@ fn mount(requests: &File) -> io::Result<OwnedFd> {
     )?)
 }
 
-/// An empty loop device, which is free again when nobody has it open, and its path.
+/// Creates an empty loop device that is freed on its last close. Returns its path and the open
+/// device.
 fn loop_device() -> io::Result<(String, File)> {
     let control = open("/dev/loop-control")?;
     // losetup(8) shows the name.
     let nothing = memfd_create("quarry-sync", MemfdFlags::CLOEXEC)?;
-    // SAFETY: it consists of numbers.
+    // SAFETY: the struct contains only integers, for which zero is valid.
     let mut config: loop_config = unsafe { std::mem::zeroed() };
     config.fd = nothing.as_raw_fd().cast_unsigned();
     config.info.lo_flags = LO_FLAGS_AUTOCLEAR as u32;
@@ -151,7 +158,7 @@ fn loop_device() -> io::Result<(String, File)> {
         let number = checked(unsafe { libc::ioctl(control.as_raw_fd(), LOOP_CTL_GET_FREE as _) })?;
         let path = format!("/dev/loop{number}");
         let device = open(&path)?;
-        // SAFETY: this one reads a `loop_config`.
+        // SAFETY: this call only reads the `loop_config`, which outlives it.
         match checked(unsafe { libc::ioctl(device.as_raw_fd(), LOOP_CONFIGURE as _, &config) }) {
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {}
             done => return done.map(|_| (path, device)),

@@ -1,4 +1,4 @@
-//! Umounting, whether or not the mount or its cluster answer.
+//! Unmounts a file system, even if the mount or its cluster is not responding.
 
 use crate::fs::PROCESS;
 use crate::lifecycle::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
@@ -9,31 +9,31 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// A mount that answers tells its process within this.
+/// The time within which a responsive mount reports its pid.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A mount that was umounted still writes out what was left in mappings: it is waited for so long.
+/// How long to wait for the mount's process, which flushes mapped files after the unmount.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How often it is looked whether it has ended.
+/// How often to check whether the process has exited.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Where the kernel shows each mount of FUSE.
+/// The kernel's control directory for FUSE connections.
 const CONNECTIONS: &str = "/sys/fs/fuse/connections";
 
-/// How to umount.
+/// Options for unmounting.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Unmount {
-    /// Out of sight at once; it ends when its last file is closed.
+    /// Detach at once. The mount ends when its last file is closed.
     pub lazy: bool,
-    /// The same, and whatever waits in it or has it open fails at once: what was not synced may be lost.
+    /// Detach at once, and fail all pending calls and open files. Unsynced data may be lost.
     pub force: bool,
 }
 
-/// Umounts what is at a place; returns the process that still ends, if it does.
+/// Unmounts a Quarry mount. Returns the pid of its process if that is still exiting.
 ///
 /// # Errors
-/// Nothing of ours is there; it is in use.
+/// There is no Quarry mount at the path, or it is in use.
 pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     let shown = place.display();
     let failed = |text: String| Error::new(Code::Configuration, text);
@@ -51,7 +51,8 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         None => return Err(failed(format!("{shown}: nothing is mounted there"))),
     };
     let asked = process_of(&at);
-    // Who asked hangs in it, and so does whoever else waits for the cluster: that does not keep it.
+    // The query hangs in the mount, like any other call that waits for the cluster. Unmount lazily
+    // so that they do not keep it busy.
     let asked_in_vain = asked.is_err();
     let how = Unmount {
         lazy: how.lazy || how.force || asked_in_vain,
@@ -84,33 +85,33 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
             "{shown}: the mount or its cluster is not responding: detached it; the mount keeps trying to write unsynced data for one minute"
         );
     }
-    // A lazy one may live for as long as a file is open in it.
+    // After a lazy unmount, the process lives as long as any file is open.
     Ok(process.filter(|process| !how.lazy && !ends(*process)))
 }
 
-/// The mount, or its cluster, does not answer.
+/// The mount or its cluster is not responding.
 struct Unresponsive;
 
-/// The process that answers for a mount, if that can be known.
+/// The pid of the process that serves a mount, if available.
 fn process_of(place: &Path) -> std::result::Result<Option<u32>, Unresponsive> {
     let (send, answer) = std::sync::mpsc::channel();
     let place = place.to_owned();
     std::thread::spawn(move || {
         let name = std::ffi::OsStr::from_bytes(PROCESS);
-        // Nobody may wait for it any more.
+        // The receiver may have timed out.
         send.send(xattr::get(place, name)).ok();
     });
     let answer = answer
         .recv_timeout(QUERY_TIMEOUT)
         .map_err(|_| Unresponsive)?;
-    // One that is dead has none.
+    // A dead mount has no pid.
     let value = answer.ok().flatten().unwrap_or_default();
     Ok(String::from_utf8(value)
         .ok()
         .and_then(|text| text.parse().ok()))
 }
 
-/// Waits for a process to end; false if it does not.
+/// Waits for a process to exit. Returns false on timeout.
 fn ends(process: u32) -> bool {
     let begun = Instant::now();
     while is_running(process) {
@@ -122,7 +123,7 @@ fn ends(process: u32) -> bool {
     true
 }
 
-/// One that has ended and that nobody has asked about does not run.
+/// Whether a process exists and is not a zombie.
 fn is_running(process: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{process}/stat"));
     let state = stat.ok().and_then(|stat| {
@@ -132,7 +133,8 @@ fn is_running(process: u32) -> bool {
     state.is_some_and(|state| state != 'Z' && state != 'X')
 }
 
-/// Cuts a mount off from the kernel, as `MNT_FORCE` does for root: who has mounted it may (Linux's filesystems/fuse.rst).
+/// Aborts the FUSE connection, as `MNT_FORCE` does for root. The user who mounted may do this
+/// (filesystems/fuse.rst in Linux).
 fn abort(mount: &MountEntry) -> Result<()> {
     let number = mount.device.trim_start_matches("0:");
     let switch = format!("{CONNECTIONS}/{number}/abort");

@@ -1,4 +1,4 @@
-//! What a mount is asked to be: flags of the command, and `-o` as mount(8) hands it on.
+//! Mount options, from command-line flags and from the `-o` list that mount(8) passes on.
 
 pub mod source;
 
@@ -9,56 +9,59 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// What a mount is asked to be.
+/// The options of a mount.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MountOptions {
-    /// The directory of the cluster that is mounted; `/` if left out.
+    /// The cluster directory to mount. Default: `/`.
     pub subdir: Option<Vec<u8>>,
-    /// Nothing is changed through it. Not if left out.
+    /// Mount read-only. Default: writable.
     pub read_only: Option<bool>,
-    /// Not only whoever mounts it may use it.
+    /// Allow other local users to access the mount.
     pub allow_other: bool,
-    /// With that: the kernel alone checks permissions, so that capabilities, user namespaces and id-mapped mounts count.
+    /// With `allow_other`: only the kernel checks permissions, so that capabilities, user
+    /// namespaces and id-mapped mounts apply.
     pub containers: bool,
-    /// After so long an operation that waits for the cluster fails; never if left out.
+    /// Fail operations that wait this long for the cluster. Default: wait forever.
     pub timeout: Option<Duration>,
-    /// How long the kernel may believe names and attributes, whatever others change; left out, it is told of that.
+    /// Cache dentries and attributes for a fixed time, regardless of other clients' changes.
+    /// Default: use invalidations.
     pub ttl: Option<Ttl>,
-    /// Where the log of a mount in the background goes; to the system's log if left out.
+    /// The log file of a background mount. Default: the system log.
     pub log: Option<PathBuf>,
     /// The client file.
     pub cluster: Option<PathBuf>,
-    /// Set-user-id and set-group-id bits and capabilities of programs on it mean nothing. So it is if left out.
+    /// Ignore set-user-id and set-group-id bits and file capabilities. Default: ignored.
     pub no_suid: Option<bool>,
-    /// Devices on it are none. They are if left out.
+    /// Disable device files. Default: enabled.
     pub no_dev: Option<bool>,
-    /// No program on it is run. They are if left out.
+    /// Forbid executing programs. Default: allowed.
     pub no_exec: Option<bool>,
-    /// Reading changes no access times; of directories alone with the second.
+    /// Do not update access times.
     pub no_atime: bool,
-    /// See there.
+    /// Do not update the access times of directories.
     pub no_dir_atime: bool,
-    /// Each write is waited for until it is durable. Not if left out.
+    /// Make each write wait until it is durable. Default: off.
     pub sync: Option<bool>,
-    /// What is mounted already becomes read-only, or writable again, and the like: [`crate::remount`].
+    /// Change the flags of an existing mount; see [`crate::remount`].
     pub remount: bool,
-    /// Memory for bytes that are written and not committed, or being read; see [`MountOptions::memory_max`] if left out.
+    /// Memory in bytes for uncommitted writes and reads in progress. Default: see
+    /// [`MountOptions::memory_max`].
     pub cache: Option<u64>,
-    /// Where what was read is kept on a disk of this machine; nowhere if left out.
+    /// A read cache on a local disk. Default: none.
     pub cache_dir: Option<CacheDir>,
 }
 
-/// A directory with what was read.
+/// The location and size of the disk cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheDir {
-    /// Where.
+    /// The cache directory.
     pub dir: PathBuf,
-    /// Bytes there at most; a tenth of its file system if left out.
+    /// The size limit in bytes. Default: a tenth of the directory's file system.
     pub size: Option<u64>,
 }
 
 impl CacheDir {
-    /// Takes `DIR[:SIZE]` apart.
+    /// Parses `DIR[:SIZE]`.
     pub fn parse(text: &OsStr) -> CacheDir {
         let bytes = text.as_bytes();
         let parts = bytes
@@ -78,10 +81,10 @@ impl CacheDir {
         }
     }
 
-    /// Bytes there at most.
+    /// The size limit in bytes.
     ///
     /// # Errors
-    /// The directory can not be made or looked at.
+    /// The directory cannot be created or inspected.
     pub fn size(&self) -> std::io::Result<u64> {
         if let Some(size) = self.size {
             return Ok(size);
@@ -92,14 +95,15 @@ impl CacheDir {
     }
 }
 
-/// Memory of a mount for bytes of files, unless it is told otherwise: an eighth of the machine's, and no more than this.
+/// The default memory for file data is an eighth of the machine's memory, up to this limit.
 const MEMORY_MAX: u64 = 256 << 20;
 
-/// Inodes that the kernel may remember however small the cache is, and the bytes that each takes here with its share of snapshots.
+/// The inode cache limit with the smallest cache. `INODE_LEN` is the memory per inode, including
+/// its share of snapshot inodes.
 const INODES_LEAST: u64 = 1 << 18;
 const INODE_LEN: u64 = 256;
 
-/// Options of mount(8) and fstab(5) that say nothing to a file system, or what is so in any case.
+/// Options of mount(8) and fstab(5) that do not concern the file system, or that always apply.
 const OF_MOUNT: [&str; 19] = [
     "defaults",
     "auto",
@@ -122,18 +126,19 @@ const OF_MOUNT: [&str; 19] = [
     "default_permissions",
 ];
 
-/// What may stand in `-o`, for an error.
+/// The valid `-o` options, for error messages.
 const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, suid, nodev, \
      noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 
-/// With less a mount would crawl: four requests of the kernel, written and read at once.
+/// The minimum memory: four maximum-size kernel requests, written and read at once. Less would be
+/// very slow.
 const MEMORY_LEAST: u64 = 8 << 20;
 
-/// Parses the memory that a mount may take.
+/// Parses a mount's memory limit.
 ///
 /// # Errors
-/// It is no size, or too little: mostly one without its unit.
+/// The size is invalid or too small, usually because its unit is missing.
 pub fn parse_memory(text: &str) -> Result<u64, String> {
     match parse_size(text)? {
         size if size < MEMORY_LEAST => Err(format!(
@@ -144,7 +149,7 @@ pub fn parse_memory(text: &str) -> Result<u64, String> {
 }
 
 impl MountOptions {
-    /// Memory for bytes that are written and not committed, or being read.
+    /// Memory in bytes for uncommitted writes and reads in progress.
     pub fn memory_max(&self) -> u64 {
         let machine = rustix::system::sysinfo();
         let all = u128::from(machine.totalram) * u128::from(machine.mem_unit);
@@ -152,25 +157,25 @@ impl MountOptions {
         self.cache.unwrap_or(MEMORY_MAX.min(eighth))
     }
 
-    /// The part of that for inodes beyond [`INODES_LEAST`]: a quarter of what was given beyond the usual.
+    /// The memory for inodes beyond [`INODES_LEAST`]: a quarter of the amount above the default.
     fn inodes_len(&self) -> u64 {
         self.memory_max().saturating_sub(MEMORY_MAX) / 4
     }
 
-    /// The part of it for bytes of files.
+    /// The memory for file data.
     pub(crate) fn bytes_max(&self) -> u64 {
         self.memory_max() - self.inodes_len()
     }
 
-    /// Inodes that the kernel may remember.
+    /// The limit on inodes that the kernel caches.
     pub(crate) fn inodes_max(&self) -> usize {
         usize::try_from(INODES_LEAST + self.inodes_len() / INODE_LEN).unwrap_or(usize::MAX)
     }
 
-    /// Adds what a list of `-o` says: `ro,timeout=30`.
+    /// Applies an `-o` list, such as `ro,timeout=30`.
     ///
     /// # Errors
-    /// What is not understood, with what would be.
+    /// An option is unknown or invalid. The message says what is accepted.
     pub fn add(&mut self, list: &str) -> Result<(), String> {
         list.split(',')
             .filter(|option| !option.is_empty())
@@ -207,10 +212,10 @@ impl MountOptions {
             ("strict", None) => self.ttl = Some(Ttl::NONE),
             ("ttl", Some(text)) => self.ttl = Some(Ttl::of(seconds(option, text)?)),
             (name, None) if OF_MOUNT.contains(&name) => {}
-            // Comments of fstab(5), and what systemd reads there.
+            // Comments in fstab(5), and options for systemd.
             (name, _) if name.starts_with("x-") || name.starts_with("X-") => {}
             ("user", _) | ("comment" | "fsname" | "subtype", Some(_)) => {}
-            // What /proc/mounts shows, which mount(8) gives back when it is to remount.
+            // Shown in /proc/mounts, and passed back by mount(8) on a remount.
             ("user_id" | "group_id" | "max_read" | "blksize", Some(_)) => {}
             _ => {
                 return Err(format!(
@@ -221,10 +226,10 @@ impl MountOptions {
         Ok(())
     }
 
-    /// Mounts a directory of the cluster.
+    /// Sets the cluster directory to mount.
     ///
     /// # Errors
-    /// It is not absolute.
+    /// The path is not absolute.
     pub fn set_subdir(&mut self, dir: &[u8]) -> Result<(), String> {
         if !dir.starts_with(b"/") {
             let shown = String::from_utf8_lossy(dir);

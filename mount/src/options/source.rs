@@ -1,22 +1,22 @@
-//! What is mounted, as mount(8) and /etc/fstab name it.
+//! Parses the source of a mount, as given to mount(8) or in /etc/fstab.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
-/// What is mounted: `CLIENT_FILE[:DIR]`, as `/etc/quarry/client.toml:/home`.
+/// A mount source: `CLIENT_FILE[:DIR]`, such as `/etc/quarry/client.toml:/home`.
 ///
-/// A word without a slash, as `quarry` or `quarry:/home`, means the client file that every command finds.
+/// A name without a slash, as in `quarry` or `quarry:/home`, selects the default client file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Source {
-    /// The client file, if one is named.
+    /// The client file, if given.
     pub file: Option<PathBuf>,
-    /// The directory of the cluster, if one is named.
+    /// The cluster directory, if given.
     pub subdir: Option<Vec<u8>>,
 }
 
 impl Source {
-    /// Takes apart what was named. A file whose name has `:/` in it is taken whole if it is there.
+    /// Parses a source. An existing file whose path contains `:/` is taken whole.
     pub fn parse(text: &OsStr) -> Source {
         let bytes = text.as_bytes();
         let colon = match PathBuf::from(text).is_file() {

@@ -1,15 +1,15 @@
-//! What a system call wants to do with a file, in the words of a mode. Whether it may the cluster knows.
+//! The permission bits that a system call needs. The cluster decides whether to grant them.
 
-/// What is wanted: bits of a class of a mode.
+/// Requested permissions, as the `rwx` bits of one class of a mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccessMask(u8);
 
 impl AccessMask {
-    /// To read.
+    /// Read permission.
     pub const READ: AccessMask = AccessMask(4);
-    /// To write.
+    /// Write permission.
     pub const WRITE: AccessMask = AccessMask(2);
-    /// To walk through a directory.
+    /// Permission to search a directory.
     pub const SEARCH: AccessMask = AccessMask(1);
 
     /// The bits.
@@ -17,12 +17,12 @@ impl AccessMask {
         self.0
     }
 
-    /// What access(2) asks for.
+    /// The permissions that access(2) asks about.
     pub fn of_access(mask: i32) -> AccessMask {
         AccessMask((mask & 7) as u8)
     }
 
-    /// What opening with these flags takes.
+    /// The permissions needed to open a file with these flags.
     pub fn of_open(flags: i32) -> AccessMask {
         let access = match flags & libc::O_ACCMODE {
             libc::O_RDONLY => AccessMask::READ,

@@ -1,4 +1,5 @@
-//! Whose rights count, and whose names files go under on this machine.
+//! Decides who checks permissions, and maps user and group ids between the cluster and this
+//! machine.
 
 pub mod access;
 pub mod requester;
@@ -10,20 +11,22 @@ use quarry_common::error::Result;
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::wire::meta::{Attr, Caller, SetAttr, User};
 
-/// Whose rights count.
+/// Who checks permissions, and as which user.
 #[derive(Clone, Debug)]
 pub enum PermissionMode {
-    /// Each request is its caller's, as root mounts with an admin's client file: uids and gids are the same here as in the
-    /// cluster, the kernel checks permissions, and the cluster checks changes once more.
+    /// Each request runs as its caller. Used when root mounts with an admin's client file: ids are
+    /// the same locally and in the cluster, the kernel checks permissions, and the cluster checks
+    /// changes again.
     Callers,
-    /// The same, but the kernel alone checks (`-o containers`). It does not tell why it allows something, and the cluster would
-    /// refuse what rests on capabilities, user namespaces, id-mapped mounts, or on the rights of who mounted an overlay.
+    /// Like `Callers`, but only the kernel checks (`-o containers`). It does not say why it allows
+    /// an operation, and the cluster would refuse those that rely on capabilities, user namespaces,
+    /// id-mapped mounts or the credentials of an overlay's mounter.
     Containers,
-    /// Whoever uses the mount acts as the user of the client file, and the cluster checks its permissions.
+    /// Every request runs as the user of the client file, and the cluster checks permissions.
     SingleUser(SingleUser),
 }
 
-/// The user of a client file, and who that is here.
+/// The user of a client file, and the local ids that it maps to.
 #[derive(Clone, Debug)]
 pub struct SingleUser {
     user: Caller,
@@ -31,7 +34,7 @@ pub struct SingleUser {
 }
 
 impl PermissionMode {
-    /// Those of a mount by a local user.
+    /// The mode for a mount by the local user with these ids.
     pub fn new(user: &User, (uid, gid): (u32, u32)) -> PermissionMode {
         if user.admin && uid == 0 {
             return PermissionMode::Callers;
@@ -48,32 +51,32 @@ impl PermissionMode {
         })
     }
 
-    /// Finds out who the user of a client file is, by asking the cluster.
+    /// Asks the cluster for the user of a client file, and chooses the mode.
     ///
     /// # Errors
-    /// As any call to the metaservers; `AccessDenied` if the cluster does not know the user.
+    /// Those of any metaserver request; `AccessDenied` if the cluster does not know the user.
     pub async fn find(client: &Client, local: (u32, u32)) -> Result<PermissionMode> {
-        // That its certificate is accepted shows a stat.
+        // The stat checks that the certificate is accepted.
         client.stat_inode(InodeId::ROOT).await?;
         Ok(PermissionMode::new(&client.user().await?, local))
     }
 
-    /// Whether the kernel is to check permissions by the modes and owners that it is told.
+    /// Whether the kernel checks permissions, using the modes and owners that the mount reports.
     pub fn kernel_checks(&self) -> bool {
         matches!(self, PermissionMode::Callers | PermissionMode::Containers)
     }
 
-    /// Whether nobody checks them again.
+    /// Whether the cluster skips its own checks.
     pub fn only_kernel_checks(&self) -> bool {
         matches!(self, PermissionMode::Containers)
     }
 
-    /// Whether a caller is a superuser to the cluster, once the kernel has let it pass.
+    /// Whether a caller that passed the kernel's checks is a superuser to the cluster.
     pub fn is_trusted(&self, requester: Requester) -> bool {
         self.only_kernel_checks() || self.kernel_checks() && requester.is_root()
     }
 
-    /// Whether the cluster lets the mount itself do everything: it need not be asked who may read what.
+    /// Whether the mount itself is an admin, so that reads need no permission check by the cluster.
     pub fn is_admin(&self) -> bool {
         match self {
             PermissionMode::Callers | PermissionMode::Containers => true,
@@ -81,7 +84,7 @@ impl PermissionMode {
         }
     }
 
-    /// The client that changes something as whoever asks for it.
+    /// The client that makes changes on behalf of a caller.
     pub fn client(&self, client: &Client, requester: Requester) -> Client {
         match self {
             PermissionMode::Callers => client.act_as(requester.caller()),
@@ -95,7 +98,7 @@ impl PermissionMode {
         }
     }
 
-    /// The owner and the group as they are shown on this machine.
+    /// The local uid and gid of a file.
     pub fn shown(&self, attr: &Attr) -> (u32, u32) {
         match self {
             PermissionMode::Callers | PermissionMode::Containers => (attr.uid.0, attr.gid.0),
@@ -103,7 +106,7 @@ impl PermissionMode {
         }
     }
 
-    /// Owners to be set, which were named as they are on this machine.
+    /// Maps the local owner and group in `set` to the cluster's.
     pub fn meant(&self, set: SetAttr) -> SetAttr {
         match self {
             PermissionMode::Callers | PermissionMode::Containers => set,
@@ -115,10 +118,10 @@ impl PermissionMode {
         }
     }
 
-    /// The value of an access control list with users and groups as they are shown on this machine; and the other way round.
+    /// Maps the ids in an encoded ACL between the cluster and this machine, in either direction.
     ///
     /// # Errors
-    /// `Invalid`: it is none.
+    /// `Invalid` if the value is not an ACL.
     pub fn acl(&self, value: &[u8]) -> Result<Vec<u8>> {
         let PermissionMode::SingleUser(one) = self else {
             return Ok(value.to_vec());
@@ -131,7 +134,7 @@ impl PermissionMode {
 }
 
 impl SingleUser {
-    /// Two users change places, so that each number stands for one user still.
+    /// Swaps the two uids, so that the mapping stays one-to-one.
     fn uid(&self, uid: u32) -> u32 {
         swapped(uid, self.user.uid.0, self.local.0)
     }

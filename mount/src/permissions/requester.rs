@@ -1,4 +1,4 @@
-//! Who makes a system call.
+//! The credentials of the process that makes a system call.
 
 use fuser::{Errno, Request};
 use quarry_common::ids::{Gid, Uid};
@@ -6,26 +6,28 @@ use quarry_common::wire::meta::Caller;
 use rustix::thread::CapabilitySet;
 use std::ops::Range;
 
-/// In place of a user or group that the kernel does not tell.
+/// The uid or gid in a request whose caller the kernel does not identify.
 const UNKNOWN_ID: u32 = u32::MAX;
 
-/// Who makes a system call, as the kernel says it with each request.
+/// The caller of a system call, as the kernel sends it with each request.
 ///
-/// What its thread may do is to be asked before the request waits: once the caller is killed, its number may be a set-user-id program's.
+/// Read its credentials before the request waits: once the caller is killed, a set-user-id program
+/// may reuse its pid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Requester {
-    /// Its user for files. In a mount for containers the kernel may tell it only where something is made, else `u32::MAX`.
+    /// The file system uid. In a mount for containers, the kernel may send it only with requests
+    /// that create something, and `u32::MAX` otherwise.
     pub uid: u32,
-    /// Its group for files, in the same way.
+    /// The file system gid, with the same restriction.
     pub gid: u32,
-    /// Its thread; 0 if that can not be seen from here.
+    /// The thread id, or 0 if the thread is not visible.
     pub pid: u32,
-    /// The kernel says that this call takes set-id bits away. It does not say so of all that do.
+    /// The kernel flagged this call as clearing set-id bits. It does not flag all such calls.
     pub loses_set_id: bool,
 }
 
 impl Requester {
-    /// Of a request.
+    /// The caller of a request.
     pub fn of(request: &Request) -> Requester {
         Requester {
             uid: request.uid(),
@@ -35,13 +37,14 @@ impl Requester {
         }
     }
 
-    /// Whether it passes every check of permissions.
+    /// Whether the caller is root, and so passes every permission check.
     pub fn is_root(&self) -> bool {
         self.uid == 0
     }
 
-    /// As whom the cluster is to check its request, with the groups that its thread has now. The kernel sends one group
-    /// only. They are not kept: a thread may change them from one call to the next.
+    /// The credentials for the cluster's checks, with the thread's current groups. The kernel sends
+    /// only one group, and the others are not cached because a thread can change them between
+    /// calls.
     pub fn caller(&self) -> Caller {
         let mut gids = vec![Gid(self.gid)];
         if !self.is_root() {
@@ -55,15 +58,15 @@ impl Requester {
         }
     }
 
-    /// Whether its thread is in a group.
+    /// Whether the thread is a member of a group.
     pub fn is_in(&self, gid: Gid) -> bool {
         self.gid == gid.0 || all_groups(&status(self.pid)).any(|own| own == gid.0)
     }
 
-    /// Before something is made for it, where the kernel has not seen to that.
+    /// Checks that the caller has ids, before a creation that the kernel has not checked.
     ///
     /// # Errors
-    /// `EOVERFLOW`: it is nobody in an id-mapped mount.
+    /// `EOVERFLOW` if the caller is unmapped in an id-mapped mount.
     pub fn check_mapped(&self) -> Result<(), Errno> {
         match self.uid == UNKNOWN_ID || self.gid == UNKNOWN_ID {
             true => Err(Errno::EOVERFLOW),
@@ -71,7 +74,8 @@ impl Requester {
         }
     }
 
-    /// Whether it is root and has a capability, not only in a user namespace of its own. Root that can not be seen has all.
+    /// Whether the caller is root and has a capability in the mount's user namespace. Root has all
+    /// capabilities if its thread is not visible.
     pub fn has(&self, capability: CapabilitySet) -> bool {
         if self.uid != UNKNOWN_ID && !self.is_root() {
             return false;
@@ -82,12 +86,13 @@ impl Requester {
         }
     }
 
-    /// Whether a file keeps its set-id bits when this one changes its contents.
+    /// Whether a file keeps its set-id bits when this caller changes its contents.
     pub fn keeps_set_id(&self) -> bool {
         !self.loses_set_id && self.has(CapabilitySet::FSETID)
     }
 
-    /// The users and the groups that its thread may act as: its own, or with the capabilities all of its namespace.
+    /// The users and groups that the thread may act as: its own or, with the capabilities, all in
+    /// its namespace.
     pub fn acts_as(&self) -> (Ids, Ids) {
         let status = status(self.pid);
         let Some(all) = capabilities(&status) else {
@@ -104,7 +109,8 @@ impl Requester {
         (users, groups)
     }
 
-    /// What a map of its user namespace has, by the numbers of ours (user_namespaces(7)).
+    /// The ids in a map of the thread's user namespace, as the mount's namespace numbers them
+    /// (user_namespaces(7)).
     fn mapped(&self, map: &str) -> Ids {
         let column = usize::from(self.shares_namespace() != Some(true));
         let range = |line: &str| {
@@ -116,14 +122,14 @@ impl Requester {
         Ids(map.lines().filter_map(range).collect())
     }
 
-    /// Whether its user namespace is ours, if that can be seen.
+    /// Whether the thread is in the mount's user namespace, if that is visible.
     fn shares_namespace(&self) -> Option<bool> {
         let of = |process: &str| std::fs::read_link(format!("/proc/{process}/ns/user")).ok();
         Some(of(&self.pid.to_string())? == of("self")?)
     }
 }
 
-/// Some users, or some groups.
+/// A set of uids or gids.
 #[derive(Debug, Default)]
 pub struct Ids(Vec<Range<u32>>);
 
@@ -132,38 +138,39 @@ impl Ids {
         Ids(ids.into_iter().map(|id| id..id.saturating_add(1)).collect())
     }
 
-    /// Whether one is among them.
+    /// Whether the set contains an id.
     pub fn contains(&self, id: u32) -> bool {
         self.0.iter().any(|some| some.contains(&id))
     }
 }
 
-/// /proc/PID/status of a thread; empty if it can not be seen, or is gone.
+/// The /proc/PID/status of a thread. Empty if the thread is not visible or has exited.
 pub fn status(thread: u32) -> String {
-    // The name of a program is any bytes.
+    // A program's name need not be UTF-8.
     let status = std::fs::read(format!("/proc/{thread}/status")).unwrap_or_default();
     String::from_utf8_lossy(&status).into_owned()
 }
 
-/// The effective capabilities there; not those of a thread of the kernel, which has no memory and acts for others.
+/// The effective capabilities in a status. `None` for a kernel thread, which has no memory and acts
+/// for others.
 fn capabilities(status: &str) -> Option<CapabilitySet> {
     field(status, "VmSize:").next()?;
     let bits = u64::from_str_radix(field(status, "CapEff:").next()?, 16);
     bits.ok().map(CapabilitySet::from_bits_retain)
 }
 
-/// The words of a line of /proc/PID/status.
+/// The values in one line of a status.
 fn field<'a>(status: &'a str, name: &str) -> std::str::SplitWhitespace<'a> {
     let line = status.lines().find_map(|line| line.strip_prefix(name));
     line.unwrap_or_default().split_whitespace()
 }
 
-/// The supplementary groups there.
+/// The supplementary groups in a status.
 fn groups(status: &str) -> impl Iterator<Item = Gid> {
     field(status, "Groups:").filter_map(|word| word.parse().ok())
 }
 
-/// Of the four users or groups in a line, the one that counts for files.
+/// The file system id, which is the last of the four ids in a line.
 fn for_files(status: &str, name: &str) -> Option<u32> {
     field(status, name).nth(3)?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! Listing directories of the past.
+//! Lists `.snapshot` and the directories inside snapshots.
 
 use super::{SnapshotInode, inodes};
 use crate::fs::dir::{DOTS, DirReply};
@@ -21,7 +21,7 @@ pub struct OpenDir {
     places: Mutex<PageIndex>,
 }
 
-/// What comes after a position in a directory: more than one reply may have room for.
+/// The entries after a position in a directory, possibly more than fit in one reply.
 pub struct Listed {
     open: Arc<OpenDir>,
     position: u64,
@@ -29,7 +29,8 @@ pub struct Listed {
 }
 
 impl SnapshotInode {
-    /// Entries after a name. Each has the kernel's number in the place of its inode, which stands in its attributes.
+    /// The entries after a name. Each entry's `inode` is the kernel's number; the inode id is in
+    /// its attributes.
     async fn page(&self, after: Option<&[u8]>, with_attrs: bool) -> Result<Page> {
         let number = |place| InodeId(inodes::usual(place).0);
         let (client, dir) = (&self.client, self.inode);
@@ -71,7 +72,7 @@ impl MountState {
         })
     }
 
-    /// Lists it from a position on.
+    /// Lists a directory from a position.
     pub async fn snapshot_readdir(
         &self,
         handle: FileHandle,
@@ -81,7 +82,7 @@ impl MountState {
         let open = self.snapshots.dirs.get(handle)?;
         let mut places = open.places.lock().await;
         if position == 0 {
-            // Snapshots come and go.
+            // Snapshots may have been created or deleted.
             *places = PageIndex::new();
         }
         let entries = loop {
@@ -101,7 +102,7 @@ impl MountState {
         })
     }
 
-    /// Writes what was listed into a reply, as far as there is room.
+    /// Adds as many listed entries to a reply as fit.
     fn fill_snapshot_reply<R: DirReply>(&self, listed: &Listed, reply: &mut R) {
         let OpenDir { number, snap, .. } = &*listed.open;
         let dots: [(&[u8], INodeNo); 2] = [(b".", *number), (b"..", snap.parent)];
@@ -131,12 +132,12 @@ impl MountState {
     }
 }
 
-/// Answers that a directory is open.
+/// Replies to `opendir`.
 pub fn opened(state: &MountState, reply: ReplyOpen, open: OpenDir) {
     reply.opened(state.snapshots.dirs.add(open), FopenFlags::empty());
 }
 
-/// Answers with the entries that were read.
+/// Replies with the listed entries.
 pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
     state.fill_snapshot_reply(&listed, &mut reply);
     reply.send();

@@ -1,4 +1,4 @@
-//! The numbers by which the kernel knows what is in the past.
+//! Assigns kernel inode numbers to inodes in snapshots.
 
 use crate::coherence::eviction::InodeCache;
 use fuser::INodeNo;
@@ -6,15 +6,17 @@ use quarry_common::ids::{InodeId, Version};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// An inode in the snapshot of that version; in none (0), the `.snapshot` of a directory.
+/// A snapshot's version and an inode in it. Version 0 stands for the directory's `.snapshot`.
 pub type SnapshotKey = (Version, InodeId);
 
-/// All these numbers have this bit. An inode of the present has it after 140 trillion others of its slot.
+/// The bit set in all snapshot inode numbers. A live inode id has it only after 140 trillion others
+/// in its slot.
 const MARK: u64 = 1 << 47;
 
-/// What is in the past, by the numbers by which the kernel knows it.
+/// The snapshot inodes that the kernel has cached, by kernel number.
 ///
-/// A number follows from the place: programs tell files apart by it, some for longer than the kernel remembers it.
+/// A number is derived from the key, because programs identify files by it, some for longer than
+/// the kernel caches the inode.
 pub struct SnapshotInodeTable<T>(Mutex<InodeCache<INodeNo, Entry<T>>>);
 
 struct Entry<T> {
@@ -28,11 +30,11 @@ impl<T> Default for SnapshotInodeTable<T> {
     }
 }
 
-/// The number of a place, unless another place has it already, which nobody will live to see.
+/// The number for a key, barring an extremely unlikely collision.
 pub fn usual(place: SnapshotKey) -> INodeNo {
     let mut hasher = DefaultHasher::new();
     place.hash(&mut hasher);
-    // Some programs do not expect the highest bit.
+    // Some programs cannot handle the highest bit.
     INodeNo(hasher.finish() >> 1 | MARK)
 }
 
@@ -41,7 +43,8 @@ impl<T: Clone> SnapshotInodeTable<T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The kernel is told of a thing at a place, and will forget it as often: returns its number.
+    /// Increments an inode's lookup count, inserting `value` on the first lookup. Returns its
+    /// number.
     pub fn add_lookup(&self, place: SnapshotKey, value: T) -> INodeNo {
         let mut known = self.known();
         let mut number = usual(place);
@@ -52,12 +55,12 @@ impl<T: Clone> SnapshotInodeTable<T> {
         number
     }
 
-    /// Whether a number is one of these.
+    /// Whether a number belongs to a snapshot inode.
     pub fn contains(&self, number: INodeNo) -> bool {
         number.0 & MARK != 0 && self.known().get(&number).is_some()
     }
 
-    /// What has a number; `None` for inodes of the present.
+    /// The value for a number, or `None` for a live inode.
     pub fn get(&self, number: INodeNo) -> Option<T> {
         if number.0 & MARK == 0 {
             return None;
@@ -66,14 +69,14 @@ impl<T: Clone> SnapshotInodeTable<T> {
         known.get(&number).map(|known| known.value.clone())
     }
 
-    /// The kernel forgets so many lookups of a number.
+    /// Decrements an inode's lookup count.
     pub fn forget(&self, number: INodeNo, lookups: u64) {
         if number.0 & MARK != 0 {
             self.known().forget(&number, lookups);
         }
     }
 
-    /// As [`InodeCache::eviction_candidates`].
+    /// See [`InodeCache::eviction_candidates`].
     pub fn eviction_candidates(&self, most: usize) -> Vec<INodeNo> {
         self.known().eviction_candidates(most)
     }

@@ -1,7 +1,8 @@
-//! The past: every directory has its snapshots in `.snapshot`, which no listing shows (DESIGN §6).
+//! Exposes each directory's snapshots under `.snapshot`, which listings do not show.
 //!
-//! An inode has one number in the present and in all snapshots, so the kernel knows what is in the past by [`SnapshotInodeTable`] of their own.
-//! Whatever reads looks there first; whatever changes something asks for an inode of the present ([`MountState::live_inode`]).
+//! An inode has the same id in the live tree and in every snapshot, so snapshot inodes get their
+//! own kernel numbers from [`SnapshotInodeTable`]. Reads check that table first, and changes
+//! require a live inode ([`MountState::live_inode`]).
 
 mod dir;
 mod inodes;
@@ -23,33 +24,35 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// What the kernel knows and uses in the past.
+/// The mount's state for everything under `.snapshot`.
 #[derive(Default)]
 pub struct SnapshotView {
-    /// What it knows.
+    /// The snapshot inodes that the kernel has cached.
     pub inodes: SnapshotInodeTable<SnapshotInode>,
     /// Open directories.
     pub dirs: Handles<OpenDir>,
-    /// Snapshots that were found lately, by directory and name: each path through one asks for it anew.
+    /// Recently resolved snapshots, by directory and name. Every path through a snapshot looks it
+    /// up again.
     found: Mutex<HashMap<(InodeId, Vec<u8>), Found>>,
 }
 
-/// A snapshot, when it was asked for, and the attributes of its directory.
+/// The cache generation when a snapshot was requested, the snapshot, and its directory's
+/// attributes.
 type Found = (Point, SnapshotInode, Attr);
 
-/// So many are remembered.
+/// Limit on cached snapshot lookups.
 const FOUND_MAX: usize = 1_024;
 
-/// Something in the past.
+/// An inode in a snapshot, or a `.snapshot` directory.
 #[derive(Clone)]
 pub struct SnapshotInode {
-    /// Sees the snapshot. Of a `.snapshot`, which is in none, it sees the present.
+    /// A client that reads the snapshot. For `.snapshot` itself, a live client.
     client: Client,
-    /// The inode; of a `.snapshot`, the directory whose snapshots it has.
+    /// The inode. For `.snapshot`, the directory whose snapshots it lists.
     inode: InodeId,
-    /// The directory in which it was found.
+    /// The directory in which it was looked up.
     parent: INodeNo,
-    /// What it has, now and for ever.
+    /// Its kinds of extended attributes, which never change.
     pub xattrs: HasXattrs,
 }
 
@@ -70,17 +73,19 @@ impl SnapshotInode {
         }
     }
 
-    /// Whether it is the directory of a snapshot: its name may lead elsewhere a moment later.
+    /// Whether this is the root of a snapshot, whose name may refer to another snapshot at any
+    /// moment.
     fn is_snapshot(&self) -> bool {
         matches!(self.client.view(), View::Snapshot { dir, .. } if dir == self.inode)
     }
 
-    /// Its attributes, if the user of the mount may do that with it: bits as access(2) has them.
+    /// Returns the attributes if the mount's user has the permissions `want`, given as for
+    /// access(2).
     pub async fn check(&self, want: u8) -> FsResult<Attr> {
         check(&self.client, self.inode, want).await
     }
 
-    /// Opens a file; `want` as in [`SnapshotInode::check`].
+    /// Opens a file. `want` is as in [`SnapshotInode::check`].
     pub async fn open(&self, want: u8) -> FsResult<(Arc<SharedFile>, Attr)> {
         let attr = self.check(want).await?;
         let name = format!("inode {} in a snapshot", self.inode);
@@ -88,14 +93,14 @@ impl SnapshotInode {
         Ok((file, attr))
     }
 
-    /// The client that sees it, and what it is there.
+    /// The client and inode id with which to read it.
     pub fn seen(self) -> (Client, InodeId) {
         (self.client, self.inode)
     }
 }
 
-/// [`Client::check_access`]; by a client that sees the present, of the `.snapshot` of a directory: who may search the one may list the
-/// other.
+/// Like [`Client::check_access`]. With a live client, checks the directory's `.snapshot`, which
+/// anyone with search permission on the directory may list.
 async fn check(client: &Client, inode: InodeId, want: u8) -> FsResult<Attr> {
     if client.view() != View::Live {
         return Ok(client.check_access(inode, want).await?);
@@ -110,7 +115,7 @@ async fn check(client: &Client, inode: InodeId, want: u8) -> FsResult<Attr> {
         mode: 0o555,
         size: 0,
         stored: 0,
-        // As where the directories in one are not counted.
+        // As on file systems that do not count subdirectories.
         links: 1,
         has_xattrs: false,
         has_acl: false,
@@ -118,7 +123,7 @@ async fn check(client: &Client, inode: InodeId, want: u8) -> FsResult<Attr> {
     })
 }
 
-/// Answers a lookup.
+/// Replies to a lookup.
 pub fn found(state: &MountState, reply: ReplyEntry, (snap, attr): (SnapshotInode, Attr)) {
     let names = match snap.is_snapshot() {
         true => Duration::ZERO,
@@ -129,10 +134,10 @@ pub fn found(state: &MountState, reply: ReplyEntry, (snap, attr): (SnapshotInode
 }
 
 impl MountState {
-    /// An inode that is to be changed.
+    /// The live inode for a kernel number, for an operation that changes it.
     ///
     /// # Errors
-    /// `EROFS` in the past.
+    /// `EROFS` in a snapshot.
     pub fn live_inode(&self, number: INodeNo) -> Result<InodeId, Errno> {
         match self.snapshots.inodes.contains(number) {
             true => Err(Errno::EROFS),
@@ -140,10 +145,10 @@ impl MountState {
         }
     }
 
-    /// The directory of a name that is to be made, moved or removed.
+    /// The live directory of a name that is to be created, renamed or removed.
     ///
     /// # Errors
-    /// As [`MountState::live_inode`]; the same for `.snapshot`.
+    /// `EROFS` in a snapshot, and for the name `.snapshot`.
     pub fn live_dir(&self, parent: INodeNo, name: &[u8]) -> Result<InodeId, Errno> {
         match name {
             SNAPSHOT_FOLDER => Err(Errno::EROFS),
@@ -151,12 +156,12 @@ impl MountState {
         }
     }
 
-    /// Whether a name leads into the past, or is there.
+    /// Whether a name is `.snapshot` or lies below one.
     pub fn is_snapshot_path(&self, parent: INodeNo, name: &[u8]) -> bool {
         name == SNAPSHOT_FOLDER || self.snapshots.inodes.contains(parent)
     }
 
-    /// What such a name leads to.
+    /// Looks up `.snapshot` or a name below it.
     pub async fn snapshot_lookup(
         &self,
         parent: INodeNo,
@@ -178,7 +183,8 @@ impl MountState {
         Ok((SnapshotInode::new(client, &attr, parent), attr))
     }
 
-    /// The snapshot of a directory that has a name. Nobody is asked if the metaserver would have told of a change.
+    /// Finds a directory's snapshot by name. Uses the cached result if the directory was not
+    /// invalidated since.
     async fn find_snapshot(
         &self,
         dir: InodeId,
@@ -219,7 +225,7 @@ impl MountState {
         Ok((snap, attr))
     }
 
-    /// The kernel is told of something in the past: returns its attributes, with the kernel's number of it.
+    /// Counts a lookup of a snapshot inode. Returns its attributes with the kernel's inode number.
     fn register(&self, snap: SnapshotInode, attr: &Attr) -> Attr {
         let number = self.snapshots.inodes.add_lookup(snap.place(), snap);
         Attr {

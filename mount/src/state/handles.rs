@@ -1,14 +1,14 @@
-//! What is open: the numbers that the kernel uses for it.
+//! Maps FUSE file handles to open files and directories.
 
 use fuser::{Errno, FileHandle};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The number of the next thing, whatever it is.
+/// The next handle, shared by all tables.
 static NEXT: AtomicU64 = AtomicU64::new(1);
 
-/// Things by the numbers that the kernel uses for them. A number is never used twice, nor for two kinds of things.
+/// A table of open objects by FUSE handle. Handles are never reused, even across tables.
 #[derive(Debug)]
 pub struct Handles<T> {
     open: Mutex<HashMap<u64, Arc<T>>>,
@@ -27,27 +27,27 @@ impl<T> Handles<T> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens something.
+    /// Adds an object and returns its handle.
     pub fn add(&self, thing: T) -> FileHandle {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         self.open().insert(number, Arc::new(thing));
         FileHandle(number)
     }
 
-    /// What is open under a number.
+    /// The object for a handle.
     ///
     /// # Errors
-    /// `EBADF`: nothing is, which the kernel does not ask for.
+    /// `EBADF` for an unknown handle, which the kernel never sends.
     pub fn get(&self, handle: FileHandle) -> Result<Arc<T>, Errno> {
         self.open().get(&handle.0).cloned().ok_or(Errno::EBADF)
     }
 
-    /// All that is open.
+    /// All open objects.
     pub fn all(&self) -> Vec<Arc<T>> {
         self.open().values().cloned().collect()
     }
 
-    /// Closes it.
+    /// Removes an object.
     pub fn remove(&self, handle: FileHandle) -> Option<Arc<T>> {
         self.open().remove(&handle.0)
     }

@@ -1,8 +1,8 @@
-//! A directory that is being listed: positions that stay good while it changes.
+//! Gives a listing numeric positions that stay valid while the directory changes.
 //!
-//! The cluster lists by name, from after a name on; the kernel wants positions that are numbers. So entries are counted as they
-//! are handed out, and the place of each page is remembered by the name before it. The last pages are kept: who goes back
-//! further is given the entries that come after that name now, counted anew.
+//! The cluster paginates by name, but the kernel needs numbers. So entries are numbered as they are
+//! returned, and each page is remembered by the name before it. The latest pages are kept. A caller
+//! that seeks back further gets the entries that currently follow that name, renumbered.
 
 use quarry_client::Client;
 use quarry_common::error::Result;
@@ -15,23 +15,23 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Pages that are kept.
+/// How many recent pages a listing keeps.
 const KEPT_PAGES: usize = 3;
 
-/// Entries of a page, without and with attributes: about 300 KiB in either case.
+/// Entries per page, without and with attributes: about 300 KiB in either case.
 pub const PAGE_ENTRIES: (u32, u32) = (4_096, 2_048);
 
-/// Entries of a page whose attributes nobody would say that they changed: what one answer to the kernel has room for, since later they
-/// are not told.
+/// Entries per page while there is no invalidation stream: as many as fit in one reply, because
+/// later replies could not use their attributes.
 const UNLEASED_ENTRIES: u32 = 150;
 
-/// Entries of all pages in this process, and how many are enough: 20 MB. No page can be taken from a directory that is open, since its
-/// positions would not stay good. So from then on pages are short.
+/// The number of entries in all pages of this process. Pages of an open directory cannot be evicted
+/// without breaking its positions, so above `HELD_MAX` (20 MB) new pages are short.
 static HELD: AtomicUsize = AtomicUsize::new(0);
 const HELD_MAX: usize = 1 << 17;
 const SHORT_ENTRIES: u32 = 32;
 
-/// The entries that a page may have now, if it is to have `wanted`.
+/// The page size to use: `wanted`, unless memory is short.
 pub fn page_len(wanted: u32) -> u32 {
     match HELD.load(Ordering::Relaxed) < HELD_MAX {
         true => wanted,
@@ -39,7 +39,7 @@ pub fn page_len(wanted: u32) -> u32 {
     }
 }
 
-/// A directory that is being listed.
+/// A directory listing in progress.
 #[derive(Debug)]
 pub struct Listing {
     dir: InodeId,
@@ -50,7 +50,7 @@ pub struct Listing {
 #[derive(Debug)]
 struct State {
     places: PageIndex,
-    /// The page after a name, which is fetched while the kernel takes the one before it.
+    /// The prefetched page after a name, fetched while the kernel consumes the previous one.
     ahead: Option<(Vec<u8>, AbortOnDropHandle<Result<Page>>)>,
 }
 
@@ -63,10 +63,10 @@ impl State {
     }
 }
 
-/// Some entries, of one state of the directory.
+/// One page of entries, from one version of the directory.
 #[derive(Debug)]
 pub struct Entries {
-    /// The number of the first.
+    /// The number of the first entry.
     first: u64,
     entries: Vec<DirEntry>,
 }
@@ -87,42 +87,42 @@ impl Entries {
         self.first + self.entries.len() as u64
     }
 
-    /// All of them.
+    /// All entries.
     pub fn all(&self) -> &[DirEntry] {
         &self.entries
     }
 
-    /// Entries from a number on, each with its number.
+    /// The entries from `number` on, each with its number.
     pub fn from(&self, number: u64) -> impl Iterator<Item = (u64, &DirEntry)> {
         let skipped = number.saturating_sub(self.first) as usize;
         (number..).zip(self.entries.iter().skip(skipped))
     }
 }
 
-/// What is known of the numbers of entries.
+/// Maps entry numbers to pages.
 #[derive(Debug)]
 pub struct PageIndex {
-    /// Where pages begin, ascending: the number of the first entry, and the name before it.
+    /// The start of each page, ascending: the number of its first entry, and the name before it.
     pages: Vec<(u64, Option<Vec<u8>>)>,
     kept: VecDeque<Arc<Entries>>,
-    /// What comes after the last page that was fetched.
+    /// The start of the page after the last one fetched.
     next: (u64, Option<Vec<u8>>),
     more: bool,
 }
 
-/// Where an entry is.
+/// The location of an entry.
 #[derive(Debug)]
 pub enum Place {
     /// In this page.
     Here(Arc<Entries>),
-    /// In a page that is to be fetched: the one after this name.
+    /// In the page after this name, which must be fetched.
     After(Option<Vec<u8>>),
-    /// Behind the last entry.
+    /// Past the last entry.
     End,
 }
 
 impl PageIndex {
-    /// None is known.
+    /// Creates an empty index.
     pub fn new() -> PageIndex {
         PageIndex {
             pages: Vec::new(),
@@ -132,7 +132,7 @@ impl PageIndex {
         }
     }
 
-    /// Where the entry of a number is. Who goes back behind what is kept has the pages from there on counted anew.
+    /// Locates an entry. Seeking back beyond the kept pages renumbers all entries from there on.
     pub fn of(&mut self, number: u64) -> Place {
         let has = |page: &&Arc<Entries>| page.first <= number && number < page.end();
         if let Some(page) = self.kept.iter().find(has) {
@@ -155,7 +155,7 @@ impl PageIndex {
         }
     }
 
-    /// Takes the page after the last one.
+    /// Appends the next page.
     pub fn take(&mut self, page: Page) {
         let (first, after) = self.next.clone();
         let last = page.entries.last().map(|entry| entry.name.clone());
@@ -174,7 +174,7 @@ impl PageIndex {
 }
 
 impl Listing {
-    /// Of a directory; nothing is asked for yet.
+    /// Creates a listing without fetching anything.
     pub fn new(dir: InodeId, with_attrs: bool) -> Listing {
         Listing {
             dir,
@@ -183,7 +183,7 @@ impl Listing {
         }
     }
 
-    /// Takes these for the whole directory, as if they had been listed.
+    /// Uses cached entries as the complete listing.
     pub fn take_whole(&mut self, entries: Arc<Entries>) {
         self.state.get_mut().places = PageIndex {
             pages: vec![(0, None)],
@@ -193,19 +193,19 @@ impl Listing {
         };
     }
 
-    /// All that was listed, if that is the whole directory and one page.
+    /// The complete listing, if it was read to the end and fits in one page.
     pub async fn whole(&self) -> Option<Arc<Entries>> {
         let places = &self.state.lock().await.places;
         let is_whole = !places.more && places.pages.len() == 1;
         places.kept.front().filter(|_| is_whole).cloned()
     }
 
-    /// Begins again, with the directory as it is now.
+    /// Restarts the listing with the directory's current contents.
     pub async fn rewind(&self) {
         *self.state.lock().await = State::new();
     }
 
-    /// The whole directory, if it is known and one page has room for it.
+    /// The complete listing from the metadata cache, if it is there and fits in one page.
     fn known(&self, client: &Client, limit: u32) -> Option<Page> {
         let known = client.known();
         let entries = known.entries(self.dir, limit as usize, Instant::now());
@@ -216,7 +216,7 @@ impl Listing {
         })
     }
 
-    /// Begins to fetch the page after a name.
+    /// Starts prefetching the page after a name.
     fn fetch(&self, client: &Client, after: &[u8], limit: u32) -> AbortOnDropHandle<Result<Page>> {
         let (client, after) = (client.clone(), after.to_vec());
         let (dir, with_attrs) = (self.dir, self.with_attrs);
@@ -224,7 +224,7 @@ impl Listing {
         AbortOnDropHandle::new(tokio::spawn(page))
     }
 
-    /// Entries from a number on, and whether they were asked for just now: `None` at the end.
+    /// The page that holds entry `number`, and whether it was just fetched. `None` at the end.
     ///
     /// # Errors
     /// `AccessDenied`, `NotDirectory`, `Stale`.
@@ -249,7 +249,7 @@ impl Listing {
                     let is_first = name.is_none();
                     let known = match (&name, ahead.take()) {
                         (None, _) => self.known(client, limit),
-                        // What has failed some time ago is asked for again.
+                        // If the prefetch failed, fetch the page again.
                         (Some(name), Some((after, page))) if *name == after => {
                             page.await.ok().and_then(Result::ok)
                         }
@@ -307,7 +307,7 @@ mod tests {
             }
         }
 
-        /// The names from a number on, at most `most`.
+        /// Reads at most `most` names from `number` on.
         fn read(&self, places: &mut PageIndex, mut number: u64, most: usize) -> Vec<u32> {
             let mut found = Vec::new();
             while found.len() < most {
@@ -335,7 +335,7 @@ mod tests {
         while let [first, ..] = dir.read(&mut places, seen.len() as u64, 7)[..] {
             let some = dir.read(&mut places, seen.len() as u64, 7);
             assert_eq!(some[0], first, "asked again, the same");
-            // What was read is removed, as `rm -r` does it, and others come before and behind.
+            // Remove entries that were read, as `rm -r` does, and insert others on both sides.
             for number in some.iter().filter(|number| *number % 20 == 0) {
                 dir.0.remove(number);
             }

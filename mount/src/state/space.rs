@@ -1,4 +1,4 @@
-//! How much room there is.
+//! Computes the capacity and free space that statfs(2) reports.
 
 use quarry_client::Client;
 use quarry_common::error::Result;
@@ -9,33 +9,34 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// The cluster is asked again after so long: that is its whole status.
+/// How long the result is cached, because computing it fetches the whole cluster status.
 const GOOD_FOR: Duration = Duration::from_secs(5);
 
-/// Files that could be made, in the answer to a question that has none: nothing but room bounds them.
+/// The number of free inodes to report. Only space limits them.
 const FILES_FREE: u64 = 1 << 40;
 
-/// How much room there is, as a user sees it: each byte of a file takes one.
+/// Space as a user sees it: in bytes of file data, not of replicas.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
-    /// Bytes, free or not.
+    /// The capacity in bytes.
     pub total: u64,
-    /// Bytes that can still be stored: none when a write gets ENOSPC.
+    /// Bytes that can still be stored: 0 when writes fail with `ENOSPC`.
     pub free: u64,
-    /// Files and directories, made or not.
+    /// The total number of inodes, used and free.
     pub files: u64,
-    /// Files that can still be made.
+    /// The number of free inodes.
     pub files_free: u64,
 }
 
-/// What so many copies of each byte can take, each in a place of its own, where places have this much room: the fullest may end
-/// it for all.
+/// How many bytes fit in failure domains of these sizes, with each of `copies` replicas in a
+/// different one. The fullest domain can be the limit.
 fn storable(mut places: Vec<u64>, copies: usize) -> u64 {
     places.sort_unstable_by(|one, other| other.cmp(one));
     let mut room: u128 = places.iter().copied().map(u128::from).sum();
     let mut copies = copies.min(places.len()).max(1) as u128;
     for place in places {
-        // It has one copy of each byte at most, and room for all that the others can take.
+        // The largest domain holds at most one replica of each byte. If it has space for all that
+        // the others can store, they are the limit.
         if copies == 1 || u128::from(place) * copies <= room {
             break;
         }
@@ -47,7 +48,7 @@ fn storable(mut places: Vec<u64>, copies: usize) -> u64 {
 
 impl Space {
     fn of(status: &Status) -> Space {
-        // New chunks go to the first pool, each byte as often as it has members.
+        // New chunks go to the first pool, with one replica per member.
         let copies = status.pools.first();
         let copies = copies.map_or(1, |(_, pool, _)| pool.redundancy.members().max(1));
         let (mut hosts, mut disks) = (BTreeMap::new(), Vec::new());
@@ -57,7 +58,7 @@ impl Space {
                 .iter()
                 .filter(|disk| disk.serves != Serves::Down && disk.state == DiskState::In);
             for DiskStatus { report, .. } in serving {
-                // Clients do not get the last of it.
+                // Clients cannot use the reserve.
                 let kept = report.total / 100 * u64::from(CLIENT_FREE_PERCENT);
                 let room = (report.total - kept, report.free.saturating_sub(kept));
                 let host: &mut (u64, u64) = hosts.entry(&server.host).or_default();
@@ -66,7 +67,7 @@ impl Space {
                 disks.push(room);
             }
         }
-        // Where hosts run out, copies are on several disks of one.
+        // With too few hosts, replicas share a host on different disks.
         let places = match hosts.len() >= copies {
             true => hosts.into_values().collect(),
             false => disks,
@@ -82,15 +83,15 @@ impl Space {
     }
 }
 
-/// The room as it was seconds ago at most.
+/// Caches the cluster's space for a few seconds.
 #[derive(Debug, Default)]
 pub struct SpaceCache(Mutex<Option<(Instant, Space)>>);
 
 impl SpaceCache {
-    /// How much there is.
+    /// The cluster's capacity and free space.
     ///
     /// # Errors
-    /// As any call to the metaservers.
+    /// Those of any metaserver request.
     pub async fn get(&self, client: &Client) -> Result<Space> {
         let mut known = self.0.lock().await;
         if let Some((asked_at, space)) = *known
@@ -114,7 +115,7 @@ mod tests {
             (&[100, 100, 100][..], 3, 100),
             (&[100, 10, 100], 3, 10),
             (&[100, 0, 100], 3, 0),
-            // Others take its place.
+            // The other domains make up for the full one.
             (&[100, 0, 100, 100], 3, 100),
             (&[100, 100, 100, 100], 3, 133),
             (&[1_000, 50, 50], 2, 100),
