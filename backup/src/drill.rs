@@ -46,7 +46,7 @@ pub struct DrillReport {
     pub wrong: BTreeMap<Vec<u8>, String>,
 }
 
-/// A directory that goes when this does.
+/// A directory that is removed on drop.
 struct Scratch(PathBuf);
 
 impl Drop for Scratch {
@@ -61,7 +61,7 @@ impl Drop for Scratch {
     }
 }
 
-/// What is in directories that are read-only goes as well.
+/// Makes all directories of a tree writable, so that the tree can be removed.
 fn reopen_all(folder: &Path) -> io::Result<()> {
     reopen(folder)?;
     for entry in fs::read_dir(folder)? {
@@ -142,12 +142,12 @@ struct Links {
     files: HashMap<u64, InodeId>,
 }
 
-/// What another name leads to.
+/// The result of checking one hard link.
 #[derive(Debug, PartialEq, Eq)]
 enum Link {
     /// Something that had no name so far.
     New,
-    /// What has a name already, as in the cluster.
+    /// Another name of a file already seen, as in the cluster.
     Known,
     /// Something else than in the cluster.
     Wrong(String),
@@ -170,7 +170,7 @@ impl Links {
     }
 }
 
-/// Compares a directory of the cluster and all that is in it with a local one.
+/// Recursively compares a directory in the cluster with a local one.
 async fn compare(
     client: &Client,
     top: InodeId,
@@ -252,7 +252,7 @@ async fn compare(
     Ok(wrong)
 }
 
-/// What is made in a directory does not get the access control list that it may have got for that from the one above.
+/// Removes the default access control list that `dir` may have inherited, so that restored files do not inherit it.
 fn inherit_nothing(dir: &Path) -> Result<()> {
     match rustix::fs::removexattr(dir, "system.posix_acl_default") {
         Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
@@ -274,7 +274,7 @@ fn failed(place: &Path, error: io::Error) -> Error {
     Error::new(Code::Io, text).with_source(error)
 }
 
-/// The path of a copy that is not as the original, and what differs.
+/// Returns the path and the differences of a copy that does not match its original.
 async fn compare_pair(
     client: &Client,
     pair: Pair,
@@ -287,7 +287,7 @@ async fn compare_pair(
     Ok((!found.is_empty()).then(|| (pair.path, found.join("; "))))
 }
 
-/// What differs between something in the cluster and its copy.
+/// Lists the differences between an entry in the cluster and its copy.
 async fn differences(client: &Client, pair: &Pair, preserved: Preserved) -> Result<Vec<String>> {
     let Pair {
         attr, copy, place, ..
@@ -320,7 +320,7 @@ async fn differences(client: &Client, pair: &Pair, preserved: Preserved) -> Resu
     Ok(found)
 }
 
-/// Opens a file or a directory of ours, also one that its owner may not read.
+/// Opens a restored file or directory, even if its mode denies its owner access.
 fn open(place: &Path) -> io::Result<File> {
     match File::open(place) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
@@ -331,7 +331,7 @@ fn open(place: &Path) -> io::Result<File> {
     }
 }
 
-/// What `stat` shows otherwise of a copy.
+/// Lists the `stat` fields in which a copy differs.
 fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
     let mut found = Vec::new();
     let mut compare = |what: &str, restored: String, expected: String| {
@@ -367,7 +367,7 @@ fn other_attributes(attr: &Attr, copy: &Metadata, owners: bool) -> Vec<String> {
     found
 }
 
-/// The extended attributes that only one of both has, or that have other values.
+/// Lists the extended attributes that are missing, extra or different.
 fn other_xattrs(expected: Xattrs, restored: Xattrs) -> Vec<String> {
     let (expected, restored): (BTreeSet<_>, BTreeSet<_>) = (
         expected.into_iter().collect(),

@@ -5,8 +5,7 @@ use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::fs;
 
-/// Names this process: the start of the machine, the namespace of process numbers, the number, and when it was started. Empty where
-/// the system does not tell.
+/// Identifies this process by boot id, PID namespace, PID and start time. Empty if the system does not provide them.
 pub fn this() -> String {
     name(std::process::id()).unwrap_or_default()
 }
@@ -28,7 +27,7 @@ pub fn is_gone(process: &str) -> bool {
         }
 }
 
-/// Whether no process has a number. Those of other users may be hidden in `/proc`.
+/// Whether a PID is unused. `/proc` may hide the processes of other users.
 fn is_free(number: u32) -> bool {
     let process = i32::try_from(number).ok().and_then(Pid::from_raw);
     process.is_none_or(|process| test_kill_process(process) == Err(Errno::SRCH))

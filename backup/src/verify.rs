@@ -126,7 +126,7 @@ async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
     Ok(report)
 }
 
-/// Reads all packs, and notes what is damaged.
+/// Reads all packs and records their damage.
 async fn check_all_packs(repository: &Arc<Repository>, progress: &Arc<Progress>) -> Result<()> {
     let packs = Catalogue::load(repository).await?.packs;
     let total = packs.iter().map(|pack| pack.len).sum();

@@ -11,11 +11,11 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Touched;
 use std::collections::{HashMap, HashSet};
 
-/// What is to be looked at again.
+/// The directories that an incremental backup must list again.
 #[derive(Debug, Default)]
 pub struct Plan {
     dirty: HashSet<InodeId>,
-    /// What had a name in the backup that it has no more, or that something else has: it may have another one.
+    /// Entries of the previous backup whose name was removed or reused. They may have been moved.
     moved: HashMap<InodeId, Entry>,
 }
 
@@ -25,7 +25,7 @@ impl Plan {
         self.dirty.contains(&directory)
     }
 
-    /// What the backup has of an inode that may have moved.
+    /// The previous backup's entry for an inode that may have moved.
     pub fn moved(&self, inode: InodeId) -> Option<&Entry> {
         self.moved.get(&inode)
     }
@@ -40,7 +40,7 @@ pub enum PlanQuery {
     Entries(Vec<(InodeId, Contents)>),
 }
 
-/// Finds out what is to be looked at again.
+/// Computes a [`Plan`].
 pub struct Planner {
     touched: HashSet<Touched>,
     top: InodeId,
@@ -52,7 +52,7 @@ pub struct Planner {
 }
 
 impl Planner {
-    /// `root` is the directory of the backup, `touched` what may differ since.
+    /// `root` is the root of the previous backup, and `touched` lists the possible changes since then.
     pub fn new(touched: HashSet<Touched>, root: &Entry) -> Planner {
         let unread = match &root.node {
             Node::Directory { contents, .. } => vec![(root.inode, contents.clone())],
@@ -95,7 +95,7 @@ impl Planner {
         self.mark(parent);
     }
 
-    /// Tells what a directory had in the backup.
+    /// Supplies the entries that a directory had in the previous backup.
     pub fn handle_entries(&mut self, folder: InodeId, entries: Vec<Entry>) {
         for entry in entries {
             // Other names of a file that changed are not found from the file.

@@ -30,13 +30,13 @@ const UNREAD_MAX: usize = 1_000;
 pub struct Found {
     /// The name.
     pub name: Vec<u8>,
-    /// What has it.
+    /// The attributes of its inode.
     pub attr: Attr,
-    /// What the last backup has of that.
+    /// The previous backup's entry for that inode.
     pub old: Option<Entry>,
 }
 
-/// What is in a directory.
+/// The listing of a directory.
 #[derive(Default)]
 pub struct Listed {
     /// Its own extended attributes.
@@ -45,7 +45,7 @@ pub struct Listed {
     pub entries: Vec<Found>,
 }
 
-/// What all jobs share.
+/// State shared by all jobs.
 pub struct Jobs {
     /// Sees the snapshot.
     client: Client,
@@ -60,7 +60,7 @@ pub struct Jobs {
 }
 
 impl Jobs {
-    /// Jobs on what a client sees; without a plan everything is looked at.
+    /// Creates jobs that read through `client`. Without a plan, every directory is listed.
     pub fn new(
         client: Client,
         writer: Arc<Writer>,
@@ -85,7 +85,7 @@ impl Jobs {
         self.unread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What could not be read, in the order of the paths.
+    /// Takes the unreadable entries, sorted by path.
     pub fn unread(&self) -> Vec<Unread> {
         let mut unread = std::mem::take(&mut *self.unread_so_far());
         unread.sort_by(|a, b| a.path.cmp(&b.path));
@@ -125,7 +125,7 @@ impl Jobs {
     /// Lists a directory, of which the last backup has `old`; `None` if it could not be read.
     ///
     /// # Errors
-    /// Those of the store and of the cluster.
+    /// Store and cluster errors.
     pub async fn list(
         &self,
         path: &[u8],
@@ -173,7 +173,7 @@ impl Jobs {
     /// `None` if that does not have it.
     ///
     /// # Errors
-    /// Those of the store and of the cluster.
+    /// Store and cluster errors.
     pub async fn store(&self, path: &[u8], found: Found) -> Result<Option<Entry>> {
         let Found { name, attr, old } = found;
         if attr.kind != FileKind::Directory {
@@ -228,7 +228,7 @@ impl Jobs {
         self.progress.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Whether all bytes of something are there: if some were lost, it is read again.
+    /// Whether the repository has all blobs of a file. If not, the file is read again.
     async fn has_all(&self, node: &Node) -> Result<bool> {
         let Node::File { contents, .. } = node else {
             return Ok(true);
@@ -293,7 +293,7 @@ impl Jobs {
     /// Stores a directory, of which everything is stored.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn close(
         &self,
         found: Found,

@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use walk::Walk;
 
-/// Makes a backup of a directory: of the snapshot `at`, else of one that is taken for it. What could not be read is in the manifest.
+/// Backs up a directory from the snapshot `at`, or from a new snapshot. The manifest lists unreadable entries.
 ///
 /// # Errors
 /// Those of the store and of the cluster: then there is no backup, and the next one uses what was stored.
@@ -121,7 +121,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
     Ok(manifest)
 }
 
-/// What is to be looked at again since the last backup; `None` if nobody knows any more.
+/// Plans an incremental backup. Returns `None` if the changes since the previous backup are unknown.
 async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Option<Plan>> {
     let Some(touched) = source.touched_since(&previous.snapshot).await? else {
         return Ok(None);

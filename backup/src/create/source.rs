@@ -17,10 +17,10 @@ use std::collections::HashSet;
 /// How the names of snapshots begin that backups take; the id of the backup follows.
 const NAME: &str = "backup-";
 
-/// If more changed, looking at everything takes no longer.
+/// With more changes than this, a full walk is just as fast.
 const TOUCHED_MAX: usize = 1 << 20;
 
-/// What is backed up.
+/// The snapshot that is being backed up.
 pub struct Source {
     /// Sees the directory as it was.
     pub client: Client,
@@ -42,7 +42,8 @@ fn is_taken_for_backup(snapshot: &Snapshot) -> bool {
     id.is_some_and(|id| BackupId::parse(id).is_some())
 }
 
-/// What becomes of a snapshot: backups that do not need it any more let it go, and the last of them deletes it if one has taken it.
+/// Releases the holds of backups that no longer need the snapshot. If that leaves none and a backup created the
+/// snapshot, also deletes it.
 fn changes(
     snapshot: &Snapshot,
     hold_prefix: &str,
@@ -62,7 +63,7 @@ fn changes(
 }
 
 impl Source {
-    /// The snapshot of a directory that is wanted, else a new one, held.
+    /// Places a hold on the selected snapshot of a directory, or on a new one.
     ///
     /// # Errors
     /// `NotFound`; `NotPermitted` if the caller may take none.
@@ -115,10 +116,11 @@ impl Source {
         })
     }
 
-    /// What may differ from the snapshot of an earlier backup; `None` if that is gone, or so much that it does not matter.
+    /// The possible changes since an earlier backup's snapshot. Returns `None` if that snapshot is gone or there are
+    /// too many changes.
     ///
     /// # Errors
-    /// Those of the cluster.
+    /// Cluster errors.
     pub async fn touched_since(
         &self,
         older: &manifest::Snapshot,
@@ -151,8 +153,8 @@ impl Source {
         }
     }
 
-    /// Lets go of all snapshots of the directory but that of the newest backup and of those that are being made, and deletes those
-    /// that backups have taken. What fails is left to the next backup.
+    /// Releases the directory's snapshots, except those of the newest backup and of running backups, and deletes the
+    /// ones that backups created. The next backup retries anything that fails.
     pub async fn let_go(&self, run: &Run, client: &Client) {
         if let Err(error) = let_go(run, client, self.snapshot.dir).await {
             let path = escaped(&self.path);
@@ -188,7 +190,7 @@ async fn let_go(run: &Run, client: &Client, dir: InodeId) -> Result<()> {
 /// A client that sees the snapshot that a backup is of; `None` if that is gone.
 ///
 /// # Errors
-/// Those of the cluster.
+/// Cluster errors.
 pub async fn snapshot_of(client: &Client, manifest: &Manifest) -> Result<Option<Client>> {
     if client.file().cluster != manifest.cluster {
         return Ok(None);

@@ -36,7 +36,7 @@ enum Job {
     },
 }
 
-/// What became of it.
+/// The result of a job.
 enum Done {
     Listed(usize, Option<Listed>),
     /// An entry, unless it could not be read.
@@ -50,7 +50,7 @@ pub struct Walk {
     jobs: Arc<Jobs>,
     folders: HashMap<usize, Folder>,
     next: usize,
-    /// The last comes first: what is begun is ended before more is begun.
+    /// A stack, so that open directories are finished before more are opened.
     waiting: Vec<Job>,
     running: JoinSet<Result<Done>>,
 }
@@ -70,7 +70,7 @@ impl Walk {
     /// Stores the directory, of which the last backup has `old`; returns its entry.
     ///
     /// # Errors
-    /// Those of the store and of the cluster.
+    /// Store and cluster errors.
     pub async fn run(mut self, path: &[u8], top: Attr, old: Option<Entry>) -> Result<Entry> {
         let found = Found {
             name: Vec::new(),
@@ -187,7 +187,7 @@ impl Walk {
         self.handle_entry(number, None);
     }
 
-    /// One entry less is missing; the last one closes the directory.
+    /// Records a finished entry. The last one closes the directory.
     fn handle_entry(&mut self, number: usize, entry: Option<Entry>) {
         let Some(folder) = self.folders.get_mut(&number) else {
             return;
@@ -209,7 +209,7 @@ impl Walk {
     }
 }
 
-/// What the last backup has of a directory.
+/// The contents of a directory in the previous backup.
 fn contents(old: &Entry) -> Option<Contents> {
     match &old.node {
         Node::Directory { contents, .. } => Some(contents.clone()),

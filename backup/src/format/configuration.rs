@@ -134,7 +134,7 @@ impl Configuration {
         self.encryption.is_some()
     }
 
-    /// What the password opens; it is not looked at if none is needed.
+    /// Decrypts the keys with `password`, which is ignored for an unencrypted repository.
     ///
     /// # Errors
     /// `AccessDenied`: it is the wrong one.

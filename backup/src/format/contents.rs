@@ -18,12 +18,12 @@ pub const SPANS_MAX: usize = 256;
 pub enum Span {
     /// All bytes of a blob.
     Blob {
-        /// Which one.
+        /// The blob's id.
         id: BlobId,
         /// Its length.
         len: u32,
     },
-    /// So many zeros that take no space.
+    /// A hole of this many bytes.
     Hole(u64),
 }
 

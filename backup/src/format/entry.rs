@@ -17,11 +17,11 @@ pub const ENTRY_VERSION: u8 = 1;
 pub struct Entry {
     /// The name; of the top of a backup, nothing.
     pub name: Vec<u8>,
-    /// The inode in the cluster: two entries with the same one are names of one file.
+    /// The inode in the cluster. Entries with the same inode are hard links.
     pub inode: InodeId,
     /// Whether the file has more names than this one.
     pub several_names: bool,
-    /// The version of the inode's record: with the same one nothing here has changed but what is in a directory.
+    /// The version of the inode's record. If it is unchanged, so is this entry, except for a directory's contents.
     pub modified_at: Version,
     /// Permission bits, 0 to 0o7777.
     pub mode: u16,
@@ -33,7 +33,7 @@ pub struct Entry {
     pub mtime: Nanos,
     /// Extended attributes, access control lists among them.
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// What it is.
+    /// The type and type-specific data.
     pub node: Node,
 }
 
@@ -46,14 +46,14 @@ pub enum Node {
         len: u64,
         /// The version of its contents in the cluster.
         data_version: Version,
-        /// What is in it.
+        /// Its data.
         contents: Contents,
     },
     /// A directory.
     Directory {
         /// Its entries.
         contents: Contents,
-        /// What is in it and below.
+        /// Totals for its descendants.
         below: Below,
     },
     /// A symbolic link, and where it leads.
@@ -77,12 +77,12 @@ pub struct Below {
     pub directories: u64,
     /// Bytes of files.
     pub bytes: u64,
-    /// Whether some file there has several names.
+    /// Whether any of the files has hard links.
     pub several_names: bool,
 }
 
 impl Below {
-    /// Counts an entry with what is below it.
+    /// Adds an entry and its descendants to the totals.
     pub fn add(&mut self, entry: &Entry) {
         self.several_names |= entry.several_names;
         match &entry.node {
@@ -102,7 +102,7 @@ impl Below {
 }
 
 impl Entry {
-    /// From what the cluster shows.
+    /// Creates an entry from an inode's attributes in the cluster.
     pub fn new(name: Vec<u8>, attr: &Attr, xattrs: Vec<(Vec<u8>, Vec<u8>)>, node: Node) -> Entry {
         Entry {
             name,
@@ -118,7 +118,7 @@ impl Entry {
         }
     }
 
-    /// As `stat` would show it, for those who make files of it. Its access time is its last change.
+    /// The attributes to restore. The access time is set to the modification time.
     pub fn attr(&self) -> Attr {
         let (kind, size, device) = match &self.node {
             Node::File { len, .. } => (FileKind::File, *len, 0),

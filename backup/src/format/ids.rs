@@ -39,7 +39,7 @@ hash!(
 );
 
 impl PackId {
-    /// Reads the name of an object; `None` for what is no pack's.
+    /// Parses an object name. Returns `None` if it is not a pack id.
     pub fn parse(name: &str) -> Option<PackId> {
         let id = PackId(from_hex(name)?.try_into().ok()?);
         (id.to_string() == name).then_some(id)
@@ -63,8 +63,8 @@ pub fn to_hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// A backup, or a run that may become one: when it began, in UTC, with the microseconds in five hexadecimal digits and three digits of
-/// chance: `20261219-012033-3f9a2c1b`. So they are in the order in which they began.
+/// The id of a backup or run, such as `20261219-012033-3f9a2c1b`: the start time in UTC, five hexadecimal digits of
+/// microseconds, and three random digits. Ids therefore sort by start time.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct BackupId(String);
@@ -76,7 +76,7 @@ const SHAPE: &str = "00000000-000000-xxxxxxxx";
 const SHORTEST: usize = 4;
 
 impl BackupId {
-    /// A new one.
+    /// Creates an id for a run that starts at `now`.
     pub fn new(now: Nanos) -> BackupId {
         let (seconds, nanos) = now.parts();
         // A clock beyond the calendar gives the first day of it.
@@ -86,7 +86,7 @@ impl BackupId {
         BackupId(format!("{time}-{:05x}{random:03x}", nanos / 1_000))
     }
 
-    /// Reads the name of an object; `None` for what is no backup's.
+    /// Parses an object name. Returns `None` if it is not a backup id.
     pub fn parse(name: &str) -> Option<BackupId> {
         let is_id = name.len() == SHAPE.len() && is_id_prefix(name);
         is_id.then(|| BackupId(name.to_owned()))
@@ -97,7 +97,7 @@ impl BackupId {
         &self.0
     }
 
-    /// The one of several that begins so.
+    /// Finds the only id in `all` that starts with `text`.
     ///
     /// # Errors
     /// `NotFound` if there is none, `Invalid` if there are several.

@@ -34,7 +34,7 @@ impl Keys {
         Keys(None)
     }
 
-    /// Of one that is.
+    /// Derives the keys of an encrypted repository from its secret.
     pub fn of(secret: &Secret) -> Keys {
         let derive = |context| blake3::derive_key(context, secret);
         Keys(Some(Box::new(Derived {
@@ -66,7 +66,7 @@ impl Keys {
             .map_or([0; 32], |derived| derived.chunking_key)
     }
 
-    /// Seals bytes, for what `purpose` says alone.
+    /// Encrypts `bytes` with `purpose` as associated data.
     ///
     /// # Errors
     /// `Bug`: more than 64 GiB.
@@ -77,7 +77,7 @@ impl Keys {
         }
     }
 
-    /// Opens what was sealed for the same purpose.
+    /// Decrypts bytes that were sealed with the same `purpose`.
     ///
     /// # Errors
     /// `ChecksumMismatch`: it is damaged, or was sealed with another secret.
@@ -121,7 +121,7 @@ pub fn seal(secret: &Secret, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
     Ok(sealed)
 }
 
-/// Opens what [`seal`] has sealed.
+/// Decrypts the output of [`seal`].
 ///
 /// # Errors
 /// As [`Keys::open`].

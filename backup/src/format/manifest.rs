@@ -16,7 +16,7 @@ pub const MANIFEST_VERSION: u8 = 2;
 pub struct Manifest {
     /// The cluster that it is of.
     pub cluster: ClusterId,
-    /// The directory there.
+    /// The path of the directory in that cluster.
     pub path: Vec<u8>,
     /// The snapshot of it that was read.
     pub snapshot: Snapshot,
@@ -28,22 +28,22 @@ pub struct Manifest {
     pub root: Entry,
     /// Bytes that it added to the repository.
     pub added: u64,
-    /// What could not be read, and why.
+    /// The entries that could not be read.
     pub unread: Vec<Unread>,
-    /// Whether an admin made it, who sees all extended attributes: others do not see those that begin with `trusted.`.
+    /// Whether an admin made the backup. Other users cannot see `trusted.` extended attributes.
     pub has_all_xattrs: bool,
 }
 
 /// A snapshot of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// Its version, which no other one of the directory has.
+    /// Its version, unique among the directory's snapshots.
     pub at: Version,
     /// Its name.
     pub name: Vec<u8>,
 }
 
-/// Something that could not be read: the backup has it as the one before, or not at all.
+/// An entry that could not be read. The backup has its version from the previous backup, if any.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unread {
     /// Its path in the cluster.
@@ -53,7 +53,7 @@ pub struct Unread {
 }
 
 impl Manifest {
-    /// Reads one. Version 1 ends before the last field.
+    /// Decodes a manifest. Version 1 lacks the last field.
     ///
     /// # Errors
     /// `ChecksumMismatch` if it is damaged, `TooNew` if a newer program wrote it.
@@ -66,7 +66,7 @@ impl Manifest {
         record::decode(MANIFEST_VERSION, &encoded)
     }
 
-    /// What is in it.
+    /// The totals of the backup.
     pub fn below(&self) -> Below {
         match &self.root.node {
             Node::Directory { below, .. } => *below,

@@ -27,10 +27,10 @@ pub const HEAD_LEN: u64 = 24;
 /// After the list.
 const TAIL_LEN: usize = 4;
 
-/// What the list is sealed for.
+/// Associated data for encrypting the blob list.
 const LIST: &str = "pack";
 
-/// What blobs are sealed for: their names bind the rest.
+/// Associated data for encrypting blobs. A blob's id authenticates which blob it is.
 const BLOB: &str = "blob";
 
 /// The version of the list.
@@ -42,9 +42,9 @@ const LEVEL: i32 = 3;
 /// The most that a blob can have.
 pub const BLOB_LEN_MAX: u32 = 16 << 20;
 
-/// A pack with so many bytes, or so many blobs, is full.
+/// A pack is full at this many bytes.
 const LEN_FULL: u64 = if cfg!(test) { 64 << 10 } else { 32 << 20 };
-/// The same for blobs.
+/// A pack is full at this many blobs.
 pub const SLOTS_FULL: usize = 1 << 16;
 
 /// The most that a [`Slot`] takes in a list.
@@ -55,7 +55,7 @@ const _: () = assert!(SLOTS_FULL * SLOT_LEN_MAX < record::LEN_MAX);
 /// A blob in a pack. Each begins where the one before it ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Slot {
-    /// Which one.
+    /// The blob's id.
     pub id: BlobId,
     /// Bytes of it.
     pub len: u32,
@@ -150,14 +150,14 @@ pub struct FinishedPack {
     pub id: PackId,
     /// Its bytes.
     pub pieces: Vec<Bytes>,
-    /// What is in it.
+    /// Its blobs.
     pub slots: Vec<Slot>,
     /// Its length.
     pub len: u64,
 }
 
 impl PackBuilder {
-    /// An empty one.
+    /// Starts an empty pack.
     pub fn begin() -> PackBuilder {
         let nonce: [u8; 16] = rand::random();
         PackBuilder {

@@ -13,7 +13,7 @@ pub const LEN_MAX: usize = 16 << 20;
 /// How hard records are compressed.
 const LEVEL: i32 = 3;
 
-/// The bytes of a record, for what `purpose` says.
+/// Encodes a record, with `purpose` as the associated data of its encryption.
 ///
 /// # Errors
 /// `Bug`: it is longer than anything that is written.
@@ -47,7 +47,7 @@ pub fn read<T: DeserializeOwned>(
     decode(version, &unpack(keys, purpose, bytes)?)
 }
 
-/// What was sealed and compressed.
+/// Decrypts and decompresses a record.
 ///
 /// # Errors
 /// `ChecksumMismatch` if it is damaged.
@@ -60,7 +60,7 @@ pub fn unpack(keys: &Keys, purpose: &str, bytes: &[u8]) -> Result<Vec<u8>> {
     })
 }
 
-/// The value of what was unpacked.
+/// Decodes the output of [`unpack`].
 ///
 /// # Errors
 /// As [`read`].
@@ -75,7 +75,7 @@ pub fn decode<T: DeserializeOwned>(version: u8, encoded: &[u8]) -> Result<T> {
     }
 }
 
-/// Things one after the other, each with its version.
+/// Encodes a sequence of values, each preceded by its version.
 pub fn encode_all<T: Serialize>(version: u8, all: &[T]) -> Vec<u8> {
     let encoded = all.iter().map(|one| codec::encode_record(version, one));
     encoded.collect::<Vec<_>>().concat()

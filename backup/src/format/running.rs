@@ -14,7 +14,7 @@ pub const GARBAGE_VERSION: u8 = 1;
 /// The announcement of an active run, which may depend on existing packs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Running {
-    /// What it does.
+    /// The kind of run.
     pub task: Task,
     /// When it announced itself, by the clock of the store.
     pub since: Option<Nanos>,
@@ -38,6 +38,6 @@ pub enum Task {
 pub struct Garbage {
     /// Backups that were forgotten.
     pub backups: Vec<BackupId>,
-    /// Packs. What is still needed of them is copied before they go.
+    /// Packs. Their live blobs are copied before they are deleted.
     pub packs: Vec<PackId>,
 }

@@ -20,10 +20,10 @@ use tokio_util::task::AbortOnDropHandle;
 #[allow(deprecated)]
 pub use crate::deprecated::Reading;
 
-/// Short blobs are read in windows of this length: what is beside them in a pack is mostly wanted next.
+/// Small blobs are read in windows of this size, because their neighbours in the pack are usually read next.
 const WINDOW_LEN: u64 = 4 << 20;
 
-/// So many windows are kept.
+/// Number of cached windows.
 const WINDOWS_MAX: usize = 24;
 
 /// Blobs that take more are read by themselves.
@@ -60,7 +60,7 @@ impl Windows {
         window
     }
 
-    /// The window after this one, if it is not there and will be wanted soon: who reads on asks for one after the other.
+    /// Returns the next window to prefetch, if access looks sequential and it is not cached.
     fn next(&mut self, (pack, first): (PackId, u64)) -> Option<(u64, Window)> {
         let has = |first| self.kept.contains_key(&(pack, first));
         let next = first + WINDOW_LEN;
@@ -74,7 +74,7 @@ pub struct Blobs {
     repository: Arc<Repository>,
     index: RwLock<Arc<Index>>,
     windows: Mutex<Windows>,
-    /// Packs that were not there any more: for each it is looked once where its blobs are now. `None` for those who do not look.
+    /// Packs that have disappeared. The index is reloaded once for each. `None` disables reloading.
     gone: Option<tokio::sync::Mutex<HashSet<PackId>>>,
 }
 
@@ -85,7 +85,7 @@ async fn index_of(repository: &Arc<Repository>) -> Result<Arc<Index>> {
 }
 
 impl Blobs {
-    /// Those that an index knows.
+    /// Reads the blobs in `index`.
     pub fn new(repository: Arc<Repository>, index: Arc<Index>) -> Blobs {
         Blobs {
             repository,
@@ -95,10 +95,11 @@ impl Blobs {
         }
     }
 
-    /// All that are there. For those who read and have not announced themselves: a prune may move what they need.
+    /// Loads the index of all blobs, for readers that do not announce themselves. The index is reloaded if a prune
+    /// moves a blob.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn load(repository: &Arc<Repository>) -> Result<Blobs> {
         let index = index_of(repository).await?;
         Ok(Blobs {
@@ -291,7 +292,7 @@ impl Blobs {
     }
 }
 
-/// What is read for a window: what begins in it is whole in it.
+/// The byte range fetched for a window. It covers every small blob that starts in the window.
 fn whole(first: u64) -> Range<u64> {
     first..first + WINDOW_LEN + u64::from(SHORT_LEN_MAX)
 }

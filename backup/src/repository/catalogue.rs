@@ -23,10 +23,10 @@ const INDEX_VERSION: u8 = 1;
 /// The version of a list of damaged blobs.
 const DAMAGED_VERSION: u8 = 1;
 
-/// Names the list of those that are lost.
+/// Name of the object that lists lost blobs.
 const LOST: &str = "lost";
 
-/// An index with so many blobs is full.
+/// An index object is full at this many blobs.
 const BLOBS_FULL: usize = 50_000;
 
 const _: () = assert!((BLOBS_FULL + SLOTS_FULL) * (SLOT_LEN_MAX + 1) < record::LEN_MAX);
@@ -37,30 +37,30 @@ const TAIL_LEN: u64 = 64 << 10;
 /// A pack as an index has it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Indexed {
-    /// Which one.
+    /// The pack's id.
     pub id: PackId,
     /// Its length.
     pub len: u64,
-    /// What is in it.
+    /// Its blobs.
     pub slots: Vec<Slot>,
 }
 
-/// A pack that is there.
+/// A pack that exists in the store.
 #[derive(Clone, Debug)]
 pub struct Pack {
-    /// Which one.
+    /// The pack's id.
     pub id: PackId,
     /// Its length, as it should be.
     pub len: u64,
     /// When it was stored, by the clock of the store.
     pub stored: Nanos,
-    /// What is in it.
+    /// Its blobs.
     pub slots: Vec<Slot>,
-    /// What is known to be wrong with it.
+    /// Its known damage.
     pub damage: Option<Damage>,
 }
 
-/// What is wrong with a pack.
+/// The damage to a pack.
 #[derive(Clone, Debug)]
 pub struct Damage {
     /// In words.
@@ -70,7 +70,7 @@ pub struct Damage {
 }
 
 impl Damage {
-    /// Some blobs of a pack of so many.
+    /// Describes the damaged blobs `bad` of a pack with `count` blobs.
     pub fn new(bad: HashSet<BlobId>, count: usize) -> Damage {
         let why = match (bad.len(), count) {
             (_, 0) => "is damaged and its contents are unknown".to_owned(),
@@ -110,7 +110,7 @@ impl Pack {
 pub struct Catalogue {
     /// All packs, in the order in which they were stored.
     pub packs: Vec<Pack>,
-    /// Packs that an index names and that are not there: lost, or removed just now.
+    /// Indexed packs that do not exist, because they were lost or just deleted.
     pub missing: HashMap<PackId, Indexed>,
     /// Blobs that some backup needed, and that the last prune did not find.
     pub lost: Vec<BlobId>,
@@ -124,7 +124,7 @@ impl Catalogue {
     /// Looks at all packs.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn load(repository: &Arc<Repository>) -> Result<Catalogue> {
         // Packs first: an index that is written meanwhile has packs that are not seen, and harms nobody.
         let objects = repository.store.list(PACKS).await?;
@@ -194,7 +194,7 @@ impl Catalogue {
         Ok(catalogue)
     }
 
-    /// Whether everything is there that was ever known to be damaged or lost; `index` is that of this catalogue.
+    /// Whether every blob known to be damaged or lost has an intact copy. `index` must come from this catalogue.
     pub fn is_whole(&self, index: &Index) -> bool {
         let missing = self.missing.values().flat_map(|pack| &pack.slots);
         let damages = self.packs.iter().filter_map(|pack| pack.damage.as_ref());
@@ -205,7 +205,7 @@ impl Catalogue {
         all.all(|blob| index.has(blob)) && self.packs.iter().all(is_known)
     }
 
-    /// Where all blobs are that can be read. Those that are only in packs of `garbage` are not to be relied on.
+    /// Builds the index of all readable blobs. New backups must not reuse blobs that are only in `garbage` packs.
     pub fn index(&self, garbage: &HashSet<PackId>) -> Index {
         let is_garbage = |pack: &&Pack| garbage.contains(&pack.id);
         let (garbage, good): (Vec<&Pack>, Vec<&Pack>) = self.packs.iter().partition(is_garbage);
@@ -221,11 +221,11 @@ impl Catalogue {
     }
 }
 
-/// Reads all of a pack, and notes which blobs cannot be read: backups do not rely on them any more, and a prune replaces the pack.
-/// What could not be read before and can be now is as good as ever. Returns what is known of it now.
+/// Reads a whole pack and records its unreadable blobs, so that backups do not reuse them and a prune replaces the
+/// pack. Clears the record of blobs that are readable again. Returns the pack with its current damage.
 ///
 /// # Errors
-/// Those of the store.
+/// Store errors.
 pub async fn examine(repository: &Arc<Repository>, pack: Pack) -> Result<Pack> {
     let name = format!("{DAMAGED}/{}", pack.id);
     let was_damaged = pack.damage.is_some();
@@ -311,7 +311,7 @@ fn check(repository: &Repository, mut pack: Pack, bytes: &Bytes) -> Pack {
 /// Notes all blobs that backups need and that are nowhere.
 ///
 /// # Errors
-/// Those of the store.
+/// Store errors.
 pub async fn write_lost(repository: &Repository, lost: &[BlobId]) -> Result<()> {
     let name = format!("{DAMAGED}/{LOST}");
     match lost.is_empty() {
@@ -320,7 +320,7 @@ pub async fn write_lost(repository: &Repository, lost: &[BlobId]) -> Result<()> 
     }
 }
 
-/// The damaged blobs of packs, and those that are lost.
+/// Reads the recorded damaged blobs of each pack, and the lost blobs.
 async fn marks(repository: &Repository) -> Result<(HashMap<PackId, HashSet<BlobId>>, Vec<BlobId>)> {
     let (mut marks, mut lost) = (HashMap::new(), Vec::new());
     for object in repository.store.list(DAMAGED).await? {
@@ -339,7 +339,7 @@ async fn marks(repository: &Repository) -> Result<(HashMap<PackId, HashSet<BlobI
     Ok((marks, lost))
 }
 
-/// Writes down what is in packs, in as many objects as it takes.
+/// Writes the index of `packs`, in as many objects as needed.
 ///
 /// # Errors
 /// Those of the store. If it is full, nothing of this stays.
@@ -409,9 +409,9 @@ async fn read_list(repository: &Repository, id: PackId, len: u64) -> Result<Vec<
 pub struct BlobLocation {
     /// The pack, by its number in the index.
     pack: u32,
-    /// Its first byte there.
+    /// Its offset in the pack.
     pub offset: u32,
-    /// Bytes that it takes there.
+    /// Its stored length in the pack.
     pub stored_len: u32,
     /// Its length.
     pub len: u32,
@@ -452,7 +452,7 @@ impl Index {
         Some((self.packs[place.pack as usize], *place))
     }
 
-    /// Whether a blob is there.
+    /// Whether a readable copy of the blob exists.
     pub fn has(&self, id: &BlobId) -> bool {
         self.places.contains_key(id)
     }

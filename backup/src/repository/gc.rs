@@ -56,26 +56,27 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Packs that are garbage are kept for so long.
+/// How long garbage packs are kept before deletion.
 const GRACE: Duration = Duration::from_secs(24 * 3_600);
 
-/// Of two clocks one is wrong if one is further ahead than this.
+/// If two clocks differ by more than this, one of them is wrong.
 const AHEAD: Duration = Duration::from_secs(3_600);
 
-/// Versions that go so many times slower than a clock stand still: each change takes a microsecond of them.
+/// Versions that advance this many times slower than the wall clock count as stalled. Stalled versions advance by one
+/// microsecond per mutation.
 const STILL: i64 = 50;
 
-/// A pack of which less is needed than one in so many bytes is written anew.
+/// A pack is repacked if less than `1 / NEEDED_PART` of it is live.
 const NEEDED_PART: u64 = 2;
 
-/// Packs shorter than this are written anew together when there are more than so many.
+/// Packs shorter than this are merged when there are more than `SHORT_MAX` of them.
 const SHORT_LEN: u64 = if cfg!(test) { 16 << 10 } else { 8 << 20 };
 const SHORT_MAX: usize = 32;
 
 /// More indexes are merged.
 const INDEXES_MAX: usize = 64;
 
-/// A list has no more packs or blobs: the others come into the next one.
+/// Maximum number of packs or blobs in one list. The rest go into the next list.
 const LISTED_MAX: usize = 100_000;
 
 /// Selects the backups that a prune keeps.
@@ -87,12 +88,12 @@ pub struct PrunePolicy {
     pub only: Option<Directory>,
 }
 
-/// A directory as the backups know it: the one that was last backed up from this path.
+/// Identifies the directory that was last backed up from a path.
 #[derive(Clone, Debug)]
 pub struct Directory {
     /// Its cluster.
     pub cluster: ClusterId,
-    /// Its path there.
+    /// Its path in that cluster.
     pub path: Vec<u8>,
 }
 
@@ -102,7 +103,7 @@ struct BackupTime {
     /// Its snapshot.
     of: Version,
     id: BackupId,
-    /// By the clock of who made it.
+    /// The start time, by the clock of the machine that made the backup.
     begun: Nanos,
 }
 
@@ -217,7 +218,7 @@ async fn not_kept(repository: &Arc<Repository>, keep: &PrunePolicy) -> Result<Ve
     Ok(not_kept)
 }
 
-/// When the backups of a directory were, in their order. Those of which nobody knows are left out: they stay.
+/// The times of a directory's backups, in order. Backups whose time is unreliable are left out, so they are kept.
 fn times(group: &[BackupTime], now: Nanos) -> Vec<(BackupId, Nanos)> {
     let is_ahead = |one: Nanos, other: Nanos| {
         let ahead = one.0.saturating_sub(other.0);
@@ -243,7 +244,7 @@ fn times(group: &[BackupTime], now: Nanos) -> Vec<(BackupId, Nanos)> {
     times.filter(|(_, at)| !is_ahead(*at, now)).collect()
 }
 
-/// Removes what may go, and lists what may go later.
+/// Deletes the garbage that is due and lists new garbage.
 async fn pass(run: &Run, now: bool) -> Result<PruneReport> {
     let repository = &run.repository;
     // The order of these is rule 2.
@@ -427,7 +428,7 @@ impl Sweep {
         garbage.map(|pack| pack.id).collect()
     }
 
-    /// Stores once more what is needed of some packs; returns where it is.
+    /// Copies the live blobs of the selected packs into new packs, and returns those.
     async fn copy(&self, is_meant: impl Fn(PackId) -> bool) -> Result<Vec<Indexed>> {
         let blobs = Blobs::new(self.repository.clone(), self.index.clone());
         let writer = Writer::new(self.repository.clone(), Arc::default());
@@ -451,7 +452,8 @@ impl Sweep {
         writer.finish_without_index().await
     }
 
-    /// Notes what is damaged of a pack. Nothing is removed then: the next prune does without it.
+    /// Records the damage to a pack and returns the error that aborts this prune. The next prune skips the damaged
+    /// blobs.
     async fn found_damaged(&self, pack: &Pack, error: Error) -> Result<Error> {
         let examined = examine(&self.repository, pack.clone()).await?;
         if examined.damage.is_none() {
@@ -469,7 +471,7 @@ impl Sweep {
         Ok(Error::new(error.code, text))
     }
 
-    /// Writes down what is needed and nowhere, so that the next backup looks at everything.
+    /// Records the live blobs that are lost, so that the next backup checks every file.
     async fn write_lost(&self) -> Result<()> {
         let lost = self.needed.keys().filter(|blob| !self.index.has(blob));
         let lost: Vec<BlobId> = lost.take(LISTED_MAX).copied().collect();

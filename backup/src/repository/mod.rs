@@ -41,13 +41,13 @@ use tokio::task::JoinSet;
 #[allow(deprecated)]
 pub use crate::deprecated::{Listed, collect, cutter, reach};
 
-/// Says what a repository is, twice.
+/// Names of the two copies of the configuration.
 pub const CONFIGURATIONS: [&str; 2] = ["repository.toml", "repository-copy.toml"];
 
 /// Where packs are.
 pub const PACKS: &str = "packs";
 
-/// Where it says what is in them.
+/// Folder of the index objects.
 pub const INDEX: &str = "index";
 
 /// Where it says which blobs of them are damaged.
@@ -56,7 +56,7 @@ pub const DAMAGED: &str = "damaged";
 /// Where the manifests are.
 pub const BACKUPS: &str = "backups";
 
-/// Where those at work announce themselves.
+/// Folder of the announcements of active runs.
 pub const RUNNING: &str = "running";
 
 /// Where the lists of garbage are.
@@ -69,7 +69,7 @@ pub const AT_ONCE: usize = 16;
 pub struct Repository {
     /// Where it is.
     pub store: Arc<dyn Store>,
-    /// What opens it.
+    /// Its keys.
     pub keys: Keys,
     /// Tells it from others.
     pub id: String,
@@ -178,7 +178,7 @@ impl Repository {
         record::read(&self.keys, name, version, &bytes).map_err(|error| error.context(name))
     }
 
-    /// The ids of all backups that are there, in the order in which they were begun, also of those that were forgotten.
+    /// The ids of all stored backups, including forgotten ones, in start order.
     pub(crate) async fn all_ids(&self) -> Result<Vec<BackupId>> {
         let objects = self.store.list(BACKUPS).await?;
         let whole = objects.iter().filter(|object| object.len > 0);
@@ -192,7 +192,7 @@ impl Repository {
     /// The ids of all backups, in the order in which they were begun.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn ids(self: &Arc<Self>) -> Result<Vec<BackupId>> {
         // In this order: what is forgotten and gone meanwhile is not listed either.
         let lists = self.garbage().await?;
@@ -205,7 +205,7 @@ impl Repository {
     /// All backups, in the order in which they were begun. One that is damaged is listed as such.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn backups(self: &Arc<Self>) -> Result<Vec<ListedBackup>> {
         let ids = self.ids().await?;
         let read = each(ids, AT_ONCE, |id| {
@@ -235,10 +235,10 @@ impl Repository {
         Manifest::read(&self.keys, &name, &bytes).map_err(|error| error.context(&name))
     }
 
-    /// The newest backup of a directory of a cluster, but for those that were forgotten.
+    /// The newest backup of a directory that has not been forgotten.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn newest(
         self: &Arc<Self>,
         cluster: ClusterId,
@@ -262,7 +262,7 @@ impl Repository {
     /// on them.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn forget(&self, backups: Vec<BackupId>) -> Result<()> {
         let name = format!("{GARBAGE}/{}", BackupId::new(Nanos::now()));
         let garbage = Garbage {
@@ -286,7 +286,7 @@ pub fn is_full(error: &Error) -> bool {
     matches!(error.code, Code::DiskFull | Code::ClusterFull)
 }
 
-/// Does something to each of several things, some at a time. The results come in any order.
+/// Runs `work` on each item, at most `at_once` concurrently. The results are in no particular order.
 ///
 /// # Errors
 /// The first; the others are given up.

@@ -13,7 +13,7 @@ use std::sync::Arc;
 /// Paths that are named; the others are counted.
 const PATHS_MAX: usize = 1_000;
 
-/// What is lost below a directory.
+/// The data lost below a directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lost {
     /// Files of which bytes are lost.
@@ -73,10 +73,10 @@ pub struct Reachability {
     folders: HashMap<Contents, Arc<Lost>>,
 }
 
-/// What is known of something whose blobs were noted.
+/// The state of the blobs of one file or directory.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Noted {
-    /// All of them are there.
+    /// All of them exist.
     Whole,
     /// Some are lost.
     Damaged,
@@ -84,7 +84,7 @@ enum Noted {
     Unknown,
 }
 
-/// A directory that is being looked at.
+/// A directory that is being walked.
 struct Frame {
     name: Vec<u8>,
     contents: Contents,
@@ -93,10 +93,10 @@ struct Frame {
 }
 
 impl Reachability {
-    /// Adds what a backup needs; returns what of it is lost.
+    /// Adds the blobs that a backup references, and returns the data it has lost.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn add(&mut self, blobs: &Blobs, root: &Entry) -> Result<Arc<Lost>> {
         let Node::Directory { contents, .. } = &root.node else {
             return Ok(Arc::default());

@@ -36,19 +36,19 @@ pub struct GarbageList {
     pub name: String,
     /// When it was written, by the clock of the store.
     pub written: Nanos,
-    /// What is to go; `None` if it is damaged: then nothing goes by it.
+    /// The list's contents. `None` if it is damaged, in which case it deletes nothing.
     garbage: Option<Garbage>,
 }
 
 impl GarbageList {
-    /// Backups that are to go.
+    /// The backups pending deletion.
     pub fn backups(&self) -> &[BackupId] {
         self.garbage
             .as_ref()
             .map_or(&[][..], |garbage| &garbage.backups[..])
     }
 
-    /// Packs that are to go.
+    /// The packs pending deletion.
     pub fn packs(&self) -> &[PackId] {
         self.garbage
             .as_ref()
@@ -74,16 +74,16 @@ pub struct Run {
     pub id: BackupId,
     /// When it began, by the clock of the store.
     pub since: Nanos,
-    /// The lists of garbage that there were then.
+    /// The garbage lists that existed when it began.
     pub lists: Vec<GarbageList>,
     _renewing: AbortOnDropHandle<()>,
 }
 
 impl Run {
-    /// Announces that somebody is at work, and reads what is not to be relied on. The order is what makes it safe.
+    /// Announces a run, then reads the garbage lists. Safety depends on this order.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn begin(repository: &Arc<Repository>, task: Task) -> Result<Run> {
         let id = BackupId::new(Nanos::now());
         let name = format!("{RUNNING}/{id}");
@@ -145,7 +145,7 @@ impl Run {
     /// Returns the other active runs. Fences dead runs, so that they can no longer commit a backup.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn others(&self) -> Result<Vec<ActiveRun>> {
         let repository = &self.repository;
         let mut others = Vec::new();
@@ -189,7 +189,7 @@ impl Run {
         Ok(others)
     }
 
-    /// Makes it a backup, in one step: before it nobody sees anything of it.
+    /// Commits the backup atomically by writing its manifest. The backup is invisible until then.
     ///
     /// # Errors
     /// `SessionLost` if this run was taken for dead: its packs may be gone.
@@ -227,7 +227,7 @@ impl Run {
     }
 }
 
-/// What stays announced only holds garbage up, for a day at most.
+/// Removes an announcement. One that is left behind only delays garbage collection, by at most a day.
 async fn withdraw(repository: &Arc<Repository>, name: String) {
     let repository = repository.clone();
     // It goes on though nobody waits for it any more.
@@ -257,7 +257,7 @@ impl Repository {
     /// All lists of garbage.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn garbage(self: &Arc<Self>) -> Result<Vec<GarbageList>> {
         let objects = self.store.list(GARBAGE).await?;
         let read = each(objects, AT_ONCE, |object| {

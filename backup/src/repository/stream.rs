@@ -16,7 +16,7 @@ const BLOB_CAPACITY: u64 = 1280 << 10;
 
 enum Part {
     Ready(Span),
-    /// It goes on also if this run of bytes is given up: others may count on the blob.
+    /// The task continues even if this stream is dropped, because other streams may have deduplicated against the blob.
     Queued(u32, JoinHandle<Result<BlobId>>),
 }
 
@@ -47,7 +47,7 @@ impl Stream {
     /// Adds bytes.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn write(&mut self, bytes: &[u8]) -> Result<()> {
         let mut rest = bytes;
         while !rest.is_empty() {
@@ -70,7 +70,7 @@ impl Stream {
     /// Adds zeros that take no space.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn zeros(&mut self, len: u64) -> Result<()> {
         if !self.blob.is_empty() {
             self.chunker.reset();
@@ -99,7 +99,7 @@ impl Stream {
     /// Ends it.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn finish(mut self) -> Result<Contents> {
         if self.parts.is_empty() && self.blob.len() <= INLINE_LEN_MAX {
             return Ok(Contents::Inline(self.blob));

@@ -16,10 +16,10 @@ use tokio::task::JoinSet;
 /// Packs that are stored at a time.
 const UPLOADS_MAX: usize = 3;
 
-/// What is longer is hashed and compressed on a thread that nobody else waits for.
+/// Larger blobs are hashed and compressed on the blocking pool.
 const SHORT_LEN_MAX: usize = 64 << 10;
 
-/// What a blob is for. Each kind has packs of its own: directories are read without files.
+/// The kind of a blob. Each kind has its own packs, so directories can be read without fetching file data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A part of a file.
@@ -28,7 +28,8 @@ pub enum Kind {
     Tree,
 }
 
-/// Stores blobs for one run. When anything could not be stored, nothing can be any more: what was given before is counted on.
+/// Stores the blobs of one run. The first failure is final, because later blobs may be deduplicated against earlier
+/// ones.
 pub struct Writer {
     shared: Arc<Shared>,
     /// Where files are cut.
@@ -84,7 +85,7 @@ impl Shared {
         self.state().failed.get_or_insert(error).clone()
     }
 
-    /// The name of a blob, after it was put into a pack if it is not there yet; and the pack if that is full.
+    /// Adds a blob to a pack unless it is already stored. Returns its id, and the pack if that is full.
     fn put(&self, kind: Kind, bytes: Bytes) -> Result<(BlobId, Option<PackBuilder>)> {
         let keys = &self.repository.keys;
         let id = keys.name(&bytes);
@@ -135,7 +136,7 @@ impl Writer {
         }
     }
 
-    /// Stores a blob, if it is not there yet: it will be there when [`Writer::finish`] has returned. To be awaited to its end.
+    /// Stores a blob unless it is already stored. It is durable once [`Writer::finish`] returns. Not cancel-safe.
     ///
     /// # Errors
     /// Those of the store, also of what was given before.
@@ -172,7 +173,7 @@ impl Writer {
     /// Waits until everything is stored, and writes down where it is. Returns how many bytes were added.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn finish(&self, run: &BackupId) -> Result<u64> {
         let stored = self.finish_without_index().await?;
         let added = stored.iter().map(|pack| pack.len).sum();
@@ -183,7 +184,7 @@ impl Writer {
     /// Waits until everything is stored. Returns where it is.
     ///
     /// # Errors
-    /// Those of the store.
+    /// Store errors.
     pub async fn finish_without_index(&self) -> Result<Vec<Indexed>> {
         // Blobs of files that were given up may be on their way still, and others count on them.
         let turns = self.turns.acquire_many(self.turns_max).await;

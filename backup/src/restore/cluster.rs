@@ -13,7 +13,7 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// An upload that lost its session is begun again so often.
+/// Number of retries for an upload that lost its session.
 const REPEATS: u32 = 3;
 
 /// A file with these bits runs as its owner, or its group.
@@ -25,11 +25,11 @@ pub struct Cluster {
     owners: AtomicBool,
 }
 
-/// A directory that things are brought back to.
+/// A destination directory.
 #[derive(Clone)]
 pub struct Folder {
     inode: InodeId,
-    /// What was in it before.
+    /// The entries that it had before the restore.
     there: Arc<HashMap<Vec<u8>, Attr>>,
 }
 
@@ -42,7 +42,7 @@ impl Cluster {
         }
     }
 
-    /// Makes the directory that all goes into, or takes the one that is there.
+    /// Creates or opens the root directory of the restore.
     ///
     /// # Errors
     /// `NotDirectory`; those of the cluster.
@@ -55,7 +55,8 @@ impl Cluster {
         }
     }
 
-    /// Where a single thing goes: into a directory that is there, or to a new name.
+    /// Returns the parent directory for restoring a single entry to `to`. Renames `entry` unless `to` is an existing
+    /// directory.
     ///
     /// # Errors
     /// `NotFound`; those of the cluster.
@@ -70,7 +71,7 @@ impl Cluster {
         }
     }
 
-    /// A directory that was there before.
+    /// Opens an existing directory.
     async fn enter(&self, attr: &Attr) -> Result<Folder> {
         let mut there = HashMap::new();
         let mut entries = self.client.list(attr.inode, true);
@@ -83,7 +84,7 @@ impl Cluster {
         })
     }
 
-    /// A thing that was there before.
+    /// Returns the existing entry of this name, which must match the backup.
     async fn there(&self, parent: &Folder, entry: &Entry) -> Result<Option<Attr>> {
         match parent.there.get(&entry.name) {
             Some(there) => self.same(there.clone(), entry).await.map(Some),
@@ -91,7 +92,7 @@ impl Cluster {
         }
     }
 
-    /// What was made now; or before, by a request of an interrupted restore that was on its way.
+    /// Returns the created entry. Accepts a matching one that an in-flight request of an interrupted restore created.
     async fn made(&self, made: Result<Attr>, parent: &Folder, entry: &Entry) -> Result<Attr> {
         match made {
             Err(error) if error.code == Code::Exists => {
@@ -102,7 +103,7 @@ impl Cluster {
         }
     }
 
-    /// A thing that is there as the backup has it; `Exists` for anything else.
+    /// Returns `there` if it matches the backup, and `Exists` otherwise.
     async fn same(&self, there: Attr, entry: &Entry) -> Result<Attr> {
         let is_same = match &entry.node {
             Node::File { len, .. } => (there.size, there.mtime) == (*len, entry.mtime),

@@ -23,7 +23,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    /// As whoever runs this.
+    /// Restores as the current user.
     pub fn of_caller() -> Disk {
         Disk {
             owners: rustix::process::geteuid().is_root(),
@@ -41,7 +41,7 @@ impl Disk {
         !self.without_xattrs.load(Ordering::Relaxed)
     }
 
-    /// Makes the directory that all goes into, or takes the one that is there.
+    /// Creates or opens the root directory of the restore.
     ///
     /// # Errors
     /// As mkdir(2), naming it.
@@ -58,7 +58,7 @@ impl Disk {
             .collect()
     }
 
-    /// Gives a file that is there what it has beside its contents.
+    /// Restores the attributes of an existing file.
     fn set_again(&self, path: &Path, entry: &Entry) -> Result<()> {
         let (attr, there) = (entry.attr(), path.symlink_metadata());
         let there = there.map_err(|error| failed(path, "stat", error))?;
@@ -93,7 +93,7 @@ fn place(parent: &Path, entry: &Entry) -> Result<PathBuf> {
     Ok(parent.join(local::local_name(&entry.name)?))
 }
 
-/// What the owner of a directory needs to work in it.
+/// The permissions that the owner needs to fill a directory.
 const WORK: u32 = 0o700;
 
 /// Lets us work in a directory of ours that was finished before, whatever mode it was given.
@@ -108,7 +108,7 @@ pub fn reopen(folder: &Path) -> io::Result<()> {
     }
 }
 
-/// Removes what an interrupted restore has left unfinished in a directory.
+/// Removes the temporary files that an interrupted restore left in a directory.
 fn tidy(folder: &Path) -> Result<()> {
     local::tidy(folder).map_err(|error| failed(folder, "clean up", error))
 }
@@ -130,7 +130,7 @@ fn exists(path: &Path) -> Error {
     Error::new(Code::Exists, text)
 }
 
-/// Whether a thing is there as the backup has it: then an earlier restore was interrupted. `Exists` if something else is.
+/// Whether an earlier restore already created this entry. Returns `Exists` if a different entry has the name.
 fn is_there(path: &Path, entry: &Entry) -> Result<bool> {
     let there = match path.symlink_metadata() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
@@ -245,7 +245,8 @@ impl Destination for Disk {
     }
 }
 
-/// Where a single thing goes: into a directory that is there, or to a new name.
+/// Returns the parent directory for restoring a single entry to `to`. Renames `entry` unless `to` is an existing
+/// directory.
 pub fn new_name(to: &Path, entry: &mut Entry) -> PathBuf {
     if to.is_dir() {
         return to.to_owned();

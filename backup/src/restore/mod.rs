@@ -22,8 +22,8 @@ use tokio::task::JoinSet;
 /// Things under way at a time.
 const JOBS: usize = 32;
 
-/// Short files of one directory are made one after the other, so many or of so many bytes: who makes them at the same time
-/// only waits for the directory.
+/// Small files of one directory are created sequentially, in batches of up to this many files or bytes. Concurrent
+/// creates would only contend for the directory.
 const RUN_FILES_MAX: usize = 64;
 const RUN_LEN_MAX: u64 = 1 << 20;
 
@@ -34,24 +34,24 @@ const LONG_FILES_MAX: usize = 4;
 /// The target of a restore. Existing entries are never overwritten, and entries that already match the backup are
 /// accepted, so an interrupted restore can be run again.
 pub trait Destination: Send + Sync + 'static {
-    /// A directory there.
+    /// A handle to a directory in the destination.
     type Folder: Clone + Send + Sync + 'static;
 
-    /// Makes a directory that only we can use until it is finished, or takes the one that is there.
+    /// Creates a directory that stays private until it is finished, or opens the existing one.
     fn folder(
         &self,
         parent: &Self::Folder,
         entry: &Entry,
     ) -> impl Future<Output = Result<Self::Folder>> + Send;
 
-    /// Whether a directory has anything but what has one of these names.
+    /// Whether a directory has entries other than `names`.
     fn has_others(
         &self,
         folder: &Self::Folder,
         names: &HashSet<&[u8]>,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Makes a regular file, whole or not at all; `NoAttribute` if it is there and lacks an extended attribute.
+    /// Creates a regular file atomically. `NoAttribute` means that it was created but lacks an extended attribute.
     fn file(
         &self,
         parent: &Self::Folder,
@@ -75,7 +75,7 @@ pub trait Destination: Send + Sync + 'static {
         entry: &Entry,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Gives a directory its attributes, when everything in it is there.
+    /// Sets a directory's attributes once its contents are restored.
     fn finish(
         &self,
         folder: &Self::Folder,
@@ -86,7 +86,7 @@ pub trait Destination: Send + Sync + 'static {
 /// The paths that could not be restored, each with its error.
 pub type Failures = Vec<(Vec<u8>, Error)>;
 
-/// Finds what a path within a backup names.
+/// Looks up a path in a backup.
 ///
 /// # Errors
 /// `NotFound`; those of reading.
@@ -134,7 +134,7 @@ fn affects_one_entry(error: &Error) -> bool {
     }
 }
 
-/// What the local disk has said.
+/// The errno of a local I/O error.
 fn local_errno(error: &Error) -> Option<Errno> {
     let source = error.source.as_ref()?.downcast_ref::<io::Error>()?;
     Errno::from_io_error(source)
@@ -152,7 +152,7 @@ fn affects_whole_disk(errno: Errno) -> bool {
     of_all.contains(&errno)
 }
 
-/// Brings back one thing that is no directory into a directory that is there, under the name of its entry.
+/// Restores one non-directory entry into an existing directory.
 ///
 /// # Errors
 /// Those of the repository and of the destination.
@@ -178,8 +178,8 @@ pub async fn restore_one<D: Destination>(
     Ok(())
 }
 
-/// Brings back all that is in a directory of a backup into `top`, and gives `top` its attributes, unless that has other things as well:
-/// then it is more than this directory, as `/tmp` is.
+/// Restores the contents of a backed-up directory into `top`. Also sets the attributes of `top`, unless it has other
+/// entries, as a shared directory such as `/tmp` does.
 ///
 /// # Errors
 /// What ends all of it: the repository cannot be reached, the destination is full.
@@ -213,7 +213,7 @@ pub async fn restore<D: Destination>(
     restoring.finish().await
 }
 
-/// Whether a directory has other things than those that are brought back to it.
+/// Whether a directory has entries other than the ones being restored.
 async fn is_shared<D: Destination>(
     destination: &D,
     folder: &D::Folder,
@@ -240,7 +240,7 @@ struct Job<D: Destination> {
 /// A name in a directory.
 type Name<D> = (<D as Destination>::Folder, Vec<u8>);
 
-/// A directory that is there, its path in the backup, and what it is to become.
+/// A created directory, its path in the backup, and the entry with its final attributes.
 type Unfinished<D> = (<D as Destination>::Folder, Vec<u8>, Entry);
 
 /// Things that were made, or not.
@@ -249,9 +249,9 @@ type Made<D> = Vec<(Job<D>, Result<()>)>;
 struct Restoring<D: Destination> {
     context: Arc<Context<D>>,
     running: JoinSet<Made<D>>,
-    /// What is made next, and its bytes.
+    /// The next batch and its size in bytes.
     run: (Vec<Job<D>>, u64),
-    /// Files of several names that were begun, and where they are once they are there.
+    /// Hard-linked files that were started, with their location once they exist.
     first_names: HashMap<InodeId, Option<Name<D>>>,
     second_names: Vec<Job<D>>,
     /// By their depth: a directory may not be entered any more when it is finished.
@@ -333,7 +333,7 @@ impl<D: Destination> Restoring<D> {
         }
     }
 
-    /// Has what was begun made.
+    /// Starts the current batch.
     async fn end_run(&mut self) -> Result<()> {
         let (jobs, _) = std::mem::take(&mut self.run);
         if jobs.is_empty() {
@@ -366,7 +366,7 @@ impl<D: Destination> Restoring<D> {
         made.try_for_each(|(job, done)| self.handle(job, done))
     }
 
-    /// Notes how it went with one thing.
+    /// Records the result of one job.
     fn handle(&mut self, job: Job<D>, done: Result<()>) -> Result<()> {
         let is_there = match &done {
             Ok(()) => true,

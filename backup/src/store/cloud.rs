@@ -21,19 +21,19 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// A pack takes so long over the slowest link that backups make sense over.
+/// Request timeout: the time to upload a pack over the slowest practical link.
 const REQUEST_MAX: Duration = Duration::from_secs(300);
 
-/// A request that fails is sent again for so long, if the store has answered before.
+/// How long a failed request is retried, if the store has responded before.
 const RETRY_FOR: Duration = Duration::from_secs(600);
 
-/// And so many times if it has not: some seconds, after which its address is taken for wrong.
+/// Retries before the store's first response. After these few seconds, its address is assumed to be wrong.
 const FIRST_RETRIES: usize = 6;
 
-/// Else time ends it before.
+/// Retries after the first response: high enough that `RETRY_FOR` ends them first.
 const RETRIES: usize = 1_000;
 
-/// Each wait may be so many times as long as the last one.
+/// Base of the exponential backoff.
 const LONGER: f64 = 3.0;
 
 /// The instance metadata service, which `object_store` queries when no credentials are configured.
@@ -43,7 +43,7 @@ fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
     Box::new(store)
 }
 
-/// What the environment and the URL say.
+/// Builds a client from the URL and the environment.
 fn connect(url: &str, retry: RetryConfig) -> object_store::Result<Box<dyn ObjectStore>> {
     let options = ClientOptions::new().with_timeout(REQUEST_MAX);
     match url.split_once("://").unwrap_or_default().0 {
@@ -68,7 +68,7 @@ fn connect(url: &str, retry: RetryConfig) -> object_store::Result<Box<dyn Object
     }
 }
 
-/// What an error says.
+/// Maps an object store error to an error code.
 fn code(error: &object_store::Error) -> Code {
     use object_store::Error as Of;
     match error {
@@ -87,7 +87,7 @@ fn is_answer<T>(answer: &object_store::Result<T>) -> bool {
 
 /// A folder of an object store.
 pub struct Cloud {
-    /// For the first request, and for those after an answer.
+    /// Clients with the retry policies for before and after the first response.
     stores: [Box<dyn ObjectStore>; 2],
     has_answered: AtomicBool,
     outage_detector: OutageDetector,
@@ -252,7 +252,7 @@ impl Cloud {
     }
 }
 
-/// Whoever gives an endpoint without encryption wants it.
+/// Allows plain HTTP if the configured endpoint uses it.
 fn with_http(options: ClientOptions, variable: &str) -> ClientOptions {
     let given = |name: String| std::env::var(name).is_ok_and(|url| url.starts_with("http://"));
     let is_http = given(variable.to_owned()) || given(format!("{variable}_URL"));

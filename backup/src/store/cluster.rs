@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// An upload that lost its session is begun again so often.
+/// Number of retries for an upload that lost its session.
 const REPEATS: u32 = 3;
 
 /// A directory of a cluster.
@@ -21,7 +21,7 @@ pub struct Cluster {
     path: Vec<u8>,
 }
 
-/// Pieces that are there already.
+/// An upload source backed by buffers in memory.
 struct Pieces(VecDeque<Bytes>);
 
 impl Source for Pieces {
@@ -31,7 +31,7 @@ impl Source for Pieces {
 }
 
 impl Cluster {
-    /// The directory, which need not be there yet.
+    /// Opens the store at `path`, which need not exist yet.
     pub fn new(client: Client, path: &[u8]) -> Cluster {
         let path = path.to_vec();
         Cluster { client, path }

@@ -19,7 +19,7 @@ use std::time::{Duration, SystemTime};
 /// Where objects are until they are whole.
 const UNFINISHED: &str = "unfinished";
 
-/// What was not finished in that time is nobody's.
+/// Temporary files older than this are considered abandoned.
 const UNFINISHED_FOR: Duration = Duration::from_secs(24 * 3_600);
 
 /// A repository in a local directory.
@@ -27,7 +27,7 @@ const UNFINISHED_FOR: Duration = Duration::from_secs(24 * 3_600);
 pub struct Directory(Arc<PathBuf>);
 
 impl Directory {
-    /// The directory, which need not be there yet.
+    /// Opens the store at `path`, which need not exist yet.
     pub fn new(path: &Path) -> Directory {
         Directory(Arc::new(path.to_owned()))
     }
@@ -64,8 +64,8 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
     Error::new(code, text).with_source(error)
 }
 
-/// Makes a folder for objects where it is missing. Beside the first object all folders are missing; where there is none, what was
-/// mounted there is gone, and nothing is to be stored in its place.
+/// Creates a missing folder. Fails if the root holds no object: its file system has then been unmounted, and nothing
+/// must be written to the bare mount point.
 fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
@@ -79,12 +79,12 @@ fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
     durable::create_directory(folder)
 }
 
-/// A name for what is not whole yet.
+/// A random name for a temporary file.
 fn unfinished_name() -> String {
     format!("{:016x}", rand::random::<u64>())
 }
 
-/// Removes what a killed process has left; what others remove just now is gone as well.
+/// Removes the temporary files of killed processes. Tolerates concurrent removal.
 fn tidy(unfinished: &Path) -> io::Result<()> {
     for entry in fs::read_dir(unfinished)? {
         let entry = entry?;

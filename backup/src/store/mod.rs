@@ -19,7 +19,7 @@ use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 
-/// What a call of a store returns.
+/// The future that a store operation returns.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
 /// An object as a list shows it.
@@ -35,18 +35,18 @@ pub struct Object {
 
 /// A store. Names are `FOLDER/NAME` or `NAME`, of letters, digits, dots and dashes. Errors name the object.
 pub trait Store: Send + Sync + 'static {
-    /// Stores an object, in the place of one that has the name.
+    /// Stores an object, replacing any object of that name.
     fn put<'a>(&'a self, name: &'a str, pieces: Vec<Bytes>) -> Pending<'a, ()>;
 
-    /// Stores an object of a new name; `Exists` if there is one.
+    /// Stores a new object. Fails with `Exists` if the name is taken.
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()>;
 
-    /// Reads an object, or the bytes of a range of it that there are; `NotFound`.
+    /// Reads an object, or the part of `range` that lies within it. Fails with `NotFound` if it does not exist.
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> Pending<'a, Bytes>;
 
-    /// All objects of a folder, in any order; none if there is no such folder.
+    /// Lists the objects in a folder, in no particular order. A missing folder is empty.
     fn list<'a>(&'a self, folder: &'a str) -> Pending<'a, Vec<Object>>;
 
-    /// Removes an object; one that is not there is fine.
+    /// Removes an object. Succeeds if it does not exist.
     fn remove<'a>(&'a self, name: &'a str) -> Pending<'a, ()>;
 }
