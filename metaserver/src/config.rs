@@ -169,7 +169,7 @@ fn default_out_after_seconds() -> u64 {
     600
 }
 
-/// What a new cluster begins with; used when the state is empty.
+/// The initial settings of a new cluster. Used only when the state is empty.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterSeed {

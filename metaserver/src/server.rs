@@ -24,13 +24,13 @@ use tokio::sync::watch;
 /// Replaying what a crash left in the log takes seconds; this is for a slow disk.
 const LEADING_WITHIN: Duration = Duration::from_secs(120);
 
-/// How often a metaserver that has moved tells the others.
+/// The interval at which a metaserver announces its new address.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
-/// How often the room on the disk is looked at: a disk fills in minutes.
+/// The interval between checks of the free space. A disk can fill in minutes.
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(5);
 
-/// How often it is said that there is little room, or that this metaserver was removed.
+/// The interval between warnings that space is low, or that this metaserver was removed.
 const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
 /// A running metaserver.
@@ -279,7 +279,7 @@ fn create_directory(dir: &Path) -> Result<()> {
     })
 }
 
-/// What a metaserver makes in its directory.
+/// The entries that a metaserver creates in its directory.
 const OWN: [&str; 4] = ["log", "new", "snapshots", "state"];
 
 /// Whether a directory holds the state of a metaserver, or a part of it.

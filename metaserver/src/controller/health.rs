@@ -8,22 +8,24 @@ use quarry_common::wire::meta::{DiskReport, DiskStatus, ServerStatus, Serves};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
-/// Who was reported is asked by the leader itself once it has been silent for this long: about one heartbeat is missing.
+/// The leader pings a dataserver that was reported unreachable once it has been silent this long, about one missed
+/// heartbeat.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 
 /// The wait of a flapping disk grows to at most this many times [`DiskTimeouts::flap_wait`].
 const FLAP_FACTOR_MAX: u32 = 30;
 
-/// After so long without going down it is forgotten that a disk did.
+/// A disk's flap count is reset after it has stayed up this long.
 const FLAPS_FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
 
-/// How long a disk has been down is noted in the state so many times until it is out: what a change of leaders forgets.
+/// How many times a disk's downtime is recorded before it is marked out. A leader change loses at most one interval.
 const NOTES: u32 = 16;
 
-/// Room is made in so many thousandths of all disks at a time: a small disk that is full says little of the others.
+/// The most space that is reclaimed at a time, in thousandths of the total capacity. One small full disk says little
+/// about the others.
 const SHORTAGE_MAX: u64 = 100;
 
-/// A dataserver that was not let in, and does not ask again, is shown for this long.
+/// How long status shows a rejected dataserver after its last attempt.
 const REFUSED_FOR: Duration = Duration::from_secs(60);
 
 /// The timeouts of failure detection.
@@ -37,7 +39,7 @@ pub struct DiskTimeouts {
     pub flap_wait: Duration,
 }
 
-/// What each dataserver last said, and how its disks are.
+/// The last heartbeat of each dataserver, and the liveness of its disks.
 #[derive(Debug)]
 pub struct Health {
     /// When this leader began: silence counts from here at the earliest.

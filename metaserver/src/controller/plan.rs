@@ -18,14 +18,15 @@ pub struct Placement {
     pub rows: Vec<(PgId, Vec<Option<DiskId>>)>,
 }
 
-/// Rows in one command, about 100 KiB: more than one server's disks are in.
+/// Rows per command, about 100 KiB. This exceeds the number of groups that one server's disks belong to.
 const ROWS_PER_COMMAND: usize = 4_096;
 
-/// So many groups of a pool may be filling before another is moved that lacks nothing (a new disk's share, say): what was
-/// lost comes first.
+/// Rebalancing, such as onto a new disk, waits while this many groups of a pool are backfilling. Restoring lost
+/// replicas comes first.
 const MOVING_MAX: usize = 64;
 
-/// Compares the table of members with the targets; keeps the targets, which are costly, for as long as the topology stays.
+/// Compares the members of each group with its targets. The targets are expensive to compute, so they are cached until
+/// the topology changes.
 #[derive(Debug, Default)]
 pub struct Planner {
     computed_at: Epoch,

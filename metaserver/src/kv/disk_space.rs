@@ -6,10 +6,10 @@ use std::fmt;
 use std::io;
 use std::path::Path;
 
-/// Less than this is little on any disk: the Raft log has up to half of it before it is purged.
+/// Less free space than this is always low. The Raft log grows to half of it before it is purged.
 const LITTLE: u64 = 1 << 30;
 
-/// More than this is never little: the metadata of ten million files.
+/// More free space than this is never low: it holds the metadata of ten million files.
 const ENOUGH: u64 = 10 << 30;
 
 /// The size and free space of a file system, in bytes.

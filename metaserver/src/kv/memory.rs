@@ -17,7 +17,7 @@ type Map = BTreeMap<Bytes, Bytes>;
 #[derive(Clone, Default)]
 struct Image([Arc<Map>; Family::COUNT]);
 
-/// An ordered map a family.
+/// An in-memory store with one ordered map per family.
 #[derive(Default)]
 pub struct Memory {
     now: RwLock<Image>,

@@ -12,7 +12,7 @@ use std::collections::HashMap;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Keys and bytes of a generation at most, but for its last batch. There are three.
+/// The limits on the keys and bytes of one generation, not counting its last batch. The cache has three generations.
 const KEYS_MAX: usize = 4 << 10;
 const LEN_MAX: usize = 4 << 20;
 
@@ -21,7 +21,7 @@ fn is_remembered(family: Family) -> bool {
     !matches!(family, Family::History | Family::Dead)
 }
 
-/// A state together with what was written to it last. Whoever writes to the state otherwise calls [`Recent::forget`].
+/// A store with a cache of its recent writes. Code that writes to the store directly must call [`Recent::forget`].
 pub struct Recent {
     kv: Arc<dyn Kv>,
     young: Generation,
@@ -33,7 +33,7 @@ pub struct Recent {
     view: Mutex<Option<Box<dyn KvRead>>>,
 }
 
-/// What was written in a while: the last value of each key.
+/// The last value of each key that was written during one period.
 #[derive(Default)]
 struct Generation {
     families: [HashMap<Bytes, Option<Bytes>>; Family::COUNT],

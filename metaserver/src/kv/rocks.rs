@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-/// What an operator may choose.
+/// The tunable options of the RocksDB backend.
 #[derive(Clone, Debug)]
 pub struct RocksOptions {
     /// Bytes of memory for blocks, indexes and filters of all families.
@@ -52,14 +52,14 @@ struct Generation {
     dir: GenerationDir,
 }
 
-/// Where it is, and whether that is to be removed once it is closed.
+/// The directory of a generation, and whether to remove it after the database is closed.
 struct GenerationDir {
     path: PathBuf,
     number: u64,
     replaced: AtomicBool,
 }
 
-/// What an import is built in before it is renamed into place.
+/// The directory in which an import is built before it is renamed into place.
 const IMPORTING: &str = "importing";
 
 impl Drop for GenerationDir {
@@ -260,9 +260,9 @@ fn is_queue(family: Family) -> bool {
     )
 }
 
-/// A scan that passes so many deleted entries in memory has them written out, and of those on disk half of so many in a
-/// row are compacted. (Measured: after 60,000 files had come and gone, four fifths of the metaserver's time went into
-/// passing them.)
+/// A scan that skips this many tombstones in the memtable triggers a flush, and a run of half as many on disk triggers
+/// a compaction. Without this, after 60,000 files had been created and deleted, the metaserver spent four fifths of its
+/// time skipping tombstones.
 const DELETED_MAX: u32 = 8_192;
 const DELETIONS_WINDOW: usize = 1_024;
 

@@ -13,13 +13,13 @@ use quarry_common::{Code, Error, Result};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 
-/// Reads that wait; more are refused with `Overloaded`.
+/// The limit on queued reads. More are refused with `Overloaded`.
 const WAITING_MAX: usize = 16_384;
 
-/// How long a barrier is tried again when a majority does not answer at once.
+/// How long a barrier is retried when a majority does not answer at once.
 const BARRIER_WITHIN: Duration = Duration::from_millis(1_000);
 
-/// A barrier that failed at once is tried again after so long.
+/// The delay before retrying a barrier that failed immediately.
 const BARRIER_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
 /// Runs barriers, one at a time.

@@ -11,21 +11,21 @@ use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Entries that are proposed and not answered.
+/// The limit on entries that are proposed but not yet applied.
 const IN_FLIGHT_MAX: usize = 2;
 
-/// Commands, and their bytes, that wait to be packed; more are refused with `Overloaded`.
+/// The limits on queued commands and their bytes. More are refused with `Overloaded`.
 const WAITING_MAX: usize = 16_384;
 const WAITING_LEN_MAX: usize = 64 << 20;
 
-/// Commands are packed up to this length. A longer one has an entry of its own, as long as openraft waits for the followers
-/// to take it: a tenth of a second.
+/// Commands are packed into entries of up to this length, and a longer command gets its own entry. Followers must
+/// accept an entry within openraft's timeout of 100 ms.
 const PACKED_LEN_MAX: usize = 1 << 20;
 
 /// The leader's wall clock in microseconds since 1970.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
-/// Where entries go.
+/// The destination of packed entries.
 pub(crate) trait Propose: Send + Sync + 'static {
     /// Puts an entry behind all earlier ones; the inner future is its answer.
     fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;
@@ -38,7 +38,8 @@ struct Waiting {
     _room: OwnedSemaphorePermit,
 }
 
-/// Takes commands; dropping the last one ends the packing after what waits was proposed.
+/// Accepts commands for group commit. When the last handle is dropped, the queued commands are proposed and the task
+/// ends.
 pub(crate) struct Batcher {
     queue: mpsc::Sender<Waiting>,
     room: Arc<Semaphore>,

@@ -7,7 +7,7 @@ use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::{self as wire, Standing};
 use tokio::sync::watch;
 
-/// Who leads, and where it is reached.
+/// The id and address of the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leader {
     /// The metaserver.
@@ -32,7 +32,7 @@ pub fn not_leader(leader: Option<&Leader>) -> Error {
     wire::not_leader(leader.map(|leader| (leader.id, leader.address.as_str())))
 }
 
-/// What a Raft group says of itself.
+/// The metrics of a Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Metrics {
     /// The term, which grows with every election.
@@ -53,7 +53,7 @@ pub struct Metrics {
     pub log_len: u64,
 }
 
-/// The agreed order of commands of one shard.
+/// Orders the commands of one shard by consensus.
 pub trait Consensus: Send + Sync + 'static {
     /// Puts a command into the agreed order and returns its answer when it is durable and applied.
     ///

@@ -5,8 +5,8 @@ use quarry_common::limits::RAFT_ENTRY_LEN_MAX;
 use quarry_common::{Result, codec};
 use serde::{Deserialize, Serialize};
 
-/// Operations in one entry at most: so many that a sync is shared well, so few that a caller
-/// does not wait long for its neighbours (measured best at 128 to 256 callers).
+/// The limit on operations per entry: enough to amortize a sync, and few enough to keep latency low. Measured best with
+/// 128 to 256 callers.
 pub const ENTRY_COMMANDS_MAX: usize = 512;
 
 /// What an entry may add to the bytes of its commands: the time stamp and the lengths.

@@ -32,11 +32,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// A leader says that it is there so often; a request to a member that takes longer is repeated.
+/// The leader's heartbeat interval. A request to a member that takes longer is retried.
 const HEARTBEAT: Duration = Duration::from_millis(100);
 
-/// How long one request for a vote may take, a sync or two; and how long openraft itself gives no vote after it has heard
-/// a leader. When votes are asked for is decided by [`ElectionTimer`].
+/// The timeout of one vote request, which allows for a sync or two. It also determines how long openraft refuses votes
+/// after contact with a leader. [`ElectionTimer`] decides when votes are requested.
 const VOTE_WAIT: Duration = Duration::from_millis(350);
 pub(crate) const OPENRAFT_LEASE: Duration = Duration::from_millis(400);
 
@@ -45,7 +45,7 @@ const _: () = {
     assert!(VOTE_WAIT.as_millis() < OPENRAFT_LEASE.as_millis());
 };
 
-/// How a Raft group runs on this metaserver.
+/// The options of this metaserver's member of a Raft group.
 #[derive(Clone)]
 pub struct RaftOptions {
     /// Directory of the log and of the snapshots; the state is where its [`Kv`] is, best
@@ -365,7 +365,7 @@ fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// What to do about a metaserver that has lost something.
+/// Advice for a metaserver that has lost data.
 pub(super) const REPLACE: &str = "while the other metaservers are running, remove it with 'quarry metaserver remove ID' and \
      add a new one with 'quarry metaserver add'; if it is the only one, restore it from a backup";
 
@@ -403,7 +403,7 @@ fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The way of entries into openraft.
+/// Submits entries to openraft.
 struct Proposals {
     inner: Inner,
     leading: watch::Receiver<Option<u64>>,

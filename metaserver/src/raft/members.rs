@@ -16,13 +16,13 @@ use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// How long a member has to say how far it is.
+/// How long a member has to report its progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a report of a new address has to be taken.
+/// The timeout for announcing a new address.
 const MOVED_WAIT: Duration = Duration::from_secs(2);
 
-/// A learner that lacks at most so many entries has caught up: what comes meanwhile follows at once.
+/// A learner that is at most this many entries behind has caught up. Newer entries reach it immediately.
 const LAG_MAX: u64 = 64;
 
 type Metrics = RaftMetrics<NodeId, BasicNode>;

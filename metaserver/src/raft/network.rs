@@ -21,20 +21,20 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Entries of one request to append: so many bytes that a disk's sync is shared well, and few enough to
-/// arrive within the time that openraft gives a request. One longer entry goes alone.
+/// The limit on the bytes of one append request: enough to amortize a sync, and few enough to arrive within openraft's
+/// timeout. A longer entry is sent alone.
 const APPEND_LEN_MAX: usize = 1 << 20;
 
-/// A member that was asked something and from which no datagram came for so long, not even to say that ours
-/// arrived, does not reach us. It may well be reached by us: then it would hear a leader that can get nothing agreed on
-/// until the connection's own time is over, which is many elections. So the connection is closed, and none is made
-/// before both ways are open.
+/// Detects a one-way partition. If a member sends no datagram for this long after a request, not even an
+/// acknowledgement, its packets do not reach this metaserver. It may still receive ours, and would then follow a leader
+/// that cannot commit anything until the connection times out, many election timeouts later. So the connection is
+/// closed, and a new one needs both directions to work.
 const DEAF_AFTER: Duration = Duration::from_millis(800);
 
 /// Pause before a member that could not be reached is tried again.
 const BACK_OFF: Duration = Duration::from_millis(100);
 
-/// The way to other members, shared by everything of a group. Cheap to clone.
+/// The connections to the other members, shared by the whole group. Cheap to clone.
 #[derive(Clone)]
 pub struct Network {
     /// `None` for a group of one.
@@ -206,7 +206,7 @@ impl Members {
     }
 }
 
-/// How far each member has acknowledged the log to this leader: what openraft counts on as long as it leads.
+/// The last log id that each member has acknowledged to this leader. openraft relies on these for as long as it leads.
 #[derive(Default)]
 struct Acknowledged(Mutex<HashMap<NodeId, (Vote<NodeId>, LogId)>>);
 
@@ -234,7 +234,7 @@ impl Acknowledged {
     }
 }
 
-/// Another member.
+/// The RPC client for one other member.
 pub(crate) struct Member {
     network: Network,
     shard: ShardId,

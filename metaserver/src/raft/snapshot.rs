@@ -22,7 +22,7 @@ const RECEIVING: &str = "receiving";
 const COPY: &str = "copy";
 const META: &str = "meta";
 
-/// A handle to the directory of a copy: read by who sends it, filled by who receives it.
+/// A handle to the directory of a snapshot's state. The sender reads it and the receiver fills it.
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotCopy(Arc<CopyDir>);
 

@@ -23,16 +23,16 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 /// Bytes read, sent and written at a time.
 const PIECE_LEN: usize = 1 << 20;
 
-/// Files of one snapshot at most: a table file holds 64 MiB, so that this is far beyond any state.
+/// The limit on files per snapshot. A table file holds 64 MiB, so no real state comes close.
 const FILES_MAX: u32 = 1 << 16;
 
-/// A file name of RocksDB is shorter.
+/// The limit on the length of a file name. RocksDB's names are shorter.
 const NAME_LEN_MAX: usize = 64;
 
-/// A transfer in which nothing moves for so long is given up.
+/// A transfer that makes no progress for this long is aborted.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
-/// Checking and taking over a large state takes as long as reading it a few times.
+/// The timeout for verifying and installing a snapshot, which reads a large state several times.
 const INSTALLED_WITHIN: Duration = Duration::from_secs(1_800);
 
 /// Space that a received snapshot leaves free: the Raft log beside it must never meet a full disk.
@@ -146,8 +146,8 @@ async fn send_file(writer: &mut BulkWriter, path: &Path, head: FileHead) -> Resu
     moving(writer.write_message(&FileEnd { crc })).await
 }
 
-/// Snapshots that arrive: one at a time, since two would need the space of two. The latest takes the place of one that is
-/// still on its way: that one's sender has given it up, or leads no more and may be cut off in the middle of it.
+/// Admits one incoming snapshot at a time, because two would need twice the space. A new transfer replaces a running
+/// one, whose sender has either abandoned it or lost the leadership and may be partitioned.
 #[derive(Default)]
 pub(super) struct Arrivals {
     /// The number of the latest.
@@ -171,7 +171,7 @@ impl Arrivals {
     }
 }
 
-/// While this lives no other snapshot arrives.
+/// The exclusive right to receive a snapshot.
 pub(super) struct Turn<'a> {
     number: u64,
     latest: watch::Receiver<u64>,
@@ -200,7 +200,7 @@ impl Turn<'_> {
     }
 }
 
-/// A snapshot that arrives.
+/// An incoming snapshot.
 pub(super) struct Arriving {
     writer: BulkWriter,
     reader: BulkReader,

@@ -57,7 +57,7 @@ fn exit_message(dir: &Path, error: &Error) -> String {
     }
 }
 
-/// Held by whoever uses a log or a state; its receiver ends when nobody does any more.
+/// Held by every user of a log or state. The receiver completes when the last one is dropped.
 pub(crate) type Open = tokio::sync::mpsc::Sender<()>;
 
 /// The number by which openraft knows a metaserver.

@@ -22,7 +22,7 @@ pub(crate) struct RaftRequest {
     pub(crate) call: RaftCall,
 }
 
-/// What a member asks another one.
+/// The requests between members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RaftCall {
     /// The leader's entries, or its sign of life. Reply: `Append`.
@@ -44,7 +44,7 @@ pub(crate) enum RaftCall {
     },
 }
 
-/// What it replies.
+/// The replies between members.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RaftReply {
     /// To `Append`.
@@ -66,7 +66,7 @@ pub(crate) enum RaftReply {
     WouldVote(bool),
 }
 
-/// What comes before the files of a snapshot.
+/// The header that precedes the files of a snapshot.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotHead {
     /// The group.
@@ -81,7 +81,7 @@ pub(crate) struct SnapshotHead {
     pub(crate) len: u64,
 }
 
-/// What comes before the bytes of a file.
+/// The header that precedes the bytes of a file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileHead {
     /// Its name.
@@ -90,7 +90,7 @@ pub(crate) struct FileHead {
     pub(crate) len: u64,
 }
 
-/// What comes after them.
+/// The trailer that follows the bytes of a file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct FileEnd {
     /// The CRC of the file.

@@ -22,29 +22,29 @@ use tokio::task::JoinSet;
 /// A backup that failed is tried again after this long, or with the next snapshot.
 const AGAIN_AFTER: Duration = Duration::from_secs(600);
 
-/// So many backups are made at a time, each by a process that reads and compresses as fast as it can beside the metaserver: of the others each has
-/// its turn.
+/// The limit on concurrent backups. Each is a process that reads and compresses at full speed next to the metaserver.
+/// The others take turns.
 const AT_ONCE: usize = 2;
 
-/// And never more than these, also of those that are not waited for any more.
+/// The hard limit on running backups, including those that are no longer waited for.
 const IN_ALL: usize = 8;
 
-/// Others, to other targets, do not wait longer for one: its target may hang.
+/// After this long a backup stops delaying backups to other targets, because its target may be hung.
 const WAITED_FOR: Duration = Duration::from_secs(3_600);
 
-/// People are told of one that takes longer.
+/// A backup that runs longer than this is reported.
 const LONG: Duration = Duration::from_secs(24 * 3_600);
 
-/// Who makes a backup has a certificate for so long.
+/// The lifetime of the certificate that a backup process gets.
 const WITHIN: Duration = Duration::from_secs(7 * 24 * 3_600);
 
-/// The exit code of `quarry backup create` if the backup is there, and something could not be read for it.
+/// The exit code of `quarry backup create` when the backup was stored but some files could not be read.
 const INCOMPLETE: i32 = 3;
 
 /// A directory and the number of its schedule.
 type Key = (InodeId, Version);
 
-/// What became of a backup.
+/// The outcome of a backup.
 struct Ended {
     /// Whether it is there.
     backed_up: Result<()>,
@@ -67,7 +67,7 @@ impl Ended {
     }
 }
 
-/// What backups are under way, and which snapshots could not be backed up lately.
+/// The running backups, and the snapshots whose backup failed recently.
 #[derive(Default)]
 pub(super) struct Backups {
     running: JoinSet<(Key, Ended)>,
@@ -77,7 +77,7 @@ pub(super) struct Backups {
     last: Option<Key>,
 }
 
-/// A backup that has not ended.
+/// A running backup.
 struct InFlight {
     /// The snapshot.
     at: Version,
@@ -210,7 +210,7 @@ impl Backups {
     }
 }
 
-/// What the processes of a backup are told.
+/// The parameters of a backup's processes.
 struct Job {
     program: PathBuf,
     /// The text of a client file.

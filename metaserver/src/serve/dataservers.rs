@@ -15,16 +15,18 @@ use std::collections::BTreeSet;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Groups in one report of completeness: one command of some 100 KiB.
+/// The limit on groups per backfill report, which becomes one command of about 100 KiB.
 const REPORTS_MAX: usize = 4_096;
 
-/// Where a third of all packets is lost some handshakes take so long. Who asked waits for five seconds.
+/// The timeout for connecting back to a dataserver. Some handshakes take this long at one-third packet loss. The
+/// dataserver waits five seconds.
 const DIAL_BACK_WITHIN: Duration = Duration::from_secs(3);
 
-/// Those that are being introduced: one at a time for each, since a name may take a resolver's thread for a while.
+/// The dataservers whose addresses are being verified. Each has one check at a time, because resolving a name can block
+/// a thread.
 pub(super) type BeingIntroduced = Mutex<BTreeSet<ServerId>>;
 
-/// One of them, until it is dropped.
+/// Keeps a dataserver in that set until it is dropped.
 struct Introducing<'a> {
     all: &'a BeingIntroduced,
     server: ServerId,

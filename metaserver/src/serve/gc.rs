@@ -18,7 +18,7 @@ use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// How often the leader looks for what lost its references: removed data is not waited for.
+/// The interval between scans for unreferenced chunks. Nothing waits for removed data to be collected.
 const EVERY: Duration = Duration::from_secs(5);
 
 /// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.

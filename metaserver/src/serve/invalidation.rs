@@ -29,7 +29,7 @@ impl Listener for Invalidations {
     }
 }
 
-/// A watch that ends when this is dropped.
+/// Ends an invalidation stream when it is dropped.
 struct Open<'a> {
     invalidations: &'a Invalidations,
     watch: InvalidationStreamId,

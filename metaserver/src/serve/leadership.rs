@@ -22,13 +22,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// In a new cluster what is removed can be had back for so many seconds: a day.
+/// The undelete period of a new cluster in seconds: one day.
 const UNDELETE_FOR: u32 = 24 * 3600;
 
-/// How soon a lead that could not begin is tried again.
+/// The delay before a leader that could not start serving tries again.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// What a client does not believe any more it has dropped after this.
+/// The time that a client needs to drop its cache after its invalidation lease has expired.
 const DROPPED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Whether this metaserver is serving as the leader.

@@ -21,10 +21,11 @@ use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How often it is looked whether clients with locks are there.
+/// The interval between liveness checks of clients that hold locks.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
-/// A machine on which nothing listens says so at once, but not to everybody at the same time: it is asked several times.
+/// How long a silent client's host is probed. Hosts report a closed port at once, but limit the rate of those reports,
+/// so the probe is repeated.
 const ASK_FOR: Duration = Duration::from_millis(1_500);
 
 /// What an operation does to locks if it is carried out: where, and which wish it fulfils.

@@ -48,7 +48,7 @@ pub fn orphans(
     Ok(orphans)
 }
 
-/// Referenced chunks of a group in one page, and records looked at for it: some milliseconds.
+/// The limit on the chunks returned and the records scanned for one page, which takes a few milliseconds.
 const GROUP_PAGE: usize = 8_192;
 
 /// What is referenced in a group, from `from` on in the order of the state, and where the next page begins.

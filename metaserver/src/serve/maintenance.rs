@@ -16,19 +16,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How often leases are looked at.
+/// The interval between checks of the leases.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// How often disks are looked at when nothing was heard: a fraction of the second after which silence matters.
+/// The interval between checks of the disks when no event arrives: a fraction of the second after which silence
+/// matters.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// A dataserver that is well answers the leader within a millisecond or two; with a silence of a second before, this is long.
+/// The ping timeout. A healthy dataserver answers in a millisecond or two, and this one has already been silent for a
+/// second.
 const PING_WITHIN: Duration = Duration::from_millis(500);
 
-/// Sessions that are ended at a time: with what they held, some hundred milliseconds of applying at most.
+/// The limit on sessions that are ended at once. Releasing what they hold takes at most a few hundred milliseconds to
+/// apply.
 const ENDED_AT_ONCE: usize = 64;
 
-/// What is to be purged waits no longer than this for sessions to be ended.
+/// How long ending sessions may delay purging.
 const END_WITHIN: Duration = Duration::from_secs(5);
 
 /// Orphans and records that one command removes: a few milliseconds of applying.
@@ -38,7 +41,7 @@ const RECORDS_PER_COMMAND: u32 = 1_000;
 /// Time for the passes of garbage collection. Released data leaves the disks within a lease, the grace period and this.
 const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
-/// Leases are looked at again after this long, however much there is to purge.
+/// Purging yields to the next lease check after this long, however much is left.
 const PURGE_WITHIN: Duration = Duration::from_secs(5);
 
 /// Ends expired sessions and purges unreachable inodes, forever. An error aborts the pass, and the next pass starts

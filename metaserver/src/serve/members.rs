@@ -11,7 +11,7 @@ use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// How often it looks.
+/// The interval between checks of the membership.
 const EVERY: Duration = Duration::from_millis(500);
 
 /// Promotes learners that have caught up and keeps the map's metaservers in step with the voters, forever.

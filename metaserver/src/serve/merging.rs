@@ -29,26 +29,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// How often the list of fragmented files is looked at.
+/// The interval between scans of the list of fragmented files.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// After a failure the next file has its turn so much later.
+/// The delay between a failure and the next file.
 const AFTER_FAILURE: Duration = Duration::from_secs(10);
 
-/// Files of one pass, and ranges merged of each before the next one has its turn.
+/// The limits on files per pass, and on ranges merged per file before the next file's turn.
 const FILES_AT_ONCE: usize = 64;
 const JOBS_AT_ONCE: usize = 64;
 
-/// A pause is so many times as long as what was done before it.
+/// The length of a pause, as a multiple of the work that preceded it.
 const PAUSE: u32 = 2;
 
-/// A chunk may take so long to be made, at the pace of repair, and to be copied.
+/// The timeout for building a chunk at the rate of repair, and for copying it.
 const MAKE_WITHIN: Duration = Duration::from_secs(120);
 
-/// Chunk ids of one pass.
+/// The number of chunk ids granted for one pass.
 const IDS: u32 = 1_024;
 
-/// The session of a leader is nobody's: no certificate has this hash.
+/// The certificate hash of the leader's own session. No real certificate has it.
 const CERTIFICATE: [u8; 32] = [0; 32];
 
 /// Puts fragmented files together, for ever. An error ends a pass, and the next one goes on with the file after it.

@@ -19,20 +19,21 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// A member may have to fetch chunks before it confirms them. What is not done by then goes on there, and the client, which
-/// gives an attempt five seconds, asks again.
+/// How long members have to confirm chunks, which they may need to fetch first. Unfinished fetches continue, and the
+/// client, whose attempts last five seconds, retries.
 const CONFIRM_WITHIN: Duration = Duration::from_secs(4);
 
-/// Confirmations of one request under way at a time: half of what one dataserver copies at once for all of them.
+/// The limit on concurrent confirmations per request: half of a dataserver's limit on concurrent copies.
 const CONFIRMS_AT_ONCE: usize = 16;
 
-/// The members may change while they confirm: so often it is begun again before the client is told to.
+/// The members can change during a confirmation. The leader makes this many attempts before it asks the client to
+/// retry.
 const ATTEMPTS: u32 = 4;
 
-/// Between attempts the change is applied.
+/// The pause between attempts, which lets the membership change be applied.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// A client's change, as it is proposed.
+/// A client's mutation, as it is proposed.
 #[derive(Clone)]
 pub(super) struct Mutation {
     pub seen: Version,

@@ -26,16 +26,16 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How often the schedules are looked at.
+/// The interval between checks of the schedules.
 const EVERY: Duration = Duration::from_secs(1);
 
-/// A schedule runs every so many seconds at most.
+/// The shortest interval of a schedule, in seconds.
 const EVERY_LEAST: u32 = 60;
 
-/// Letters of a cron expression, and of what says which snapshots are kept.
+/// The limit on the length of a cron expression and of a retention rule.
 const TEXT_LEN_MAX: usize = 255;
 
-/// What people are told of schedules that failed ends after so many bytes.
+/// The limit on the total bytes of reports about failed schedules.
 const FAILED_LEN_MAX: usize = 64 << 10;
 
 /// Runs schedules, for ever. An error ends a pass, and the next one begins anew.

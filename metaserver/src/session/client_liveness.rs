@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// A client that was silent for so long may be dead.
+/// A client that has been silent this long may be dead.
 const SILENT_AFTER: Duration = Duration::from_secs(3);
 
 /// The observable activity of a client's connection.
@@ -40,7 +40,7 @@ struct Client<C> {
     answers: Answers,
 }
 
-/// What the machine of a client says to those who ask whether it is there.
+/// How a client's host responds to probes.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Answers {
     /// Nobody has asked.
@@ -69,7 +69,7 @@ impl<C: ClientConnection> Client<C> {
     }
 }
 
-/// The clients that have locks, each with the connection over which it spoke last.
+/// The clients that hold locks, each with the connection that it used last.
 #[derive(Debug)]
 pub struct ClientLiveness<C>(HashMap<SessionId, Client<C>>);
 

@@ -19,17 +19,17 @@ use std::time::Instant;
 use tokio::sync::{Notify, watch};
 use xxhash_rust::xxh3::xxh3_64;
 
-/// Changes that are remembered for reads that are under way: of a tenth of a second with as many as there can be.
+/// The number of recent changes kept for reads in flight: 100 ms at the highest rate of change.
 const RECENT_MAX: usize = 1 << 14;
 
 /// Identifies an invalidation stream. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InvalidationStreamId(pub u64);
 
-/// A request that changes something: whose, and its number.
+/// Identifies a mutation by its session and request number.
 type Request = (SessionId, RequestNumber);
 
-/// An inode or a name, as a number. That two share one is rare, and costs a message.
+/// An inode id or the hash of a name. A collision is rare, and costs one extra message.
 type Key = u64;
 
 /// Held until a client acknowledges an invalidation. The receivers complete when the last guard is dropped.
@@ -92,7 +92,7 @@ struct UnackedMessage {
     _waiting: Vec<AckGuard>,
 }
 
-/// A request that changes something, which may be asked again while it is under way.
+/// A mutation in flight, which the client may retry meanwhile.
 #[derive(Debug, Default)]
 struct InFlight {
     askers: u32,
@@ -453,7 +453,7 @@ impl InvalidationTable {
     }
 }
 
-/// Something that somebody has cached.
+/// An inode or name that one client may have cached.
 type Interest = (Key, InvalidationStreamId);
 
 /// Notes a change for reads that are under way. Returns whose interest it is, or who has not heard of the last change yet.

@@ -7,7 +7,7 @@ use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::time::{Duration, Instant};
 
-/// Inodes that all sessions together have open: what the leader remembers of them takes some hundred megabytes.
+/// The limit on open inodes across all sessions. Tracking that many takes the leader a few hundred megabytes.
 const OPEN_INODES_IN_ALL_MAX: usize = 1 << 22;
 
 /// The hash of a certificate.

@@ -19,7 +19,7 @@ const GONE_AFTER: Duration = LOCK_WAIT.saturating_mul(3);
 /// bounded because the later client may hold something that the earlier one needs, unknown to the leader.
 const FIFO_FOR: Duration = Duration::from_secs(5);
 
-/// Who waits at a time, in all: some megabytes.
+/// The limit on waiters across all queues, which take a few megabytes.
 const WAITERS_MAX: usize = 65_536;
 
 /// A session's request for a lock.

@@ -11,7 +11,7 @@ use quarry_common::ids::Gid;
 use quarry_common::wire::meta::Caller;
 use quarry_common::{Code, Error, Result};
 
-/// What a caller wants: the bits of `rwx` as in a mode.
+/// The requested access, as the `rwx` bits of a mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccessMask(pub u16);
 

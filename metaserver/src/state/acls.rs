@@ -13,7 +13,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, XattrMode};
 use quarry_common::{Code, Error, Result};
 
-/// The longest value: the kernel takes no longer one from a mount, and nobody could use the file there.
+/// The limit on the size of a list. The kernel accepts no longer one from a mount, so the file would be unusable there.
 const LEN_MAX: usize = 4_096;
 
 const SET_GID: u16 = 0o2000;

@@ -25,8 +25,8 @@ use quarry_common::wire::meta::{Caller, Op};
 use quarry_common::{Code, Error, Result, codec};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// How far a command's version goes ahead of the time because its asker has seen a greater one:
-/// an hour. Clocks of shards differ by less; a greater one is a lie that would use versions up.
+/// How far a command's version may run ahead of the clock because the client has seen a higher version: one hour. The
+/// clocks of shards differ by less, so a higher value is false and would waste versions.
 const SEEN_AHEAD_MAX: u64 = 3_600_000_000;
 
 /// A command that has been applied.
@@ -38,13 +38,14 @@ pub struct AppliedCommand {
     pub touched: Vec<Touched>,
 }
 
-/// Who wants to know what commands have changed.
+/// Receives the changes that commands made.
 pub trait Listener: Send + Sync {
     /// These have run, in this order, and what they changed is in the state.
     fn handle_ran(&self, ran: Vec<AppliedCommand>);
 }
 
-/// The state machine. It keeps nothing in memory between entries that is not in the state, but for who listens.
+/// The state machine. Apart from its listener, it keeps nothing in memory between entries that is not also in the
+/// state.
 #[derive(Default)]
 pub struct Machine {
     listener: Option<Arc<dyn Listener>>,
@@ -184,7 +185,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
     }
 }
 
-/// Who asks for a mutation.
+/// The origin of a mutation.
 struct Request {
     session: SessionId,
     number: RequestNumber,

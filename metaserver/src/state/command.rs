@@ -178,7 +178,7 @@ pub enum Action {
     },
 }
 
-/// Ranges of a file that were put together in one chunk.
+/// Ranges of a file that were merged into one chunk.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Merged {
     /// The file.
@@ -191,7 +191,7 @@ pub struct Merged {
     pub receipt: Receipt,
 }
 
-/// What a cluster begins with.
+/// The initial state of a cluster.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Bootstrap {
     /// The cluster.
@@ -208,10 +208,10 @@ pub struct Bootstrap {
     pub undelete: u32,
 }
 
-/// What a command answers: `Result<Reply, Error>`, encoded.
+/// The result of a command, which is returned in encoded form.
 pub type Answer = Result<Reply, Error>;
 
-/// What a command replies.
+/// The reply to a successful command.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
     /// Done.

@@ -25,7 +25,7 @@ impl Record for SessionRecord {
     const VERSION: u8 = 2;
 }
 
-/// `sessions`: the answers to the requests of a session, each kept until the session has it for certain.
+/// `sessions`: a session's reply cache. Each reply is kept until the session acknowledges it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswersRecord {
     /// The session has the answers to all numbers below.
@@ -51,7 +51,7 @@ impl Record for AnswersRecord {
     const WHAT: &'static str = "a session's reply cache";
 }
 
-/// The answer to one request.
+/// The cached reply to one request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeptAnswer {
     /// XXH3-64 of the encoded operation: the same number with another body is refused.
@@ -73,7 +73,7 @@ impl Record for RangeRecord {
     const WHAT: &'static str = "a range of chunk ids";
 }
 
-/// A value that says nothing: the key says it all.
+/// An empty value, for keys whose presence is the information.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Present;
 
@@ -81,7 +81,7 @@ impl Record for Present {
     const WHAT: &'static str = "a mark";
 }
 
-/// `system`: what is remembered of a session that was lost.
+/// `system`: the record of an expired session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostSessionRecord {
     /// The greatest number of a request that was applied; 0 if none was.
@@ -92,7 +92,7 @@ impl Record for LostSessionRecord {
     const WHAT: &'static str = "an expired session";
 }
 
-/// `system`: the answers that a lost session had not taken up.
+/// `system`: the replies that an expired session had not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostAnswersRecord {
     /// The hash of the certificate that had opened it: nobody else gets them.
@@ -145,7 +145,7 @@ impl Record for SecretRecord {
     const WHAT: &'static str = "a secret key";
 }
 
-/// `doomed`: a chunk that nothing refers to and nobody may commit: it is never needed again.
+/// `doomed`: a chunk that is pending deletion, because it is unreferenced and no session can commit it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DoomedRecord {
     /// Since when; dataservers delete it some time later.
@@ -158,7 +158,7 @@ impl Record for DoomedRecord {
     const WHAT: &'static str = "a chunk pending deletion";
 }
 
-/// `locks`: a range that is locked. The key has its first byte and whose it is.
+/// `locks`: a locked range. The key holds its first byte and its owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockRecord {
     /// The byte after its last one.

@@ -210,7 +210,7 @@ pub fn parse_removed(key: &[u8]) -> Result<(InodeId, &[u8], Version)> {
     Ok((parent, name, Version(u64::from_be_bytes(*version))))
 }
 
-/// What a key of `sessions` is about.
+/// A parsed key of `sessions`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SessionKey {
     /// The session itself.
@@ -333,7 +333,7 @@ pub fn locks(inode: InodeId, kind: LockKind) -> Vec<u8> {
     join(&[&inode.0.to_be_bytes(), &[kind_byte(kind)]])
 }
 
-/// A lock's key in parts: the file, the kind, the first byte, whose it is.
+/// A parsed lock key: the file, the kind, the first byte and the holder.
 pub type LockKey = (InodeId, LockKind, u64, (SessionId, LockOwner));
 
 /// Reads [`lock`].
@@ -395,7 +395,7 @@ pub fn parse_secret(key: &[u8]) -> Result<SecretKey> {
     }
 }
 
-/// What a key of `map` is about.
+/// A parsed key of `map`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MapKey {
     /// The whole topology.

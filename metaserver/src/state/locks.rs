@@ -15,10 +15,10 @@ use quarry_common::locks::{Held, LockKind, Ranges};
 use quarry_common::wire::meta::{HeldLock, Lock};
 use quarry_common::{Code, Error, Result};
 
-/// Who has or wants a lock: an owner within a session.
+/// The holder or requester of a lock: an owner within a session.
 pub type Holder = (SessionId, LockOwner);
 
-/// A lock that somebody has.
+/// A held lock and its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HeldBy {
     /// Of which kind.

@@ -17,7 +17,7 @@ use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use std::ops::ControlFlow;
 
-/// Work of one command at most, whatever it asks for.
+/// The limit on the work of one command, whatever it requests.
 const RECORDS_MAX: u32 = 10_000;
 
 /// `Purge`: first the orphans named, then truncated files, removed trees, deleted snapshots, names that were removed long ago, until so

@@ -296,7 +296,7 @@ impl InodeRecord {
     }
 }
 
-/// `dentries`: what a name leads to.
+/// `dentries`: the target of a name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DentryRecord {
     /// The inode.
@@ -323,7 +323,7 @@ impl Record for DentryRecord {
     }
 }
 
-/// `names`: that an inode has this name.
+/// `names`: marks that an inode has this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NameRecord {
     /// The version at which this name came into its directory: see [`InodeRecord::linked_at`].
@@ -392,7 +392,7 @@ impl Record for AtimeRecord {
     const WHAT: &'static str = "an access time";
 }
 
-/// `chunks`: a chunk that extents refer to, or did.
+/// `chunks`: a chunk that is or was referenced by extents.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkRecord {
     /// Extents that refer to it.
@@ -436,7 +436,7 @@ impl Record for NumberRecord {
     const WHAT: &'static str = "a system counter";
 }
 
-/// `system`: that an inode is an orphan. The key says which and since when.
+/// `system`: marks an inode as an orphan. The key holds the inode and the time.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OrphanRecord;
 

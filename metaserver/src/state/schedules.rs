@@ -33,8 +33,8 @@ pub struct ScheduleRecord {
     pub failed: Option<String>,
 }
 
-/// So begins why a run took no snapshot: the next one that takes one makes up for it. For what was wrong with a backup only another
-/// backup does.
+/// The prefix of the failure of a run that took no snapshot. The next successful snapshot clears such a failure, while
+/// only a successful backup clears a backup failure. The prefix is stored in the state, so it must not change.
 const NOT_TAKEN: &str = "no snapshot was taken: ";
 
 impl Record for ScheduleRecord {

@@ -25,16 +25,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-/// The first sequence of inodes that is given out; those below are the root and its like.
+/// The first inode sequence number that is allocated. Lower ones are reserved for the root and other special
+/// directories.
 pub const FIRST_INODE_SEQUENCE: u64 = 16;
 
-/// The directory to which removed trees are moved until they are emptied. It has no name.
+/// The unnamed directory that holds removed trees until they are purged.
 pub const HIDDEN_DIRECTORY: InodeId = InodeId(2);
 
-/// The directory to which removed trees are moved as long as they can be had back. It has no name either.
+/// The unnamed directory that holds removed trees while they can be undeleted.
 pub const KEPT_DIRECTORY: InodeId = InodeId(3);
 
-/// On whose behalf an operation runs.
+/// The caller and session on whose behalf an operation runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Actor<'a> {
     /// As whom permissions are checked.

@@ -25,7 +25,7 @@ use quarry_common::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// `removed`: a name that can be had back.
+/// `removed`: a name that can be undeleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedRecord {
     /// What it led to.

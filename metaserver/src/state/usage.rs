@@ -178,7 +178,7 @@ impl UsageChanges {
     }
 }
 
-/// Where changes of a directory count as well.
+/// The directory that also counts a directory's usage changes.
 #[derive(Debug, Default)]
 struct Way {
     /// The directory above.

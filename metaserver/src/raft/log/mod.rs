@@ -74,7 +74,7 @@ impl Flushed {
     }
 }
 
-/// Bytes appended since the last snapshot began; says when there are enough for the next one.
+/// Counts the bytes appended since the last snapshot started, and signals when the next one is due.
 #[derive(Debug)]
 pub(crate) struct Growth {
     len: AtomicU64,
@@ -190,7 +190,7 @@ impl LogStore {
     }
 }
 
-/// Where a log ends.
+/// A handle for reading the last log id.
 pub(crate) struct LogEnd(Weak<Shared>);
 
 impl LogEnd {

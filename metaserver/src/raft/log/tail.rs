@@ -4,7 +4,7 @@ use crate::raft::types::LogEntry;
 use openraft::EntryPayload;
 use std::collections::VecDeque;
 
-/// Bytes of payload kept: a few entries of the greatest length, thousands of usual ones.
+/// The limit on cached payload bytes: a few maximum-size entries, or thousands of typical ones.
 const TAIL_LEN_MAX: usize = 16 << 20;
 
 /// Consecutive entries up to the end of the log, as many as fit.

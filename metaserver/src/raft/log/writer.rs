@@ -10,7 +10,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 
-/// Requests that wait for the writer; Raft itself has one or two at a time.
+/// The length of the writer's queue. Raft itself has one or two requests outstanding.
 const QUEUE: usize = 64;
 
 /// One change of the log.
@@ -30,7 +30,7 @@ pub(super) enum Change {
     },
 }
 
-/// When changes are to survive a power cut.
+/// When a change must be durable.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Durability {
     /// Before the writer answers.

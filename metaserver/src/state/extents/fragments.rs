@@ -18,30 +18,30 @@ use quarry_common::wire::data::MergePart;
 use quarry_common::wire::meta::View;
 use std::ops::ControlFlow;
 
-/// A file is looked at whenever it has got so many extents more.
+/// A file is checked for fragmentation each time it gains this many extents.
 pub const LISTED_EVERY: u64 = 256;
 
 /// A window with more extents is fragmented.
 const FRAGMENTED_OVER: usize = 256;
 
-/// An extent of this length is long: no window is fragmented that has no others.
+/// An extent of at least this length is long. A window with only long extents is not fragmented.
 const LONG: u64 = WINDOW_LEN / FRAGMENTED_OVER as u64;
 
-/// Merging that leaves nearly as many extents is not worth it: between them are holes.
+/// A merge must eliminate at least this many extents. Extents that are separated by holes cannot be combined.
 const FEWER_LEAST: usize = FRAGMENTED_OVER / 4;
 
-/// A window is left alone until nobody has written to it for so long, in microseconds of versions.
+/// A window is merged only after this long without a write, in microseconds of versions.
 const QUIET: u64 = 5_000_000;
 
-/// With so many extents it is merged though it is written to: what is written meanwhile stays.
+/// A window with this many extents is merged even while it is being written. Concurrent writes are preserved.
 const BUSY_MAX: usize = 16 * FRAGMENTED_OVER;
 
-/// Extents that are merged at once, and bytes of them that stand in the metadata: a message to a dataserver has room for them,
-/// and the command takes some milliseconds.
+/// The limits on the extents of one merge and on their inline bytes. They fit in one message to a dataserver, and the
+/// command takes a few milliseconds.
 const MERGED_MAX: usize = 4_096;
 const INLINE_MAX: u64 = 384 << 10;
 
-/// Extents of a window that are looked at: more come when these are merged.
+/// The limit on the extents scanned in one window. The rest follow after these are merged.
 const LOOKED_MAX: usize = OVERWRITTEN_MAX;
 
 /// A part of a window that is to be merged.
@@ -55,7 +55,7 @@ pub struct Job {
     pub parts: Vec<MergePart>,
 }
 
-/// What a look at a file found.
+/// The result of scanning a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Found {
     /// The first window, from the offset on that was asked for, that is to be merged now, and what of it.

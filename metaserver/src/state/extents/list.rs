@@ -76,7 +76,7 @@ impl ScanBudget {
     }
 }
 
-/// What there was to be found took more looks than were left.
+/// A scan exceeded its budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TooMany;
 

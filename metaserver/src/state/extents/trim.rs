@@ -13,12 +13,12 @@ use quarry_common::ids::{FileOffset, Version};
 use quarry_common::{Code, Error};
 use std::ops::ControlFlow;
 
-/// Extents that a truncation removes itself; more are left to the purge. Few in tests, so that their
-/// small files have some left.
+/// The number of extents that a truncation removes itself. The purge removes the rest. It is small in tests, so that
+/// small files exercise the purge too.
 pub const PURGED_AT_ONCE: usize = if cfg!(test) { 2 } else { 1_000 };
 
-/// Truncations of one file whose extents may wait at a time. Only a file that is cut a little less
-/// short each time, with thousands of extents each, has more than one.
+/// The limit on pending truncations of one file. A file has more than one only if it is truncated to a slightly larger
+/// size each time, cutting off thousands of extents each time.
 pub const TRIMS_MAX: usize = 16;
 
 impl Edit<'_, '_> {

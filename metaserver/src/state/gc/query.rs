@@ -11,7 +11,7 @@ use quarry_common::limits::COLLECT_CHUNKS_MAX;
 use quarry_common::map::{ClusterMap, Row, pg_of};
 use std::ops::ControlFlow;
 
-/// Records looked at for one page: some milliseconds, also when few of them are wanted.
+/// The limit on the records scanned for one page, which keeps it to a few milliseconds even if few of them match.
 const LOOKED_AT_MAX: usize = 20_000;
 
 /// A page of chunks.

@@ -14,10 +14,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// So many snapshots that an inode names take as much time and room as a name that is looked at.
+/// This many snapshots listed in an inode cost as much time and space as examining one name.
 const PAST_OF_A_NAME: u64 = 16;
 
-/// Some snapshots: of a list those that are not older than a version. What is below one directory shares its list.
+/// The snapshots of a list that are not older than a given version. Everything below one directory shares its list.
 #[derive(Clone, Debug)]
 pub struct Holders {
     list: Arc<[Version]>,

@@ -10,7 +10,7 @@ use crate::state::txn::Txn;
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, Version};
 
-/// A record that was at a key until a version.
+/// The record that a key held until a given version.
 #[derive(Clone, Debug)]
 pub struct Old<'a> {
     /// Where.

@@ -7,7 +7,7 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Snapshot;
 use serde::{Deserialize, Serialize};
 
-/// `history`: what was at a key.
+/// `history`: an old value of a key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HistoryRecord {
     /// The snapshots that hold its inode, or did when it was replaced.
@@ -24,7 +24,7 @@ impl Record for HistoryRecord {
     const WHAT: &'static str = "a history record";
 }
 
-/// `covers`: snapshots for which something is kept.
+/// `covers`: a list of snapshots that share history records.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoverRecord {
     /// Their versions, ascending; some may be deleted by now.

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// All snapshots, in memory: every change asks for them.
+/// All snapshots, cached in memory because every mutation consults them.
 #[derive(Clone, Debug, Default)]
 pub struct Table {
     /// The version at which one last came or went.

@@ -11,7 +11,7 @@ use quarry_common::wire::meta::{ReadReply, Touched};
 use quarry_common::{Code, Error, Result};
 use std::ops::ControlFlow;
 
-/// Older values and covers that are looked at for one page: some milliseconds.
+/// The limit on the history records and covers scanned for one page, which takes a few milliseconds.
 const LOOKED_MAX: usize = if cfg!(test) { 5 } else { 4_096 };
 
 /// One page. All that was replaced in between has a cover that was made in between, and has the older snapshot.

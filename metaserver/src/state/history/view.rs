@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 /// Records of each kind that are read at once.
 const READ_AT_ONCE: usize = if cfg!(test) { 3 } else { 1_024 };
 
-/// So many keys are sought one by one, from the last one down; what is left is read in one go.
+/// Up to this many keys are found by seeking backwards from the last one. The rest are read in one scan.
 const SOUGHT_MAX: usize = if cfg!(test) { 2 } else { 64 };
 
 /// Records that could be read in the time that it takes to seek one key.
@@ -27,8 +27,8 @@ const LOOKS_OF_A_SEEK: usize = 16;
 /// Some records by their keys.
 type Records = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The state at the version of a snapshot, for whoever reads through the key-value trait: inodes, names, extents and extended
-/// attributes as they were, no access times, and everything else as it is.
+/// The state at the version of a snapshot, behind the key-value trait. Inodes, names, extents and extended attributes
+/// are historical, access times are absent, and everything else is current.
 pub struct AtSnapshot<'a> {
     state: &'a dyn KvRead,
     at: Version,

@@ -6,7 +6,7 @@ use crate::state::history::CoverId;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 
-/// Families whose records snapshots show: what each begins with in `history`.
+/// The families that snapshots preserve, each with its key prefix in `history`.
 const KEPT: [(Family, u8); 4] = [
     (Family::Inodes, 0),
     (Family::Dentries, 1),
@@ -14,7 +14,7 @@ const KEPT: [(Family, u8); 4] = [
     (Family::Xattrs, 3),
 ];
 
-/// What the key of a name that was made begins with in `dead`, where others have a key in `history`.
+/// The prefix in `dead` of a newly created name. Other entries hold a key of `history` there.
 const NEW_NAME: u8 = 4;
 
 /// The prefix in `history` of all that was at keys of a family that begin with `key`; `None` if snapshots show nothing of it.
@@ -72,7 +72,7 @@ pub fn parse_history(key: &[u8]) -> Result<(Family, &[u8], Version)> {
     Ok((family, key, Version(u64::from_be_bytes(*until))))
 }
 
-/// What a key of `covers` is about.
+/// A parsed key of `covers`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CoverKey {
     /// The cover itself.

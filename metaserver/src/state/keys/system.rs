@@ -5,7 +5,7 @@ use quarry_common::Result;
 use quarry_common::ids::{ChunkId, DiskId, InodeId, PoolId, SessionId, Slot, Version};
 use quarry_common::time::Nanos;
 
-/// What a key of `system` is about. Raft keeps keys of its own there, which begin with `raft/`.
+/// A parsed key of `system`. Raft keeps its own keys in that family, with the prefix `raft/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemKey {
     /// The version of the last command.

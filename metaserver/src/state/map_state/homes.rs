@@ -9,7 +9,7 @@ use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error};
 
-/// The directory of the users' directories.
+/// The parent of the users' home directories.
 const HOME: &[u8] = b"home";
 
 /// Makes `/`, `/home` and the directories of removed trees. What is removed is kept for so many seconds.

@@ -27,7 +27,7 @@ use quarry_common::{Code, Error, Result};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
-/// The rules that this program knows how to apply.
+/// The highest feature level that this program can apply.
 pub const FEATURE_LEVEL: u64 = 1;
 
 /// The epoch of the map: what a server compares to know that the map changed.

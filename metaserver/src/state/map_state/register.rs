@@ -6,9 +6,9 @@ use quarry_common::wire::meta::{DiskReport, Registration};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
 
-/// Data directories of one dataserver: more than any machine has.
+/// The limit on the data directories of one dataserver, which is more than any machine has.
 pub const DISKS_PER_SERVER_MAX: usize = 256;
-/// Bytes of an address, a label or a path.
+/// The limit on the bytes of an address, a label or a path.
 const TEXT_LEN_MAX: usize = 4096;
 
 /// Takes a registration over into `topology`, new disks with ids from `next_disk` on, and returns

@@ -13,7 +13,7 @@ use quarry_common::limits::GROUPS_MAX;
 use quarry_common::wire::meta::User;
 use quarry_common::{Code, Error, Result};
 
-/// Letters of a user's name at most: as long as Linux allows.
+/// The limit on the length of a user name, as in Linux.
 pub const USER_NAME_LEN_MAX: usize = 64;
 
 /// All users, by name.

@@ -110,7 +110,7 @@ pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
     }
 }
 
-/// A range to be written, checked, and what is written; nothing is a hole.
+/// A validated range to write, and its source. A range without a source is a hole.
 pub struct Piece {
     /// Where in the file.
     pub span: Span,

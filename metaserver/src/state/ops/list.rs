@@ -13,15 +13,17 @@ use quarry_common::token::Opening;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
 use quarry_common::{Code, Error};
 
-/// Records that a list changes at most, beside those of its last operation: some milliseconds of applying. Those that make
-/// a thousand files need a third of it; a small request may ask for a million (clones of a file of many extents).
+/// The limit on the records that a list changes, not counting its last operation. Applying that many takes a few
+/// milliseconds. Creating a thousand files needs a third of it, but a small request could otherwise change a million
+/// records by cloning a file with many extents.
 const CHANGES_MAX: usize = 16_384;
 
-/// The same of one that only moves and removes names: each operation changes some ten records, thirty where snapshots keep what was.
+/// The same limit for a list that only moves and removes names. Each operation changes about ten records, or thirty if
+/// snapshots keep their history.
 const NAMES_CHANGES_MAX: usize = 32 * LIST_NAMES_MAX;
 
-/// Names of files with several, and directories above others, that a list looks at ([`Txn::see_names`]), beside those of its last operation:
-/// each alone may look at all names of its files.
+/// The limit on the hard links and ancestor directories that a list examines ([`Txn::see_names`]), not counting its
+/// last operation. A single operation may examine all names of its files.
 const NAMES_MAX: u64 = 4 * LINKS_MAX as u64;
 
 /// The operations have one version and time, and see what those before them did.

@@ -10,7 +10,7 @@ use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{Gid, InodeId};
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
-/// The group of what a caller without groups makes: `nogroup`.
+/// The group of inodes created by a caller without groups: `nogroup`.
 const NO_GROUP: Gid = Gid(65_534);
 
 const SET_GID: u16 = 0o2000;

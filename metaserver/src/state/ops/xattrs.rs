@@ -15,7 +15,7 @@ use quarry_common::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
 use quarry_common::wire::meta::{Caller, FileKind, OpReply, XattrMode};
 use quarry_common::{Code, Error, Result};
 
-/// What a program may do whoever runs it (capabilities(7)).
+/// The attribute that holds a program's file capabilities (capabilities(7)).
 pub const CAPABILITIES: &[u8] = b"security.capability";
 
 /// Sets an attribute of an inode.
@@ -216,7 +216,7 @@ pub fn no_attribute(record: &InodeRecord, name: &[u8]) -> Error {
     Error::new(Code::NoAttribute, text)
 }
 
-/// Who an attribute is for, by how its name begins.
+/// The namespace of an attribute, given by the prefix of its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Namespace {
     /// Users, by the permissions of the file.

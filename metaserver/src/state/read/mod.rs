@@ -58,7 +58,7 @@ pub fn read(
     }
 }
 
-/// The snapshot that is looked at.
+/// The snapshot that is being read.
 struct Snapshot<'a> {
     /// The state as it is.
     state: &'a dyn KvRead,
@@ -81,7 +81,7 @@ pub fn attrs(state: &dyn KvRead, inodes: &[InodeId]) -> Result<Vec<Attr>> {
     Ok(attrs)
 }
 
-/// One caller's look at one view.
+/// Reads one view of the state on behalf of one caller.
 struct Reader<'a> {
     state: &'a dyn KvRead,
     caller: &'a Caller,

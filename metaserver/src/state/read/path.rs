@@ -11,13 +11,13 @@ use quarry_common::{Code, Error, Result};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-/// Inodes whose paths are told in one answer.
+/// The limit on paths per reply.
 const PATHS_MAX: usize = 256;
 
-/// Their bytes: a tree may be deep and its names long.
+/// The limit on their total bytes. A tree can be deep and its names long.
 const PATHS_LEN_MAX: usize = 2 << 20;
 
-/// Where a walk is.
+/// The current position of a path walk.
 struct Place {
     inode: InodeId,
     record: InodeRecord,

@@ -11,7 +11,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{Policy, ReadReply, Removed};
 use std::ops::ControlFlow;
 
-/// Names in one answer.
+/// The limit on names per reply.
 const PAGE: usize = 1_000;
 
 impl Reader<'_> {

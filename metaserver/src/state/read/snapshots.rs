@@ -16,10 +16,10 @@ use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// Snapshots in one answer.
+/// The limit on snapshots per reply.
 const PAGE: usize = 1_000;
 
-/// Bytes of names, and of words for who holds them, after which a page ends.
+/// A page ends after this many bytes of snapshot names and hold names.
 const PAGE_LEN: usize = 1 << 20;
 
 impl Reader<'_> {

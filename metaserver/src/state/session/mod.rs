@@ -24,13 +24,13 @@ use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
-/// Inodes without a name that one session may hold: more uploads than one client has at a time.
+/// The limit on the unnamed inodes of one session, which exceeds the concurrent uploads of one client.
 pub const UNNAMED_MAX: usize = 4_096;
 
-/// Lost sessions that are remembered. Of older ones every request is unknown.
+/// The number of expired sessions that are remembered. For older ones, the outcome of every request is unknown.
 pub const LOST_MAX: usize = 4_096;
 
-/// The answers of a lost session are kept if they have no more bytes: all of them together 64 MiB.
+/// An expired session's replies are kept only up to this many bytes, which bounds their total at 64 MiB.
 const LOST_ANSWERS_LEN_MAX: usize = 16 << 10;
 
 /// An open session, for readers: its user, and the certificate to which its capabilities are bound.

@@ -14,7 +14,7 @@ use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 
-/// Ranges of one session at a time; a range that is marked to its end goes.
+/// The limit on the ranges of one session. A range is dropped when its mark reaches its end.
 pub const RANGES_MAX: usize = 256;
 
 /// Gives the session a range.

@@ -14,8 +14,8 @@ use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::OPEN_REQUESTS_MAX;
 use quarry_common::{Code, Error};
 
-/// Bytes of answers that a session may have waiting before only its oldest request is run: the record is written with
-/// each entry.
+/// Once a session has this many bytes of unacknowledged replies, only its oldest request runs. The whole record is
+/// rewritten with each entry.
 pub const KEPT_LEN_MAX: usize = 256 << 10;
 
 /// Whether a request is to be run.
@@ -31,7 +31,7 @@ pub enum Admission {
     Refused(Error),
 }
 
-/// The answers of a session while an entry is applied.
+/// A session's reply cache while an entry is applied.
 pub struct ReplyCache {
     record: AnswersRecord,
     /// Bytes in the answers.
