@@ -1,4 +1,4 @@
-//! The words of the command line.
+//! The top-level command line: global flags, the list of subcommands and dispatch.
 
 use crate::commands;
 use crate::context::{Context, runtime};
@@ -10,19 +10,30 @@ use std::io::Write;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-/// Quarry, a distributed file system.
+/// Quarry, a distributed file system
 ///
-/// Paths of the cluster are absolute (/home/anna/file). Start a cluster of your own with
-/// 'quarry dev'. Exit codes: 0 done, 1 failed, 2 used wrongly, 3 a backup was made and lacks what could not be read.
+/// Paths in the cluster are absolute, such as /home/anna/file. To get started, run
+/// 'quarry dev', which starts a cluster on this machine.
+///
+/// Exit codes:
+///   0  success
+///   1  failure
+///   2  usage error
+///   3  a backup was created, but some files could not be read
 #[derive(Debug, Parser)]
-#[command(name = "quarry", version, propagate_version = true)]
+#[command(
+    name = "quarry",
+    version,
+    propagate_version = true,
+    verbatim_doc_comment
+)]
 pub struct Arguments {
-    /// The client file: where the cluster is and who you are [default: $QUARRY_CLUSTER, else
+    /// Client file with the cluster's addresses and your credentials [default: $QUARRY_CLUSTER, or
     /// quarry/client.toml in the XDG config directory]
     #[arg(long, global = true, value_name = "FILE")]
     cluster: Option<PathBuf>,
 
-    /// Output for programs
+    /// Print machine-readable JSON
     #[arg(long, global = true)]
     json: bool,
 
@@ -76,7 +87,8 @@ enum Command {
     Bench(commands::bench::Bench),
 }
 
-/// Calls `$run!(word, args)` for the command at hand.
+/// Runs the selected subcommand. The listed variants are async client commands; the others create
+/// their own runtime.
 macro_rules! dispatch {
     ($command:expr, $context:ident, $($variant:ident => $word:literal),* $(,)?) => {
         match $command {
@@ -100,7 +112,7 @@ macro_rules! dispatch {
 }
 
 impl Arguments {
-    /// Does what was asked.
+    /// Runs the command and returns its exit code.
     pub fn run(self) -> ExitCode {
         let Arguments {
             cluster,
@@ -119,7 +131,7 @@ impl Arguments {
     }
 }
 
-/// Does what mount(8) asks for.
+/// Handles an invocation as a helper of mount(8) or umount(8).
 #[cfg(feature = "mount")]
 pub fn mount(
     request: std::result::Result<crate::os::mount_helper::HelperRequest, String>,
@@ -135,22 +147,23 @@ pub fn mount(
     }
 }
 
-/// Says what clap has to say: the help that was asked for, or what was used wrongly.
+/// Prints clap's help text or usage error and returns the matching exit code.
 pub fn report_clap_error(clap_error: &clap::Error) -> ExitCode {
     let printed = clap_error.print().and_then(|()| std::io::stdout().flush());
     if let (Err(error), false) = (printed, clap_error.use_stderr()) {
         return error::report(
             "help",
-            &anyhow::Error::from(error).context("standard output"),
+            &anyhow::Error::from(error).context("cannot write to standard output"),
         );
     }
     if let Some(variable) = invalid_variable(clap_error) {
-        eprintln!("quarry: the value is that of {variable} in the environment");
+        eprintln!("quarry: this value comes from the environment variable {variable}");
     }
     ExitCode::from(clap_error.exit_code() as u8)
 }
 
-/// The variable whose value was refused: clap names its flag in any case.
+/// Returns the environment variable that supplied an invalid value. Clap's message names only the
+/// flag.
 fn invalid_variable(clap_error: &clap::Error) -> Option<String> {
     let Some(ContextValue::String(argument)) = clap_error.get(ContextKind::InvalidArg) else {
         return None;
@@ -175,13 +188,13 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_words_fit_together() {
+    fn command_definitions_are_consistent() {
         Arguments::command().debug_assert();
     }
 
-    /// The check before this one looks at it only where debug assertions are on.
+    /// `debug_assert` checks this only when debug assertions are on.
     #[test]
-    fn no_letter_has_two_meanings() {
+    fn short_flags_are_unique() {
         fn check(command: &clap::Command) {
             let mut letters = std::collections::BTreeSet::new();
             for arg in command.get_arguments() {
@@ -205,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_are_understood_as_they_are_documented() {
+    fn documented_command_lines_parse() {
         for line in [
             "put -r -j 8 a b /c",
             "put - /c",
@@ -291,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn misuse_is_refused() {
+    fn invalid_command_lines_are_rejected() {
         for line in [
             "",
             "put",

@@ -1,14 +1,14 @@
-//! How a command ends: exit codes and the line that says why.
+//! The errors that select an exit code, and the formatting of error messages.
 
 use std::fmt;
 use std::process::ExitCode;
 
-/// A command was used wrongly: exit code 2.
+/// Invalid usage of a command: exit code 2.
 #[derive(Debug)]
 pub struct UsageError(String);
 
 impl UsageError {
-    /// With what is wrong and what would be right.
+    /// Creates an error. The text should state the problem and the expected input.
     pub fn new(text: impl Into<String>) -> UsageError {
         UsageError(text.into())
     }
@@ -22,31 +22,32 @@ impl fmt::Display for UsageError {
 
 impl std::error::Error for UsageError {}
 
-/// Everything that went wrong was reported already, line by line: exit code 1.
+/// The failures have already been printed individually: exit code 1.
 #[derive(Debug)]
 pub struct Reported;
 
 impl fmt::Display for Reported {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("some of it failed")
+        f.write_str("some operations failed")
     }
 }
 
 impl std::error::Error for Reported {}
 
-/// A backup was made, and what could not be read for it was reported, line by line: exit code 3, which metaservers know too.
+/// A backup was created without some unreadable files, which have been reported: exit code 3.
+/// Metaservers that run scheduled backups rely on this code.
 #[derive(Debug)]
 pub struct Incomplete;
 
 impl fmt::Display for Incomplete {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("some of it could not be read")
+        f.write_str("some files could not be read")
     }
 }
 
 impl std::error::Error for Incomplete {}
 
-/// Ctrl-C or SIGTERM: the exit code of a shell for SIGINT.
+/// Ctrl-C or SIGTERM: exit code 130, as shells report for SIGINT.
 #[derive(Debug)]
 pub struct Interrupted;
 
@@ -58,8 +59,9 @@ impl fmt::Display for Interrupted {
 
 impl std::error::Error for Interrupted {}
 
-/// Writes the reason to stderr and chooses the exit code: 1 failed, 2 used wrongly, 3 an incomplete backup, 130 interrupted.
-/// A reader that went away (`quarry ls | head`) is no failure.
+/// Prints the error and returns the exit code: 1 for a failure, 2 for a usage error, 3 for an
+/// incomplete backup and 130 for an interruption. A closed pipe (`quarry ls | head`) counts as
+/// success.
 pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
     if is_broken_pipe(error) {
         return ExitCode::SUCCESS;
@@ -80,7 +82,7 @@ pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
     }
 }
 
-/// Whether the reader of the output went away, however deep that is told.
+/// Whether any cause in the chain is a broken pipe.
 fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let mut causes = error.chain();
     causes.any(|cause| {
@@ -89,12 +91,12 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Whether an error ends a command that otherwise goes on when a part of it fails: nobody waits for the rest.
+/// Whether an error should abort a command that normally continues after a failure.
 pub fn is_fatal(error: &anyhow::Error) -> bool {
     error.is::<Interrupted>() || error.is::<std::io::Error>() || is_broken_pipe(error)
 }
 
-/// The text of an error with its causes, each once, and no name twice in a row.
+/// Formats an error with its causes, omitting repeated causes and repeated names.
 pub fn text(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
@@ -114,7 +116,8 @@ pub fn text(error: &anyhow::Error) -> String {
     text
 }
 
-/// Whether a text ends with a name, or begins with it as what goes to another: `a to /b` names both.
+/// Whether `text` ends with `name`, or starts with it as a source: `a to /b` names both `a` and
+/// `/b`.
 fn names(text: &str, name: &str) -> bool {
     let name = name.trim_matches('\'');
     let before = text.strip_suffix(name);
@@ -123,21 +126,21 @@ fn names(text: &str, name: &str) -> bool {
         || after.is_some_and(|after| after.starts_with(" to "))
 }
 
-/// Reports that one of several things failed; the others go on.
+/// Prints one failure of a command that continues with its other operands.
 pub fn report_one(command: &str, error: &anyhow::Error) {
     if !error.is::<Reported>() {
         eprintln!("quarry: {command}: {}", text(error));
     }
 }
 
-/// What goes on when a part of it fails.
+/// Tracks the failures of a command that continues after them.
 pub struct Failures {
     command: &'static str,
     any: bool,
 }
 
 impl Failures {
-    /// Nothing has failed yet.
+    /// Starts with no failures. `command` prefixes the messages.
     pub fn new(command: &'static str) -> Failures {
         Failures {
             command,
@@ -145,16 +148,16 @@ impl Failures {
         }
     }
 
-    /// Reports that a part failed.
+    /// Prints and records a failure.
     pub fn report(&mut self, error: &anyhow::Error) {
         report_one(self.command, error);
         self.any = true;
     }
 
-    /// The outcome of the whole.
+    /// Returns the overall result.
     ///
     /// # Errors
-    /// [`Reported`] if any part failed.
+    /// [`Reported`] if anything failed.
     pub fn end(&self) -> anyhow::Result<()> {
         match self.any {
             true => Err(Reported.into()),
@@ -168,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_that_went_away_is_known_however_deep_it_is_told() {
+    fn broken_pipe_is_found_anywhere_in_the_chain() {
         let broken = || std::io::Error::from(std::io::ErrorKind::BrokenPipe);
         let library = || quarry_common::Error::new(quarry_common::Code::Io, "the output");
         for error in [
@@ -182,15 +185,15 @@ mod tests {
         assert!(!is_broken_pipe(&library().into()) && !is_fatal(&library().into()));
     }
 
-    /// Metaservers know a backup by it that is there.
+    /// Metaservers rely on the exit code to tell that the backup exists.
     #[test]
-    fn an_incomplete_backup_is_no_failure_as_others_are() {
+    fn incomplete_backup_has_its_own_exit_code() {
         assert_eq!(report("backup", &Reported.into()), ExitCode::from(1));
         assert_eq!(report("backup", &Incomplete.into()), ExitCode::from(3));
     }
 
     #[test]
-    fn a_cause_is_told_once() {
+    fn causes_are_not_repeated() {
         let error = anyhow::anyhow!("no space").context("a.txt: no space");
         assert_eq!(text(&error), "a.txt: no space");
         let error = anyhow::anyhow!("no space").context("a.txt");
@@ -198,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_is_told_once() {
+    fn names_are_not_repeated() {
         let of = |cause: &'static str, context: &'static str| {
             text(&anyhow::anyhow!(cause).context(context))
         };

@@ -1,4 +1,7 @@
-//! The `quarry` command: one binary for every role and every tool.
+//! The `quarry` command: one binary for the servers, the mount and all client tools.
+//!
+//! `args` dispatches to `commands`, which build on `files` and `server`. Below those are `context`,
+//! then `output`, `parse` and `os`, and finally `error`.
 
 mod args;
 mod commands;
@@ -14,7 +17,7 @@ mod server;
 use clap::Parser;
 use std::process::ExitCode;
 
-/// (Measured: with the allocator of glibc a metaserver makes a tenth to a fifth fewer files a second, in as much memory.)
+/// With glibc's allocator a metaserver creates 10 to 20% fewer files per second in the same memory.
 #[cfg(feature = "servers")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

@@ -1,4 +1,4 @@
-//! `quarry append`.
+//! `quarry append`: appends a stream to a file in atomic pieces.
 
 use crate::context::Context;
 use crate::os::stdin::standard_input;
@@ -12,27 +12,28 @@ use std::os::unix::ffi::OsStrExt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// What is appended in one step, in bytes.
+/// Maximum size of one atomic append, in bytes.
 const PIECE_LEN: usize = 16 << 20;
 
-/// Append standard input, or a local file, to a file
+/// Append standard input or a local file to a file in the cluster
 ///
-/// Pieces of up to 16 MiB are each appended as a whole, also while others append to the same file.
-/// The file is made if it is not there.
+/// The file is created if it does not exist. Data is appended in pieces of up to 16
+/// MiB. Each piece is atomic, even when other clients append to the same file.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Append {
-    /// The file of the cluster
+    /// File in the cluster to append to
     file: OsString,
-    /// What is appended: a local file, '-' is standard input
+    /// Local file to read, or '-' for standard input
     #[arg(default_value = "-", value_name = "LOCAL")]
     local: OsString,
 }
 
 impl Append {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the local file says.
+    /// The local file cannot be read, or a request fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let path = RemotePath::parse(&self.file)?;
         let (mut input, name): (Box<dyn AsyncRead + Unpin>, String) = match self.local.as_bytes() {
@@ -52,7 +53,7 @@ impl Append {
                     mode: new_mode(0o666),
                     ..OpenOptions::default()
                 };
-                // What can not be read leaves no empty file.
+                // Read first, so that unreadable input does not leave an empty file behind.
                 let mut begun = BytesMut::new();
                 input
                     .read_buf(&mut begun)
@@ -64,15 +65,17 @@ impl Append {
                 Ok(file.close().await?)
             })
             .await;
-        // Who goes on has to know what is there.
+        // The user needs the byte count to resume.
         done.map_err(|error| match appended.into_inner() {
             0 => error,
-            appended => error.context(format!("after {appended} bytes were appended, which stay")),
+            appended => error.context(format!(
+                "stopped after appending {appended} bytes, which remain in the file"
+            )),
         })
     }
 }
 
-/// Appends all of the input, piece after piece, and counts it.
+/// Appends the whole input piece by piece, adding each piece's length to `appended`.
 async fn append_all(
     file: &mut File,
     input: &mut (impl AsyncRead + Unpin),
@@ -90,7 +93,7 @@ async fn append_all(
     }
 }
 
-/// Fills a piece, or less at the end of the input.
+/// Reads one full piece, or less at the end of the input.
 async fn read_piece(input: &mut (impl AsyncRead + Unpin)) -> std::io::Result<Bytes> {
     let mut piece = BytesMut::new();
     let mut limited = input.take(PIECE_LEN as u64);

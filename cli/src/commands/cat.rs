@@ -1,4 +1,4 @@
-//! `quarry cat`.
+//! `quarry cat`: prints the contents of files.
 
 use super::for_each;
 use crate::context::Context;
@@ -8,21 +8,21 @@ use anyhow::Result;
 use std::ffi::OsString;
 use tokio::io::AsyncWriteExt;
 
-/// Write files to standard output
+/// Print files to standard output
 #[derive(Debug, clap::Args)]
 pub struct Cat {
     #[command(flatten)]
     at: At,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 impl Cat {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or standard output says.
+    /// A request fails, or standard output cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         context

@@ -1,4 +1,4 @@
-//! `quarry chmod`.
+//! `quarry chmod`: changes permissions.
 
 use super::for_each;
 use crate::context::Context;
@@ -10,25 +10,25 @@ use anyhow::Result;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsString;
 
-/// Change permissions: octal (644) or symbolic (u+x,go-w)
+/// Change file permissions
 #[derive(Debug, clap::Args)]
 pub struct Chmod {
-    /// Directories with all that is in them
+    /// Change directories and their contents recursively
     #[arg(short = 'R', long)]
     recursive: bool,
-    /// 644, u+x, go-w,a+r
+    /// New mode, octal (644) or symbolic (u+x or go-w,a+r)
     #[arg(value_parser = parse_mode, allow_hyphen_values = true)]
     mode: ModeChange,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 impl Chmod {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let mask = umask();

@@ -1,4 +1,4 @@
-//! `quarry chown`.
+//! `quarry chown`: changes the owner and group.
 
 use super::for_each;
 use crate::context::Context;
@@ -11,33 +11,35 @@ use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr, User};
 use std::ffi::OsString;
 
-/// Change the owner, the group, or both
+/// Change the owner or group of files
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub struct Chown {
-    /// Directories with all that is in them
+    /// Change directories and their contents recursively
     #[arg(short = 'R', long)]
     recursive: bool,
-    /// A symbolic link itself, not what it leads to
+    /// Change a symbolic link itself instead of its target
     #[arg(short = 'h', long)]
     no_dereference: bool,
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
-    /// OWNER, OWNER:GROUP or :GROUP; an owner is a number or a user of the cluster, a group a number.
-    /// 'anna:' is anna and her group
-    #[arg(value_name = "OWNER[:GROUP]")]
+    /// New owner and group: OWNER, OWNER:GROUP or :GROUP
+    ///
+    /// OWNER is a uid or the name of a cluster user. GROUP is a gid. 'anna:'
+    /// selects the user anna and her primary group.
+    #[arg(value_name = "OWNER[:GROUP]", verbatim_doc_comment)]
     owner: String,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 impl Chown {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let (owner, group) = split(&self.owner)?;
@@ -89,7 +91,7 @@ enum Owner {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Group {
     Number(Gid),
-    /// That of the owner's new files.
+    /// The owner's primary group.
     OfOwner,
 }
 
@@ -101,9 +103,9 @@ fn split(text: &str) -> Result<(Option<Owner>, Option<Group>)> {
     };
     let owner = match (owner, owner.parse()) {
         ("", _) => None,
-        // In chown(2) it means that the owner stays.
+        // chown(2) reserves this value for "leave unchanged".
         (_, Ok(Uid(u32::MAX))) => {
-            return wrong(format!("'{owner}' is no user: it stands for none"));
+            return wrong(format!("invalid user '{owner}': this uid is reserved"));
         }
         (_, Ok(uid)) => Some(Owner::Number(uid)),
         (name, Err(_)) => Some(Owner::Name(name.to_owned())),
@@ -113,23 +115,21 @@ fn split(text: &str) -> Result<(Option<Owner>, Option<Group>)> {
         (Some(""), Some(Owner::Name(_))) => Some(Group::OfOwner),
         (Some(""), Some(Owner::Number(_))) => {
             return wrong(format!(
-                "'{text}' names no group, and a number has none of its own: 1000, 1000:100 and anna: do"
+                "invalid owner '{text}': a numeric uid has no primary group; use a form such as 1000, 1000:100 or anna:"
             ));
         }
         (None | Some(""), None) => {
             return wrong(format!(
-                "'{text}' names neither owner nor group: 1000, anna:100 and :100 do"
+                "invalid owner '{text}': neither owner nor group is given; use a form such as 1000, anna:100 or :100"
             ));
         }
         (Some(name), _) => match name.parse() {
             Ok(Gid(u32::MAX)) => {
-                return wrong(format!("'{name}' is no group: it stands for none"));
+                return wrong(format!("invalid group '{name}': this gid is reserved"));
             }
             Ok(gid) => Some(Group::Number(gid)),
             Err(_) => {
-                return wrong(format!(
-                    "'{name}' is no group: groups of a cluster are numbers"
-                ));
+                return wrong(format!("invalid group '{name}': expected a numeric gid"));
             }
         },
     };
@@ -140,7 +140,7 @@ async fn user_of(client: &Client, name: &str) -> Result<User> {
     let mut users = client.users().await?.into_iter();
     match users.find(|user| user.name == name) {
         Some(user) => Ok(user),
-        None => bail!("the cluster has no user '{name}': 'quarry user list' shows who there is"),
+        None => bail!("the cluster has no user '{name}': list the users with 'quarry user list'"),
     }
 }
 
@@ -149,7 +149,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owner_and_group_are_told_apart() {
+    fn owner_and_group_are_parsed() {
         assert_eq!(
             split("1000").unwrap(),
             (Some(Owner::Number(Uid(1000))), None)
@@ -172,10 +172,10 @@ mod tests {
         for (bad, said) in [
             ("", "neither owner nor group"),
             (":", "neither owner nor group"),
-            ("1:staff", "'staff' is no group"),
-            ("4294967295", "'4294967295' is no user"),
-            ("1:4294967295", "'4294967295' is no group"),
-            ("5:", "'5:' names no group"),
+            ("1:staff", "invalid group 'staff'"),
+            ("4294967295", "invalid user '4294967295'"),
+            ("1:4294967295", "invalid group '4294967295'"),
+            ("5:", "'5:': a numeric uid has no primary group"),
         ] {
             let error = split(bad).unwrap_err();
             assert!(error.to_string().contains(said), "{error}");

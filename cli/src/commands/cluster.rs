@@ -1,4 +1,4 @@
-//! `quarry cluster`.
+//! `quarry cluster init`: generates the certificates and configuration of a new cluster.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -19,7 +19,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-/// Clusters of several processes or machines
+/// Set up a cluster of separate processes or machines
 #[derive(Debug, clap::Args)]
 pub struct Cluster {
     #[command(subcommand)]
@@ -28,49 +28,62 @@ pub struct Cluster {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make the certificates and configurations of a new cluster
+    /// Generate the certificates and configuration for a new cluster
     ///
-    /// DIR gets a folder for each server and the admin's client file. Copy each server's folder to
-    /// its machine, adapt its TOML file, and run there 'quarry metaserver run --config
-    /// metaserver.toml' or 'quarry dataserver run --config dataserver.toml'. A metaserver's folder
-    /// holds the key of the cluster's authority: guard it.
+    /// Creates the admin's client file and one directory per server in DIR. Copy each
+    /// server's directory to its machine, review the TOML file, and start the server
+    /// there with one of:
+    ///
+    ///   quarry metaserver run --config metaserver.toml
+    ///   quarry dataserver run --config dataserver.toml
+    ///
+    /// Each metaserver's directory contains the private key of the cluster's
+    /// certificate authority (CA). Keep it secret.
+    #[command(verbatim_doc_comment)]
     Init(Init),
 }
 
 #[derive(Debug, clap::Args)]
 struct Init {
-    /// A directory that is not there yet, or is empty
+    /// Output directory; must be empty or not exist yet
     dir: PathBuf,
-    /// Where a metaserver will be reached, once for each; the port is 7410 if left out
+    /// Address of a metaserver (default port 7410); repeat for each one
     ///
-    /// With three the cluster survives the loss of one, with five of two. One is enough for trying.
-    #[arg(long = "metaserver", required = true, value_name = "HOST:PORT")]
+    /// Three metaservers tolerate the loss of one, and five the loss of two.
+    /// One is enough for a trial.
+    #[arg(
+        long = "metaserver",
+        required = true,
+        value_name = "HOST:PORT",
+        verbatim_doc_comment
+    )]
     metaservers: Vec<String>,
-    /// How many dataservers there will be
+    /// Number of dataservers
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     dataservers: Option<u32>,
-    /// Where a dataserver will be reached, once for each; the port is 7420 if left out
+    /// Address of a dataserver (default port 7420); repeat for each one
     #[arg(long = "dataserver", value_name = "HOST:PORT")]
     dataserver: Vec<String>,
-    /// Data directories of each dataserver; relative ones lie in the server's folder
+    /// Data directory on every dataserver, absolute or relative to the server's directory; repeat
+    /// for each disk
     #[arg(long = "disk", value_name = "DIR", default_value = "disk-1")]
     disks: Vec<PathBuf>,
-    /// Copies of every chunk [default: 3, or as many as there are dataservers]
+    /// Number of replicas of each chunk [default: 3, or the number of dataservers if lower]
     #[arg(long, value_parser = clap::value_parser!(u8).range(bootstrap::REPLICAS))]
     replicas: Option<u8>,
-    /// Writes go on with so many copies [default: 2, or 1 with one copy]
+    /// Minimum number of replicas needed to accept writes [default: 2, or 1 with a single replica]
     #[arg(long, value_parser = clap::value_parser!(u8).range(bootstrap::REPLICAS))]
     min_members: Option<u8>,
-    /// The admin's name [default: whoever runs this]
+    /// Name of the admin user [default: your local user name]
     #[arg(long, value_name = "NAME")]
     admin: Option<String>,
 }
 
 impl Cluster {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// The directory is in use, or can not be written.
+    /// The directory is not empty or cannot be written.
     pub fn run(self, context: &Context) -> Result<()> {
         let Action::Init(init) = self.action;
         init.run(context)
@@ -81,12 +94,12 @@ impl Init {
     fn run(&self, context: &Context) -> Result<()> {
         let metaservers = self.metaservers()?;
         let count = match (self.dataservers, self.dataserver.len() as u32) {
-            (None, 0) => return Err(UsageError::new("say how many dataservers there will be: --dataservers N, or --dataserver HOST:PORT for each").into()),
+            (None, 0) => return Err(UsageError::new("missing number of dataservers: pass --dataservers N, or --dataserver HOST:PORT for each one").into()),
             (None, named) => named,
             (Some(count), 0) => count,
             (Some(count), named) if count == named => count,
             (Some(count), named) => {
-                return Err(UsageError::new(format!("--dataservers says {count}, but {named} are named with --dataserver")).into());
+                return Err(UsageError::new(format!("--dataservers is {count}, but --dataserver lists {named}")).into());
             }
         };
         let replicas = self
@@ -104,7 +117,7 @@ impl Init {
         addresses.extend(metaservers.iter().map(|(_, address)| address));
         for (at, address) in addresses.iter().enumerate() {
             if addresses[..at].contains(address) {
-                let text = format!("two servers can not both be at {}", address.text());
+                let text = format!("two servers cannot both be at {}", address.text());
                 return Err(UsageError::new(text).into());
             }
         }
@@ -116,7 +129,7 @@ impl Init {
             .iter()
             .map(|(id, address)| (*id, address.text()))
             .collect();
-        // First: it refuses a name that can not be.
+        // This comes first because it validates the name.
         let client = bootstrap::client_file(&authority, &admin.name, &known)?;
         let seed = ClusterSeed {
             cluster: authority.cluster(),
@@ -153,7 +166,7 @@ impl Init {
         context.print(&self.next_steps(metaservers.len(), count))
     }
 
-    /// The metaservers and where they will be reached.
+    /// Parses the metaserver addresses and numbers them from 1.
     fn metaservers(&self) -> Result<Vec<(ServerId, Address)>> {
         let numbered = (1..).map(ServerId).zip(&self.metaservers);
         let parsed = numbered.map(|(id, text)| Ok((id, Address::parse(text, METASERVER_PORT)?)));
@@ -193,8 +206,8 @@ impl Init {
         let name = PeerName::dataserver(authority.cluster(), server);
         bootstrap::issue_server(authority, &name, &folder.join("identity.pem"))?;
         let mut config = format!(
-            "# A dataserver: quarry dataserver run --config dataserver.toml\n\
-             # Relative paths start at this file's folder.\n\n\
+            "# Dataserver configuration. Start with: quarry dataserver run --config dataserver.toml\n\
+             # Relative paths are resolved from this file's directory.\n\n\
              identity = \"identity.pem\"\n\
              metaservers = {}\n",
             metaservers_toml(metaservers)
@@ -206,17 +219,18 @@ impl Init {
                 quoted(&address.text())
             )),
             None => config.push_str(&format!(
-                "listen = \"[::]:{DATASERVER_PORT}\"\n# advertise = \"HOST:{DATASERVER_PORT}\"  # unless others reach it by the host's name\n"
+                "listen = \"[::]:{DATASERVER_PORT}\"\n\
+                 # advertise = \"HOST:{DATASERVER_PORT}\"  # set this if peers cannot reach the host name\n"
             )),
         }
         config.push_str(
-            "# host = \"...\"  # the failure domain; the host's name if left out\n\
+            "# host = \"...\"  # failure domain; defaults to the host name\n\
              # rack = \"...\"\n# zone = \"...\"\n# direct_io = true\n",
         );
         for disk in &self.disks {
             let Some(path) = disk.to_str() else {
                 bail!(
-                    "{}: a server's paths must be UTF-8: choose another",
+                    "invalid path {}: server paths must be valid UTF-8",
                     disk.display()
                 );
             };
@@ -229,17 +243,18 @@ impl Init {
         let dir = self.dir.display();
         let servers = |role: &str, count: u32| match count {
             1 => format!(
-                "{dir}/{role}-1    copy it to the {role} and run there: quarry {role} run --config {role}-1/{role}.toml"
+                "{dir}/{role}-1    copy it to the {role}, then run: quarry {role} run --config {role}-1/{role}.toml"
             ),
             more => format!(
-                "{dir}/{role}-1 to {more}  copy each to its machine and run there: quarry {role} run --config {role}-N/{role}.toml"
+                "{dir}/{role}-1 to {more}  copy each to its machine, then run: quarry {role} run \
+                 --config {role}-N/{role}.toml"
             ),
         };
         format!(
-            "{dir} holds a new cluster:\n  \
+            "created the files for a new cluster in {dir}:\n  \
              {}\n  \
              {}\n  \
-             {dir}/client.toml     is yours, the admin's: quarry --cluster {dir}/client.toml status\n",
+             {dir}/client.toml     the admin's client file: quarry --cluster {dir}/client.toml status\n",
             servers("metaserver", metaservers as u32),
             servers("dataserver", count)
         )
@@ -265,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn one_server_is_not_told_as_several() {
+    fn next_steps_distinguish_one_server_from_several() {
         let one = init(Path::new("/new"), &[], Some(1)).next_steps(1, 1);
         assert!(
             one.contains("/dataserver-1    copy it to the dataserver"),
@@ -311,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_not_work_is_refused_before_anything_is_written() {
+    fn invalid_cluster_is_rejected_before_writing() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("new");
         let good = || init(&dir, &["127.0.0.1:8001", "store-2"], None);

@@ -1,4 +1,4 @@
-//! `quarry config`.
+//! `quarry config check`: validates a configuration file without starting a server.
 
 use super::{dataserver, metaserver};
 use crate::context::Context;
@@ -12,7 +12,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-/// Configuration files
+/// Check configuration files
 #[derive(Debug, clap::Args)]
 pub struct Config {
     #[command(subcommand)]
@@ -21,21 +21,21 @@ pub struct Config {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Check a server's configuration file or a client file, and the files that it names
+    /// Validate a server configuration or client file, and the files it refers to
     Check {
-        /// The file
+        /// File to check
         file: PathBuf,
     },
 }
 
 impl Config {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What is wrong with the file.
+    /// The file is invalid.
     pub fn run(self, context: &Context) -> Result<()> {
         let Action::Check { file } = self.action;
-        // A client file that others may read is warned of.
+        // Loading a client file logs a warning if other users can read it.
         quarry_common::telemetry::init_from(false, tracing::level_filters::LevelFilter::WARN);
         let what = check(&file)?;
         if context.json {
@@ -43,24 +43,20 @@ impl Config {
             let file = file.as_os_str().as_bytes();
             return context.print_json(&json_object(&[("file", file)], fields));
         }
-        context.print(&format!(
-            "{}: a good configuration of a {what}\n",
-            file.display()
-        ))
+        context.print(&format!("{}: valid {what} configuration\n", file.display()))
     }
 }
 
-/// Checks a file; returns what it configures, told from its keys.
+/// Validates a file and returns its kind, which is inferred from its keys.
 ///
 /// # Errors
-/// What is wrong with it, or with a file that it names.
+/// The file, or a file that it refers to, is invalid.
 pub fn check(path: &Path) -> Result<&'static str> {
-    let file =
-        given_file::read(path).with_context(|| format!("{}: can not be read", path.display()))?;
+    let file = given_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let table: toml::Table = match file.text.parse() {
         Ok(table) => table,
         Err(error) => bail!(
-            "{}: is no TOML: {}",
+            "{}: invalid TOML: {}",
             path.display(),
             error.to_string().trim_end()
         ),
@@ -86,7 +82,8 @@ pub fn check(path: &Path) -> Result<&'static str> {
         Ok("dataserver")
     } else {
         bail!(
-            "{}: is no configuration of Quarry: a dataserver's has 'disks', a metaserver's 'dir', a client file 'cluster' and 'user'",
+            "{}: not a Quarry configuration file: expected the key 'disks' (dataserver), 'dir' \
+             (metaserver), or 'cluster' and 'user' (client file)",
             path.display()
         )
     }
@@ -115,7 +112,7 @@ mod tests {
         }
     }
 
-    /// The folders of a new cluster with one metaserver and one dataserver.
+    /// Generates a cluster with one metaserver and one dataserver.
     fn cluster(folder: &Path) {
         let words = "quarry cluster init --metaserver 127.0.0.1:7999 --dataservers 1";
         let words = words
@@ -212,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_end_is_no_configuration() {
+    fn device_is_rejected_as_configuration() {
         let text = format!("{:#}", check(Path::new("/dev/zero")).unwrap_err());
         assert!(
             text.contains("/dev/zero") && text.contains("a device"),

@@ -1,4 +1,4 @@
-//! `quarry cp`.
+//! `quarry cp`: copies within the cluster by sharing chunks.
 
 use crate::context::Context;
 use crate::error::{UsageError, is_fatal};
@@ -12,42 +12,45 @@ use quarry_client::{Client, Keep, TreeOptions};
 use quarry_common::wire::meta::FileKind;
 use std::ffi::OsString;
 
-/// Copy files, or with -r whole trees, within the cluster
+/// Copy files or directories within the cluster
 ///
-/// The copies share the chunks of what they were made from: no data moves. A copy appears whole or
-/// not at all. Names of one file in what is copied with -r are names of one file in the copy. A file
-/// by itself goes where a symbolic link leads.
+/// A copy shares its chunks with the original, so no data is transferred. Each copy
+/// appears atomically. With -r, hard links within the copied files are preserved.
+/// When you copy a single file onto a symbolic link, the link is followed.
 #[derive(Debug, clap::Args)]
-#[command(override_usage = "quarry cp [OPTIONS] <FROM>... <TO>")]
+#[command(
+    override_usage = "quarry cp [OPTIONS] <FROM>... <TO>",
+    verbatim_doc_comment
+)]
 pub struct Cp {
-    /// Directories with all that is in them; symbolic links stay links
+    /// Copy directories recursively, without following symbolic links
     #[arg(short, long, visible_short_alias = 'R')]
     recursive: bool,
-    /// Requests under way at a time
+    /// Number of concurrent requests
     #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: u16,
-    /// Keep modes, times and owners (owners as far as you may set them)
+    /// Preserve modes, timestamps and, where permitted, ownership
     #[arg(short, long)]
     preserve: bool,
-    /// Fail if a file is there already
+    /// Fail instead of overwriting an existing file
     #[arg(short, long)]
     no_clobber: bool,
     #[command(flatten)]
     at: At,
-    /// What is to be copied, then where it goes
+    /// Source paths, followed by the destination
     #[arg(required = true, num_args = 2.., value_names = ["FROM", "TO"])]
     paths: Vec<OsString>,
 }
 
 impl Cp {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let Some((to, from)) = paths.split_last() else {
-            return Err(UsageError::new("name what is to be copied, and where it goes").into());
+            return Err(UsageError::new("expected at least one source and a destination").into());
         };
         let options = TreeOptions {
             jobs: usize::from(self.jobs),
@@ -90,7 +93,7 @@ impl Cp {
         }
     }
 
-    /// Copies one of the things that were named. What fails within a tree was told.
+    /// Copies one operand. Failures inside a tree go to the reporter and are not returned.
     async fn copy(
         &self,
         client: &Client,
@@ -110,12 +113,12 @@ impl Cp {
         let is_directory = attr.kind == FileKind::Directory;
         if is_directory && !self.recursive {
             let text = format!(
-                "{}: is a directory: use -r to copy it with all that is in it",
+                "{}: is a directory: use -r to copy it recursively",
                 from.shown()
             );
             return Err(UsageError::new(text).into());
         }
-        // As with cp(1), what ends in `.` or `..` stands for its contents.
+        // As with cp(1), a path that ends in `.` or `..` stands for its contents.
         let to = match (from.name(), target) {
             (None, Target::Into(dir)) => dir.clone(),
             (name, target) => target.path_of(name.unwrap_or_default()),

@@ -1,4 +1,4 @@
-//! `quarry disk`.
+//! `quarry disk list`, and the disk usage calculations that `quarry status` shares.
 
 use crate::context::Context;
 use crate::output::format::{grouped, human};
@@ -11,7 +11,7 @@ use quarry_common::map::DiskState;
 use quarry_common::wire::meta::{DiskStatus, ServerStatus, Serves, Status};
 use serde_json::{Value, json};
 
-/// Disks of the cluster
+/// Inspect the cluster's disks
 #[derive(Debug, clap::Args)]
 pub struct Disk {
     #[command(subcommand)]
@@ -20,17 +20,19 @@ pub struct Disk {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List all disks with their state and fill
+    /// List all disks with their state and usage
     ///
-    /// A disk whose place another one has taken stays in the list as replaced: its number is not given again.
+    /// A replaced disk stays in the list with the state 'replaced'. Disk ids are never
+    /// reused.
+    #[command(verbatim_doc_comment)]
     List,
 }
 
 impl Disk {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::List => {
@@ -64,7 +66,7 @@ pub fn available(disk: &DiskStatus) -> u64 {
     disk.report.free.saturating_sub(kept)
 }
 
-/// Whether another disk has taken the place of one that is out.
+/// Whether the disk is out and a newer disk uses its directory.
 pub fn is_replaced(server: &ServerStatus, disk: &DiskStatus) -> bool {
     let newer =
         |other: &DiskStatus| other.disk > disk.disk && other.report.path == disk.report.path;
@@ -97,10 +99,10 @@ fn text(status: &Status) -> String {
         "server",
         "host",
         "used",
-        "of",
+        "capacity",
         "full",
         "chunks",
-        "groups",
+        "PGs",
         "directory",
     ];
     let mut table = Table::new(&head, &[0, 2, 4, 5, 6, 7, 8]);
@@ -122,7 +124,7 @@ fn text(status: &Status) -> String {
     let mut text = table.text();
     for (_, disk) in disks(status) {
         if let Some(why) = &disk.report.failed {
-            text.push_str(&format!("  disk {} does not serve: {why}\n", disk.disk));
+            text.push_str(&format!("  disk {} has failed: {why}\n", disk.disk));
         }
     }
     text

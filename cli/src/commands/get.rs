@@ -1,4 +1,4 @@
-//! `quarry get`.
+//! `quarry get`: downloads files and directory trees.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -14,39 +14,44 @@ use std::path::{Path, PathBuf};
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 
-/// Fetch files, or with -r whole trees
+/// Download files or directories from the cluster
 ///
-/// Modes, times, symbolic links and extended attributes come along. A local file appears whole or
-/// not at all, also if get is interrupted. A file that is written to while it is read is read again;
-/// if that has no end it is an error, and what was read is there. '-' is standard output. A local
-/// symbolic link is followed, and a device or a pipe gets the bytes; within a tree such things stay as
-/// they are: an error.
+/// Preserves modes, timestamps, symbolic links and extended attributes. Each local
+/// file appears atomically, even if the command is interrupted.
+///
+/// A file that changes during the download is read again. If it keeps changing, the
+/// command reports an error and keeps the data that it read.
+///
+/// If the destination is a symbolic link, it is followed. If it is a device or a
+/// pipe, the data is written to it. Inside a tree, such existing entries are left
+/// untouched and reported as errors.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Get {
-    /// Directories with all that is in them
+    /// Download directories recursively
     #[arg(short, long, visible_short_alias = 'R')]
     recursive: bool,
-    /// Files under way at a time
+    /// Number of files to transfer concurrently
     #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: u16,
-    /// Keep owner, group and access control lists (for root)
+    /// Preserve the owner, group and ACLs (requires root)
     #[arg(long)]
     owners: bool,
-    /// Leave local files that are there already as they are: an error
+    /// Fail instead of overwriting an existing local file
     #[arg(short, long)]
     no_clobber: bool,
     #[command(flatten)]
     at: At,
-    /// Paths of the cluster
+    /// Source paths in the cluster
     #[arg(required = true, value_name = "REMOTE")]
     remote: Vec<OsString>,
-    /// A local path, '-' is standard output
+    /// Local destination, or '-' for standard output
     local: OsString,
 }
 
-/// One thing of the cluster and where it goes.
+/// One source and its destination.
 struct Job {
-    /// Sees it.
+    /// A client for the live tree or the snapshot that contains the source.
     client: Client,
     remote: RemotePath,
     local: PathBuf,
@@ -54,10 +59,10 @@ struct Job {
 }
 
 impl Get {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or the local disk says.
+    /// A request fails, or a local file cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
         let remote = RemotePath::parse_all(&self.remote)?;
         local(&self.local)?;
@@ -97,7 +102,7 @@ impl Get {
         let wants_directory = self.local.as_bytes().ends_with(b"/");
         if !into && remote.len() > 1 {
             return Err(UsageError::new(format!(
-                "{shown}: several things can only go into a directory that exists"
+                "{shown}: the destination of multiple sources must be an existing directory"
             ))
             .into());
         }
@@ -108,13 +113,13 @@ impl Get {
             let is_directory = attr.kind == FileKind::Directory;
             if is_directory && !self.recursive {
                 let text = format!(
-                    "{}: is a directory: use -r to get it with all that is in it",
+                    "{}: is a directory: use -r to download it recursively",
                     path.shown()
                 );
                 return Err(UsageError::new(text).into());
             }
             if !into && wants_directory && !is_directory {
-                bail!("{shown}: there is no such local directory: make it first");
+                bail!("{shown}: no such local directory: create it first");
             }
             let to = match (into, path.name()) {
                 (true, Some(name)) => local.join(OsStr::from_bytes(name)),
@@ -123,7 +128,7 @@ impl Get {
             check_kinds(&to, is_directory, &path)?;
             if !is_directory && jobs.iter().any(|job| job.local == to) {
                 return Err(UsageError::new(format!(
-                    "{}: two of the files would go there",
+                    "{}: two source files have this same destination",
                     to.display()
                 ))
                 .into());
@@ -163,12 +168,12 @@ fn check_kinds(local: &Path, is_directory: bool, remote: &RemotePath) -> Result<
     };
     match (is_directory, there.is_dir()) {
         (true, false) => bail!(
-            "{}: exists and is not a directory, so the tree {} can not go there",
+            "{}: exists and is not a directory: cannot overwrite it with directory {}",
             local.display(),
             remote.shown()
         ),
         (false, true) => bail!(
-            "{}: is a directory, the file {} can not replace it",
+            "{}: is a directory: cannot overwrite it with file {}",
             local.display(),
             remote.shown()
         ),
@@ -176,7 +181,7 @@ fn check_kinds(local: &Path, is_directory: bool, remote: &RemotePath) -> Result<
     }
 }
 
-/// Several files at a time; false if the rest was not tried.
+/// Transfers files concurrently. Returns false if it gave up before trying all of them.
 async fn get_files(files: Vec<Job>, jobs: usize, reporter: &TransferReporter) -> bool {
     let mut waiting = files.into_iter().peekable();
     let mut running = JoinSet::new();
@@ -200,7 +205,7 @@ async fn get_files(files: Vec<Job>, jobs: usize, reporter: &TransferReporter) ->
                 reporter.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
             }
             Some(Err(failed)) => {
-                reporter.fail(&anyhow!("a transfer ended without an answer: {failed}"));
+                reporter.fail(&anyhow!("a transfer task failed: {failed}"));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! `quarry ln`.
+//! `quarry ln`: creates hard and symbolic links.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -8,23 +8,23 @@ use anyhow::Result;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
 
-/// Give a file a second name, or with -s make a symbolic link
+/// Create a hard link or a symbolic link
 #[derive(Debug, clap::Args)]
 pub struct Ln {
-    /// Make a symbolic link: TARGET is stored as it is and may be relative
+    /// Create a symbolic link; TARGET is stored verbatim and may be relative
     #[arg(short, long)]
     symbolic: bool,
-    /// What the link leads to
+    /// Path that the link points to
     target: OsString,
-    /// The new name, or a directory to put it in
+    /// Path of the new link, or a directory to create it in
     link: OsString,
 }
 
 impl Ln {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let link = RemotePath::parse(&self.link)?;
         let existing = match self.symbolic {
@@ -37,7 +37,10 @@ impl Ln {
             .with_client(async |client| {
                 let at = Target::find(client, &link, false).await?;
                 if matches!(at, Target::Into(_)) && name.is_empty() {
-                    return Err(UsageError::new("the link needs a name of its own here").into());
+                    return Err(UsageError::new(
+                        "cannot derive a link name from the target: give the full path of the link",
+                    )
+                    .into());
                 }
                 let path = at.path_of(name);
                 match &existing {

@@ -1,4 +1,4 @@
-//! `quarry locate`.
+//! `quarry locate`: maps a file's extents to chunks, placement groups and disks.
 
 use crate::context::Context;
 use crate::output::table::Table;
@@ -10,22 +10,24 @@ use quarry_common::wire::data::ReplicaState;
 use serde_json::{Value, json};
 use std::ffi::OsString;
 
-/// Show where the bytes of a file are: every extent, its chunk, placement group and replicas
+/// Show where a file's data is stored
 ///
-/// Each member of the placement group is asked what it has.
+/// Lists each extent with its chunk, placement group (PG) and replicas. Every
+/// member of the PG is queried for the state of its replica.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Locate {
     #[command(flatten)]
     at: At,
-    /// A file of the cluster
+    /// File in the cluster
     file: OsString,
 }
 
 impl Locate {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let path = RemotePath::parse(&self.file)?;
         let locate = async |client: &quarry_client::Client| {
@@ -45,7 +47,13 @@ impl Locate {
 fn text(extents: &[Located]) -> String {
     let mut table = Table::new(
         &[
-            "offset", "bytes", "chunk", "at", "group", "epoch", "replica",
+            "offset",
+            "bytes",
+            "chunk",
+            "chunk offset",
+            "PG",
+            "epoch",
+            "replica",
         ],
         &[0, 1, 3],
     );
@@ -53,8 +61,8 @@ fn text(extents: &[Located]) -> String {
         let place = [extent.offset.to_string(), extent.len.to_string()];
         let mut row = place.to_vec();
         match &extent.at {
-            Place::Inline => row.push("in the metadata".into()),
-            Place::Hole => row.push("a hole: zeros, no space".into()),
+            Place::Inline => row.push("inline (in the metadata)".into()),
+            Place::Hole => row.push("hole (reads as zeros)".into()),
             Place::Chunk {
                 pool,
                 chunk,
@@ -74,7 +82,7 @@ fn text(extents: &[Located]) -> String {
                 row.push(
                     lines
                         .next()
-                        .unwrap_or_else(|| "none: no disk has it".into()),
+                        .unwrap_or_else(|| "no replica on any disk".into()),
                 );
                 table.row(row);
                 for line in lines {
@@ -96,12 +104,30 @@ fn replica_text(replica: &ReplicaAt) -> String {
         replica.disk,
         replica.host,
         replica.address,
-        replica.role,
-        state(replica)
+        match replica.role {
+            "filling" => "backfilling",
+            role => role,
+        },
+        state_label(replica)
     )
 }
 
-/// What the dataserver says of its replica.
+/// The replica's state in text output.
+fn state_label(replica: &ReplicaAt) -> String {
+    match &replica.info {
+        Ok(Some(info)) if info.state == ReplicaState::SetAside => {
+            format!(
+                "damaged, quarantined, {} bytes, crc {:08x}",
+                info.len, info.crc.0
+            )
+        }
+        Ok(Some(_)) => state(replica),
+        Ok(None) => "missing".into(),
+        Err(error) => format!("not responding ({error})"),
+    }
+}
+
+/// The replica's state in `--json` output. These values are a stable interface.
 fn state(replica: &ReplicaAt) -> String {
     match &replica.info {
         Ok(Some(info)) => format!(

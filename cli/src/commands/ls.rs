@@ -1,4 +1,4 @@
-//! `quarry ls`.
+//! `quarry ls`, and the listing formats that other commands share.
 
 use super::for_each;
 use crate::context::Context;
@@ -15,32 +15,32 @@ use std::collections::HashMap;
 use std::ffi::OsString;
 use std::io::Write;
 
-/// List directories
+/// List directory contents
 #[derive(Debug, clap::Args)]
 #[command(disable_help_flag = true)]
 pub struct Ls {
-    /// Permissions, links, owner, group, size, time
+    /// Use the long format: permissions, links, owner, group, size and modification time
     #[arg(short)]
     long: bool,
-    /// Names that begin with a dot too
+    /// Include names that start with a dot
     #[arg(short)]
     all: bool,
-    /// Sizes as 1.2K, 64M
+    /// Print human-readable sizes, such as 1.2K or 64M
     #[arg(short = 'h')]
     human: bool,
-    /// Directories with all that is in them
+    /// List subdirectories recursively
     #[arg(short = 'R')]
     recursive: bool,
-    /// Directories themselves, not what is in them
+    /// List directories themselves instead of their contents
     #[arg(short = 'd')]
     directory: bool,
-    /// Newest first
+    /// Sort by modification time, newest first
     #[arg(short = 't')]
     time: bool,
-    /// The other way round
+    /// Reverse the sort order
     #[arg(short = 'r')]
     reverse: bool,
-    /// Largest first
+    /// Sort by size, largest first
     #[arg(short = 'S')]
     size: bool,
     #[command(flatten)]
@@ -48,27 +48,27 @@ pub struct Ls {
     /// Print help
     #[arg(long, action = clap::ArgAction::Help)]
     help: Option<bool>,
-    /// Files and directories of the cluster
+    /// Files or directories in the cluster
     #[arg(default_value = "/", value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
-/// One line of the list.
+/// One entry of a listing.
 pub struct Line {
-    /// As it is shown: a name in a directory, or the path that was asked for.
+    /// The displayed name: a name in a directory, or the path as given.
     pub name: Vec<u8>,
     /// Its path.
     pub path: Vec<u8>,
-    /// What it is.
+    /// Its file type.
     pub kind: FileKind,
-    /// Missing where only names are shown.
+    /// Its attributes, unless only names are listed.
     pub attr: Option<Attr>,
-    /// Where a symbolic link leads, if that is shown.
+    /// The target of a symbolic link, if it is displayed.
     pub target: Option<Vec<u8>>,
 }
 
 impl Line {
-    /// What a program reads of it, unless only its name is known.
+    /// Returns the entry as JSON, or `None` if only its name is known.
     pub fn json(&self) -> Option<Value> {
         let attr = self.attr.as_ref()?;
         Some(attr_json(&self.path, attr, self.target.as_deref()))
@@ -76,17 +76,17 @@ impl Line {
 }
 
 impl Ls {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let mut json = JsonList::new(context.json);
         let listed = context
             .with_client(async |client| self.list(context, client, &paths, &mut json).await)
             .await;
-        // A list that was begun is ended also when a part of it failed.
+        // Close the JSON array even if part of the listing failed.
         json.end()?;
         listed
     }
@@ -99,7 +99,7 @@ impl Ls {
         json: &mut JsonList,
     ) -> Result<()> {
         let (mut files, mut directories) = (Vec::new(), Vec::new());
-        // Who sees each of them.
+        // The client for each operand, which may be in a snapshot.
         let mut clients: HashMap<Vec<u8>, Client> = HashMap::new();
         let found = for_each(context, paths, async |path| {
             let client = match snapshots_of(path.bytes()) {
@@ -115,7 +115,7 @@ impl Ls {
             Ok(())
         })
         .await;
-        // What was found is listed all the same.
+        // List the operands that were found, even if others failed.
         if let Err(error) = &found
             && !error.is::<Reported>()
         {
@@ -134,7 +134,7 @@ impl Ls {
             let mut waiting = vec![operand.path];
             while let Some(dir) = waiting.pop() {
                 let mut lines = Vec::new();
-                // What was listed until then is shown.
+                // Print the entries that were read before a failure.
                 let listed = self.directory(context, client, &dir, &mut failures, &mut lines);
                 if let Err(error) = listed.await {
                     failures.report(&error);
@@ -158,7 +158,7 @@ impl Ls {
         failures.end().and(found)
     }
 
-    /// What was named: a link where it leads to nothing, and where links are shown.
+    /// Looks up an operand. A symbolic link is followed unless it dangles, or `-l` or `-d` is set.
     async fn operand(&self, client: &Client, path: &RemotePath) -> Result<Line> {
         let path = path.bytes();
         if let Some(dir) = snapshots_of(path) {
@@ -204,7 +204,7 @@ impl Ls {
             return self.snapshots(client, (of, dir), lines).await;
         }
         let client = &client.for_path(dir).await?;
-        // Who may read a directory and not search it sees its names.
+        // Listing only names needs read permission but not search permission.
         let with_attrs = self.long || self.time || self.size || context.json;
         let mut entries = client.open_dir(dir, with_attrs).await?;
         let listed = |error: quarry_common::Error| error.context(escaped(dir));
@@ -231,7 +231,7 @@ impl Ls {
         Ok(())
     }
 
-    /// What `.snapshot` of a directory has.
+    /// Lists the entries of a directory's `.snapshot`.
     async fn snapshots(
         &self,
         client: &Client,
@@ -251,7 +251,7 @@ impl Ls {
         Ok(())
     }
 
-    /// The attributes of an entry, if they did not come with it, and where it leads.
+    /// Returns an entry's attributes, fetching them if necessary, and its link target.
     async fn about(
         &self,
         client: &Client,
@@ -266,7 +266,7 @@ impl Ls {
         Ok((Some(attr), target))
     }
 
-    /// Lines come in the order of their names; the sorts are stable.
+    /// Sorts lines that arrive in name order. The sorts are stable.
     fn sort(&self, lines: &mut [Line]) {
         if self.size {
             lines.sort_by_key(|line| std::cmp::Reverse(line.attr.as_ref().map(|attr| attr.size)));
@@ -306,10 +306,10 @@ impl Ls {
     }
 }
 
-/// Writes what `ls -l` shows, or `ls -lh`. Without the number of links where it is 0, which says that nobody knows it.
+/// Prints the `ls -l` or `ls -lh` format. A link count of 0 means unknown and is omitted.
 ///
 /// # Errors
-/// Those of standard output.
+/// Standard output cannot be written.
 pub fn show_long(context: &Context, lines: &[Line], is_human: bool) -> Result<()> {
     let known = lines
         .iter()
@@ -327,7 +327,7 @@ pub fn show_long(context: &Context, lines: &[Line], is_human: bool) -> Result<()
     let gids = width(|attr| attr.gid.to_string());
     let sizes = known.clone().map(|(_, attr)| size(attr).len());
     let sizes = sizes.max().unwrap_or(0);
-    // As ls(1) does, which gives them a column if there are any.
+    // As in ls(1), the ACL column appears only if some entry has an ACL.
     let has_lists = known.clone().any(|(_, attr)| attr.has_acl);
     let mut out = std::io::BufWriter::new(std::io::stdout().lock());
     for (line, attr) in known {
@@ -364,7 +364,7 @@ fn links_text(attr: &Attr) -> String {
     }
 }
 
-/// The directory whose snapshots a path has in it: `/a` of `/a/.snapshot`.
+/// Returns `/a/` for `/a/.snapshot`, and `None` for a path that does not end in `.snapshot`.
 fn snapshots_of(path: &[u8]) -> Option<&[u8]> {
     let end = path.iter().rposition(|byte| *byte != b'/')? + 1;
     path[..end]
@@ -382,7 +382,7 @@ fn folder(path: &[u8], attr: Attr) -> Line {
     }
 }
 
-/// What a program reads of an inode, and of the target of a symbolic link.
+/// Returns an inode's attributes and symbolic link target as JSON.
 pub fn attr_json(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> Value {
     let fields = json!({
         "inode": attr.inode.to_string(),
@@ -407,7 +407,7 @@ pub fn attr_json(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> Value {
     json_object(&paths, fields)
 }
 
-/// A JSON array that is written while it grows.
+/// A JSON array that is streamed to standard output.
 pub struct JsonList {
     wanted: bool,
     begun: bool,
@@ -422,10 +422,10 @@ impl JsonList {
         }
     }
 
-    /// Adds a value, a line of its own.
+    /// Writes a value on its own line.
     ///
     /// # Errors
-    /// Those of standard output.
+    /// Standard output cannot be written.
     pub fn add(&mut self, value: &Value) -> Result<()> {
         let mut out = std::io::stdout().lock();
         out.write_all(if self.begun { b",\n" } else { b"[\n" })?;
@@ -433,10 +433,10 @@ impl JsonList {
         Ok(serde_json::to_writer(out, value).map_err(std::io::Error::from)?)
     }
 
-    /// Ends the array; one without values is written here.
+    /// Closes the array, or writes an empty one.
     ///
     /// # Errors
-    /// Those of standard output.
+    /// Standard output cannot be written.
     pub fn end(&mut self) -> Result<()> {
         if !self.wanted {
             return Ok(());

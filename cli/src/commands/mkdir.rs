@@ -1,4 +1,4 @@
-//! `quarry mkdir`.
+//! `quarry mkdir`: creates directories.
 
 use super::for_each;
 use crate::context::Context;
@@ -8,25 +8,25 @@ use crate::parse::path::RemotePath;
 use anyhow::Result;
 use std::ffi::OsString;
 
-/// Make directories
+/// Create directories
 #[derive(Debug, clap::Args)]
 pub struct Mkdir {
-    /// Make missing parents too; a directory that is there already is fine
+    /// Create missing parents, and succeed if the directory already exists
     #[arg(short, long)]
     parents: bool,
-    /// Permissions of the last directory, octal or symbolic [default: 777 less the umask]
+    /// Permissions of the final directory, octal or symbolic [default: 777 minus the umask]
     #[arg(short, long, value_name = "MODE", value_parser = parse_mode)]
     mode: Option<ModeChange>,
-    /// Directories of the cluster
+    /// Directories in the cluster
     #[arg(required = true, value_name = "DIRECTORY")]
     paths: Vec<OsString>,
 }
 
 impl Mkdir {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let usual = new_mode(0o777);

@@ -1,4 +1,4 @@
-//! The commands, one file each. The doc comment of a command's arguments is its help.
+//! The subcommands, one module each. The doc comments of their clap items are the `--help` text.
 
 pub mod append;
 pub mod backup;
@@ -48,10 +48,10 @@ use crate::error::{Failures, is_fatal};
 use crate::parse::path::RemotePath;
 use anyhow::Result;
 
-/// Does something to each of several paths; one that fails is reported and the others go on.
+/// Applies `each` to every path. A failure is reported and does not stop the remaining paths.
 ///
 /// # Errors
-/// [`crate::error::Reported`] if any failed; the one error itself if there was one path only.
+/// [`crate::error::Reported`] if any path failed, or the error itself if there is only one path.
 pub async fn for_each(
     context: &Context,
     paths: &[RemotePath],

@@ -1,4 +1,5 @@
-//! `quarry mount`.
+//! `quarry mount`: resolves the mount options and serves a FUSE mount, by default in a background
+//! process.
 
 use crate::context::Context;
 use crate::context::no_leader::require_quorum;
@@ -15,66 +16,98 @@ use std::process::Command;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A cluster that answers, but not as a whole, is waited for so long.
+/// How long to wait for a cluster that has a quorum but does not complete the mount.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Mount the cluster, or a directory of it, as a file system of this machine
+/// Mount the cluster, or one of its directories, on this machine
 ///
-/// Once close(2) or fsync(2) of a file has returned, what was written is on stable storage of every copy, and whoever reads it
-/// from then on, on any machine, sees it. What nobody changes is cached as on a local disk; what another machine changes is
-/// dropped from the cache before its call returns ('-o strict' caches nothing). While servers are away programs wait and then go
-/// on: after '-o timeout=SECONDS' they get EIO, without it they wait until the cluster is back or they are killed.
+/// When close(2) or fsync(2) returns, the written data is on stable storage on
+/// every replica and is visible to later reads on any machine.
 ///
-/// Every directory shows its snapshots in '.snapshot', which no listing has: DIR/.snapshot/NAME is DIR as it was, read-only.
+/// Unchanged data is cached as on a local disk. A change on another machine
+/// invalidates the cache before the call that made it returns. '-o strict' turns
+/// caching off.
 ///
-/// Root with an admin's client file mounts it with the uids and gids of the cluster, for itself or with --allow-other for
-/// everybody. Anybody else acts as the user of the client file, whose files appear as its own.
+/// During an outage, programs block until the cluster returns or they are killed.
+/// With '-o timeout=SECONDS' they get EIO after that time.
 ///
-/// In /etc/fstab, with mount.quarry as a link to quarry in /sbin: 'CLIENT_FILE MOUNTPOINT quarry _netdev 0 0', or
-/// CLIENT_FILE:DIR for a directory of the cluster.
+/// Every directory has a hidden '.snapshot' entry that listings omit.
+/// DIR/.snapshot/NAME is a read-only view of DIR in snapshot NAME.
+///
+/// When root mounts with an admin's client file, the mount uses the cluster's uids
+/// and gids, and --allow-other opens it to all local users. Any other mount acts as
+/// the user in the client file, whose files appear to belong to the local user.
+///
+/// To mount from /etc/fstab, link /sbin/mount.quarry to quarry and add this line
+/// (use CLIENT_FILE:DIR to mount a subdirectory):
+///
+///   CLIENT_FILE MOUNTPOINT quarry _netdev 0 0
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Mount {
-    /// The directory of the cluster that is mounted [default: /]
+    /// Directory in the cluster to mount [default: /]
     #[arg(long, value_name = "DIR")]
     subdir: Option<OsString>,
-    /// Change nothing through it
+    /// Mount read-only
     #[arg(long)]
     read_only: bool,
-    /// Let other users use it too, each with its own rights: for root with an admin's client file
+    /// Allow access by other local users, each with their own permissions (requires root and an
+    /// admin's client file)
     #[arg(long)]
     allow_other: bool,
-    /// Memory for what is written and not yet stored, and for what is being read [default: an eighth of the machine's, at most
-    /// 256M]. The mount takes up to 200M beside it, with which the kernel remembers 260,000 files; each further gigabyte lets it
-    /// remember a million more (before Linux 6.18 the kernel remembers all that it has room for, at 200 bytes each).
-    /// What was read stays in the page cache of the system, which is not counted
-    #[arg(long, value_name = "SIZE", value_parser = quarry_mount::parse_memory)]
+    /// Memory for write-back and read buffers [default: 1/8 of RAM, at most 256M]
+    ///
+    /// The mount uses up to 200M more, which lets the kernel cache 260,000
+    /// inodes. Each additional gigabyte raises that limit by a million.
+    /// Before Linux 6.18 the kernel caches as many inodes as fit in its
+    /// memory, at a cost of 200 bytes each. Data that has been read stays in
+    /// the page cache, which does not count towards this size.
+    #[arg(long, value_name = "SIZE", value_parser = quarry_mount::parse_memory, verbatim_doc_comment)]
     cache: Option<u64>,
-    /// Keep what is read on a disk of this machine too, for clusters that are far away: it is there after a restart, several
-    /// mounts of one user may share it, and it may be removed at any time [default size: a tenth of its file system]
-    #[arg(long, value_name = "DIR[:SIZE]")]
+    /// Also cache file data on a local disk [default size: 1/10 of its file system]
+    ///
+    /// Useful for a distant cluster. The cache survives restarts, can be
+    /// shared by mounts of the same user, and is safe to delete at any time.
+    #[arg(long, value_name = "DIR[:SIZE]", verbatim_doc_comment)]
     cache_dir: Option<OsString>,
-    /// Stay in the foreground; Ctrl-C umounts
+    /// Stay in the foreground; Ctrl-C unmounts
     #[arg(short, long)]
     foreground: bool,
-    /// As mount(8) has them: ro, allow_other, subdir=DIR, cluster=FILE, timeout=SECONDS, strict (believe nothing that was asked
-    /// before), ttl=SECONDS (believe names and attributes for so long, whatever others change), cache=SIZE, cache_dir=DIR:SIZE,
-    /// log=FILE (else the system's log), containers (allow_other, and this machine alone checks permissions: for user namespaces,
-    /// id-mapped mounts, overlays, and capabilities of others than root), suid (set-user-id programs run as such, for root with an
-    /// admin's client file), nodev, noexec, noatime, sync, remount (changes ro, suid, nodev, noexec and sync, or their
-    /// opposites; all else stays until it is mounted anew)
-    #[arg(short = 'o', value_name = "OPTIONS")]
+    /// Mount options, separated by commas as for mount(8)
+    ///
+    /// ro                  same as --read-only
+    /// allow_other         same as --allow-other
+    /// subdir=DIR          same as --subdir
+    /// cluster=FILE        same as --cluster
+    /// cache=SIZE          same as --cache
+    /// cache_dir=DIR:SIZE  same as --cache-dir
+    /// timeout=SECONDS     fail with EIO after waiting this long
+    /// strict              do not cache
+    /// ttl=SECONDS         cache names and attributes for this long,
+    ///                     even if other clients change them
+    /// log=FILE            log to FILE instead of the system log
+    /// containers          allow_other, with permissions checked only on
+    ///                     this machine: for user namespaces, id-mapped
+    ///                     mounts, overlays and non-root capabilities
+    /// suid                honour set-user-id bits (requires root and
+    ///                     an admin's client file)
+    /// nodev, noexec,      as in mount(8)
+    /// noatime, sync
+    /// remount             change ro, suid, nodev, noexec, sync or their
+    ///                     opposites; other options need a new mount
+    #[arg(short = 'o', value_name = "OPTIONS", verbatim_doc_comment)]
     options: Vec<String>,
-    /// What /proc/mounts shows, and what is mounted if nothing else says so
+    /// Source shown in /proc/mounts; also selects the cluster and directory if no other option does
     #[arg(long, hide = true)]
     source: Option<OsString>,
-    /// This is the process in the background
+    /// Internal: marks the background process
     #[arg(long, hide = true)]
     detached: bool,
-    /// An existing directory
+    /// Existing local directory to mount on
     mountpoint: PathBuf,
 }
 
-/// What is to be mounted, as far as that is known without asking the cluster.
+/// The mount's settings, resolved without contacting the cluster.
 struct Plan {
     found: (PathBuf, ClientFile),
     options: MountOptions,
@@ -82,10 +115,10 @@ struct Plan {
 }
 
 impl Mount {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What stands in the way, what the cluster says.
+    /// The options or the mountpoint are invalid, or the mount fails.
     pub fn run(self, context: &Context) -> Result<()> {
         let plan = self.plan(context)?;
         if plan.options.remount {
@@ -125,7 +158,7 @@ impl Mount {
         let cache_dir = self.cache_dir.as_deref().map(CacheDir::parse);
         options.cache_dir = cache_dir.or(options.cache_dir);
         if let Some(cache) = &mut options.cache_dir {
-            // The process in the background has no folder.
+            // The background process does not keep the working directory.
             cache.dir = std::path::absolute(&cache.dir)?;
         }
         if let Some(dir) = &self.subdir {
@@ -153,7 +186,8 @@ impl Mount {
         })
     }
 
-    /// The command of the process in the background: it has no folder, and no environment to find anything by.
+    /// Builds the background process's command line, which must not depend on the working directory
+    /// or the environment.
     fn detached(&self, plan: &Plan, place: &Path) -> Result<Command> {
         let mut command = daemon::current_exe_command()?;
         command.args(["mount", "--detached", "--cluster"]);
@@ -206,7 +240,7 @@ impl Mount {
             match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {
                 Ok(mounted) => Ok::<_, anyhow::Error>(mounted?),
                 Err(_) => bail!(
-                    "the cluster of {} did not answer within {} s: 'quarry status' shows how it is",
+                    "the cluster in {} did not respond within {} s: check it with 'quarry status'",
                     path.display(),
                     MOUNT_TIMEOUT.as_secs()
                 ),
@@ -228,7 +262,7 @@ impl Mount {
             Some(log) => daemon::detach(log)?,
             None if context.json => {}
             None => context.print(&format!(
-                "{} is ready; Ctrl-C umounts it\n",
+                "{} is ready; press Ctrl-C to unmount\n",
                 place.display()
             ))?,
         }
@@ -236,7 +270,7 @@ impl Mount {
     }
 }
 
-/// `CLIENT_FILE[:DIR]`
+/// Formats the mount source as `CLIENT_FILE[:DIR]`.
 fn shown(file: &Path, subdir: Option<&[u8]>) -> OsString {
     let mut shown = file.as_os_str().to_owned();
     if let Some(dir) = subdir {

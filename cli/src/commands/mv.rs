@@ -1,4 +1,4 @@
-//! `quarry mv`.
+//! `quarry mv`: renames, moves and exchanges paths.
 
 use super::for_each;
 use crate::context::Context;
@@ -10,39 +10,37 @@ use quarry_client::Client;
 use quarry_common::wire::meta::{Expectation, FileKind, Op, RenameMode, Resolved};
 use std::ffi::OsString;
 
-/// Rename files and directories, or move them into a directory
+/// Move or rename files and directories
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "quarry mv [OPTIONS] <FROM>... <TO>")]
 pub struct Mv {
-    /// Fail if the new name is taken
+    /// Fail instead of overwriting an existing file
     #[arg(short, long, conflicts_with = "exchange")]
     no_clobber: bool,
-    /// Let the two names change places, in one step
+    /// Swap the two paths atomically
     #[arg(long)]
     exchange: bool,
-    /// TO itself is the new name, even if it is a directory
+    /// Treat TO as the new name, even if it is a directory
     #[arg(short = 'T', long)]
     no_target_directory: bool,
-    /// What is to be moved, then where it goes
+    /// Source paths, followed by the destination
     #[arg(required = true, num_args = 2.., value_names = ["FROM", "TO"])]
     paths: Vec<OsString>,
 }
 
 impl Mv {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let Some((to, from)) = paths.split_last() else {
-            return Err(UsageError::new("name what is to be moved, and where it goes").into());
+            return Err(UsageError::new("expected at least one source and a destination").into());
         };
         let exact = self.exchange || self.no_target_directory;
         if exact && from.len() > 1 {
-            return Err(
-                UsageError::new("with -T or --exchange only one thing can be moved").into(),
-            );
+            return Err(UsageError::new("-T and --exchange accept only one source").into());
         }
         let mode = match (self.exchange, self.no_clobber) {
             (true, _) => RenameMode::Exchange,
@@ -61,7 +59,7 @@ impl Mv {
                 for_each(context, from, async |path| {
                     let name = path.name().ok_or_else(|| {
                         UsageError::new(format!(
-                            "{}: can not be moved: name it by its own name",
+                            "cannot move {}: the path must end in a name, not '/', '.' or '..'",
                             path.shown()
                         ))
                     })?;
@@ -88,8 +86,8 @@ impl Mv {
     }
 }
 
-/// What moves one name of a file onto another one: a rename does nothing then, as POSIX has it, and `mv` removes the
-/// first. `None` if they are not names of one file.
+/// Returns the operation that moves one hard link of a file onto another, or `None` if the paths
+/// are different files. POSIX rename does nothing in this case, whereas `mv` removes the source.
 async fn removal_of_one(
     client: &Client,
     one: &RemotePath,
@@ -97,7 +95,7 @@ async fn removal_of_one(
 ) -> Result<Option<Op>> {
     let there = match client.resolve(other.bytes(), false).await {
         Ok(there) => there,
-        // The rename says what is wrong, if anything is.
+        // The rename reports the error, if there is one.
         Err(_) => return Ok(None),
     };
     let here = client.resolve(one.bytes(), false).await?;
@@ -112,7 +110,7 @@ async fn removal_of_one(
         parent: here.parent.inode,
         name: here.name.clone(),
     };
-    // Only while the other name is there as well: the file must not go with its last one.
+    // Unlink only while the other link exists, so that the file cannot lose its last one.
     let expected = |found: Resolved| Expectation::Dentry {
         inode: inode(&found),
         parent: found.parent.inode,

@@ -1,4 +1,4 @@
-//! `quarry pg`.
+//! `quarry pg list`: shows placement groups with their members and holders.
 
 use crate::context::Context;
 use crate::output::table::Table;
@@ -9,7 +9,7 @@ use quarry_common::map::{EpochRange, Holder, MemberState};
 use quarry_common::wire::meta::PgStatus;
 use serde_json::{Value, json};
 
-/// Placement groups
+/// Inspect placement groups (PGs)
 #[derive(Debug, clap::Args)]
 pub struct Pg {
     #[command(subcommand)]
@@ -18,22 +18,23 @@ pub struct Pg {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// List placement groups with their members
+    /// List placement groups and their member disks
     List {
-        /// Of this pool only
+        /// List only the PGs of this pool
         #[arg(long)]
         pool: Option<PoolId>,
-        /// Only those that are not clean: their members are not what they should be, or not complete
+        /// List only unclean PGs, whose members are incomplete or differ from the intended
+        /// placement
         #[arg(long)]
         unclean: bool,
     },
 }
 
 impl Pg {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let Action::List { pool, unclean } = self.action;
         let found = context
@@ -66,6 +67,7 @@ fn holder_text(holder: &Holder) -> String {
 
 type Position = Option<(DiskId, MemberState)>;
 
+/// A member's state in `--json` output. These values are a stable interface.
 fn word(state: MemberState) -> &'static str {
     match state {
         MemberState::Filling => "filling",
@@ -77,16 +79,16 @@ fn member_text(position: &Position) -> String {
     match position {
         None => "empty".into(),
         Some((disk, MemberState::Complete)) => disk.to_string(),
-        Some((disk, state)) => format!("{disk} ({})", word(*state)),
+        Some((disk, MemberState::Filling)) => format!("{disk} (backfilling)"),
     }
 }
 
 fn text(found: &[(PoolId, PgStatus)]) -> String {
     let head = [
-        "group",
+        "PG",
         "state",
         "epoch",
-        "disks, head first",
+        "disks (head first)",
         "holders (epochs)",
     ];
     let mut table = Table::new(&head, &[0, 2]);
@@ -161,7 +163,7 @@ mod tests {
             }],
         };
         let found = (PoolId(1), group);
-        assert!(text(std::slice::from_ref(&found)).contains("1 empty 2 (filling)"));
+        assert!(text(std::slice::from_ref(&found)).contains("1 empty 2 (backfilling)"));
         assert!(text(std::slice::from_ref(&found)).contains("9 (0-4 6-6)"));
         let value = json(&found);
         assert_eq!(value["members"][1], Value::Null);

@@ -1,4 +1,4 @@
-//! `quarry put`.
+//! `quarry put`: uploads files, directory trees and standard input.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -16,35 +16,40 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 
-/// Store local files, or with -r whole trees
+/// Upload local files or directories to the cluster
 ///
-/// Modes, times, symbolic links and extended attributes come along. A file is visible whole or not
-/// at all, also if put is interrupted; when put has ended well, all is on stable storage. A file that
-/// is written to while it is read is an error: it is stored as it was read, unless it shrank. '-' is
-/// standard input. An existing directory takes things in, as cp does, and a file by itself goes where a
-/// symbolic link leads.
+/// Preserves modes, timestamps, symbolic links and extended attributes. Each file
+/// appears atomically, even if the command is interrupted. When the command
+/// succeeds, all data is on stable storage.
+///
+/// A file that changes during the upload is reported as an error. It is still
+/// stored as it was read, unless it shrank.
+///
+/// As with cp, if REMOTE is an existing directory, the sources are placed inside
+/// it. When you upload a single file onto a symbolic link, the link is followed.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Put {
-    /// Directories with all that is in them
+    /// Upload directories recursively
     #[arg(short, long, visible_short_alias = 'R')]
     recursive: bool,
-    /// Files under way at a time
+    /// Number of files to transfer concurrently
     #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: u16,
-    /// Keep owner, group and access control lists (for admins)
+    /// Preserve the owner, group and ACLs (requires an admin)
     #[arg(long)]
     owners: bool,
-    /// Leave files that are there already as they are: an error
+    /// Fail instead of overwriting an existing file
     #[arg(short, long)]
     no_clobber: bool,
-    /// Local files, '-' is standard input
+    /// Local source paths, or '-' for standard input
     #[arg(required = true, value_name = "LOCAL")]
     local: Vec<OsString>,
-    /// A path of the cluster
+    /// Destination path in the cluster
     remote: OsString,
 }
 
-/// One local thing and where it goes.
+/// One source and its destination.
 struct Job {
     local: PathBuf,
     remote: RemotePath,
@@ -52,16 +57,19 @@ struct Job {
 }
 
 impl Put {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster or a local file says.
+    /// A local file cannot be read, or a request fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let remote = RemotePath::parse(&self.remote)?;
         if self.local.iter().any(|name| name == "-") && self.local.len() > 1 {
-            return Err(UsageError::new("'-' (standard input) can only be put alone").into());
+            return Err(UsageError::new(
+                "'-' (standard input) cannot be combined with other sources",
+            )
+            .into());
         }
-        // What can be known to fail without the cluster fails before anything is sent.
+        // Check the local sources before sending anything.
         let mut local = Vec::new();
         for name in self.local.iter().filter(|name| *name != "-") {
             let path = local_path(name)?.to_path_buf();
@@ -70,7 +78,7 @@ impl Put {
             if is_directory && !self.recursive {
                 let shown = escaped(name.as_bytes());
                 return Err(UsageError::new(format!(
-                    "{shown}: is a directory: use -r to put it with all that is in it"
+                    "{shown}: is a directory: use -r to upload it recursively"
                 ))
                 .into());
             }
@@ -111,7 +119,7 @@ impl Put {
     ) -> Result<()> {
         if let Target::Into(dir) = Target::find(client, remote, false).await? {
             bail!(
-                "{}: is a directory: standard input needs the name of a file",
+                "{}: is a directory: standard input needs a file name as its destination",
                 dir.shown()
             );
         }
@@ -151,13 +159,13 @@ impl Put {
     }
 }
 
-/// Decides where each local thing goes.
+/// Determines the destination of each source.
 async fn plan(
     client: &Client,
     local: Vec<(PathBuf, bool)>,
     remote: &RemotePath,
 ) -> Result<Vec<Job>> {
-    // A tree may become a directory that is not there yet, with or without a slash at its end.
+    // A tree may be uploaded to a new directory, with or without a trailing slash.
     let one_tree = matches!(local.as_slice(), [(_, true)]);
     let missing = one_tree && lstat_if_exists(client, remote).await?.is_none();
     let target = match missing {
@@ -172,7 +180,7 @@ async fn plan(
             (Some(name), target) => target.path_of(name.as_bytes()),
         };
         check_kinds(client, &path, is_directory, &remote).await?;
-        // A link that was named leads to the tree; links within a tree stay links.
+        // A link on the command line is followed; links inside a tree are preserved.
         let local = match is_directory {
             true => std::fs::canonicalize(&path)
                 .with_context(|| escaped(path.as_os_str().as_bytes()))?,
@@ -191,7 +199,7 @@ async fn plan(
         .find(|pair| pair[0] == pair[1] && target_is_one(&jobs, pair[0]))
     {
         return Err(UsageError::new(format!(
-            "{}: two of the files would go there",
+            "{}: two source files have this same destination",
             escaped(twice[0])
         ))
         .into());
@@ -199,14 +207,14 @@ async fn plan(
     Ok(jobs)
 }
 
-/// Two trees may be merged into one directory, two files can not have one name.
+/// Two trees may be merged into one directory, but two files cannot share a name.
 fn target_is_one(jobs: &[Job], path: &[u8]) -> bool {
     jobs.iter()
         .any(|job| job.remote.bytes() == path && !job.is_directory)
 }
 
-/// The name under which a local path goes into a directory; none for what ends in `.` or `..`,
-/// whose contents go there instead, as with `cp`.
+/// Returns the name that a local path gets inside a destination directory. Returns `None` for a
+/// path that ends in `.` or `..`, which stands for its contents, as with `cp`.
 fn name_of(path: &Path) -> Option<&OsStr> {
     let bytes = path.as_os_str().as_bytes();
     let last = bytes.rsplit(|byte| *byte == b'/').next();
@@ -232,12 +240,12 @@ async fn check_kinds(
     let there = attr.kind == FileKind::Directory;
     match (is_directory, there) {
         (true, false) => Err(anyhow!(
-            "{}: exists and is not a directory, so the tree {} can not go there: choose another name or remove it",
+            "{}: exists and is not a directory: cannot overwrite it with directory {}; choose another name or remove it",
             remote.shown(),
             escaped(local.as_os_str().as_bytes())
         )),
         (false, true) => Err(anyhow!(
-            "{}: is a directory, the file {} can not replace it: choose another name or remove it",
+            "{}: is a directory: cannot overwrite it with file {}; choose another name or remove it",
             remote.shown(),
             escaped(local.as_os_str().as_bytes())
         )),
@@ -245,7 +253,7 @@ async fn check_kinds(
     }
 }
 
-/// Several files at a time; false if the rest was not tried.
+/// Transfers files concurrently. Returns false if it gave up before trying all of them.
 async fn put_files(
     client: &Client,
     files: Vec<Job>,
@@ -273,7 +281,7 @@ async fn put_files(
                 reporter.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
             }
             Some(Err(failed)) => {
-                reporter.fail(&anyhow!("a transfer ended without an answer: {failed}"));
+                reporter.fail(&anyhow!("a transfer task failed: {failed}"));
             }
         }
     }

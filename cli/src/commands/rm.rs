@@ -1,4 +1,4 @@
-//! `quarry rm`.
+//! `quarry rm`: removes files and directory trees.
 
 use super::for_each;
 use crate::context::Context;
@@ -10,34 +10,34 @@ use quarry_common::Error;
 use quarry_common::wire::meta::FileKind;
 use std::ffi::OsString;
 
-/// Remove files, or with -r whole trees
+/// Remove files or directories
 #[derive(Debug, clap::Args)]
 pub struct Rm {
-    /// Remove directories and all that is in them
+    /// Remove directories and their contents recursively
     #[arg(short, long, visible_short_alias = 'R')]
     recursive: bool,
-    /// Directories with snapshots too, and the snapshots with them
+    /// Also remove directories that have snapshots, and delete those snapshots
     #[arg(long, requires = "recursive")]
     snapshots: bool,
-    /// What is not there is fine
+    /// Ignore paths that do not exist
     #[arg(short, long)]
     force: bool,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required_unless_present = "force", value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 impl Rm {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says; a directory without `-r`.
+    /// A request fails, or a path is a directory and `-r` is not set.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         for path in &paths {
             if path.name().is_none() {
                 let text = format!(
-                    "{}: refusing to remove '/', '.' or '..': name what is to go",
+                    "{}: refusing to remove '/', '.' or '..': give the path by name",
                     path.shown()
                 );
                 return Err(UsageError::new(text).into());
@@ -50,9 +50,9 @@ impl Rm {
                         if self.force {
                             return Ok(());
                         }
-                        bail!("{}: there is no such file or directory", path.shown());
+                        bail!("{}: no such file or directory", path.shown());
                     };
-                    // What a link leads to is not removed through it, nor is the link then: as with rm(1).
+                    // As with rm(1), `link/` removes neither the link's target nor the link.
                     if path.wants_directory() {
                         client.resolve_parent(path.bytes()).await?;
                     }
@@ -66,7 +66,7 @@ impl Rm {
                             return failures.end();
                         }
                         (FileKind::Directory, false) => bail!(
-                            "{}: is a directory: use -r to remove it with all that is in it, or 'quarry rmdir' if it is empty",
+                            "{}: is a directory: use -r to remove it recursively, or 'quarry rmdir' if it is empty",
                             path.shown()
                         ),
                         _ => client.unlink(path.bytes()).await?,

@@ -1,4 +1,4 @@
-//! `quarry rmdir`.
+//! `quarry rmdir`: removes empty directories.
 
 use super::for_each;
 use crate::context::Context;
@@ -9,23 +9,23 @@ use std::ffi::OsString;
 /// Remove empty directories
 #[derive(Debug, clap::Args)]
 pub struct Rmdir {
-    /// Directories of the cluster
+    /// Directories in the cluster
     #[arg(required = true, value_name = "DIRECTORY")]
     paths: Vec<OsString>,
 }
 
 impl Rmdir {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         context
             .with_client(async |client| {
                 for_each(context, &paths, async |path| {
                     if path.trimmed() == b"/" {
-                        bail!("/: can not be removed: it is the root of the cluster");
+                        bail!("cannot remove /: it is the root of the cluster");
                     }
                     Ok(client.rmdir(path.bytes()).await?)
                 })

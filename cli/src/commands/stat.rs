@@ -1,4 +1,4 @@
-//! `quarry stat`.
+//! `quarry stat`: prints the attributes of files.
 
 use super::for_each;
 use super::ls::{JsonList, attr_json};
@@ -11,24 +11,24 @@ use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsString;
 use std::fmt::Write;
 
-/// Show all attributes of files
+/// Show file attributes
 #[derive(Debug, clap::Args)]
 pub struct Stat {
-    /// Of what a symbolic link leads to, not of the link
+    /// Follow symbolic links
     #[arg(short = 'L', long)]
     dereference: bool,
     #[command(flatten)]
     at: At,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<OsString>,
 }
 
 impl Stat {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let mut json = JsonList::new(context.json);
@@ -61,7 +61,7 @@ impl Stat {
 fn text(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> String {
     let mut text = String::new();
     let mut line = |word: &str, value: String| {
-        // Writing to a String can not fail.
+        // Writing to a String cannot fail.
         writeln!(text, "{word:>8}: {value}").ok();
     };
     let arrow = target.map_or(String::new(), |target| format!(" -> {}", escaped(target)));

@@ -1,4 +1,4 @@
-//! `quarry truncate`.
+//! `quarry truncate`: sets the size of files.
 
 use super::for_each;
 use crate::context::Context;
@@ -10,16 +10,19 @@ use quarry_common::size::parse_size;
 use quarry_common::wire::meta::{FileKind, SetAttr};
 use std::ffi::OsString;
 
-/// Cut files, or extend them with zeros that take no space
+/// Shrink or extend files to a given size
+///
+/// The extended part reads as zeros and uses no space.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Truncate {
-    /// The new size: 0, 4096, 64K, 1G; +SIZE adds, -SIZE takes away
+    /// New size, such as 0, 4096, 64K or 1G; +SIZE extends and -SIZE shrinks by that amount
     #[arg(short, long, value_name = "SIZE", value_parser = parse_change, allow_hyphen_values = true)]
     size: Change,
-    /// Do not make files that are not there
+    /// Do not create files that do not exist
     #[arg(short = 'c', long)]
     no_create: bool,
-    /// Files of the cluster
+    /// Files in the cluster
     #[arg(required = true, value_name = "FILE")]
     paths: Vec<OsString>,
 }
@@ -50,10 +53,10 @@ impl Change {
 }
 
 impl Truncate {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         context
@@ -68,7 +71,7 @@ impl Truncate {
                         None => client.create(path.bytes(), new_mode(0o666), false).await?,
                     };
                     let Some(size) = self.size.of(attr.size) else {
-                        bail!("{}: would be longer than 2^64 bytes", path.shown());
+                        bail!("{}: the new size would exceed 2^64 bytes", path.shown());
                     };
                     let set = SetAttr {
                         size: Some(size),

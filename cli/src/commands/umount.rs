@@ -1,30 +1,33 @@
-//! `quarry umount`.
+//! `quarry umount`: unmounts and waits for the mount process to exit.
 
 use crate::context::Context;
 use anyhow::Result;
 use quarry_mount::{Unmount, unmount};
 use std::path::PathBuf;
 
-/// Umount a cluster, whether or not it can be reached
+/// Unmount a cluster, even if it is unreachable
 ///
-/// Returns when the mount has ended. umount(8) does as well, but does not wait for that.
+/// Unlike umount(8), which also works, this command waits until the mount has shut
+/// down.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Umount {
-    /// Out of sight at once, though something in it is in use: it ends when the last file is closed
+    /// Detach immediately, even if busy, and shut down when the last file is closed
     #[arg(short, long)]
     lazy: bool,
-    /// As --lazy, and whatever waits in it or has it open fails at once: what was not synced may be lost
+    /// Like --lazy, but fail pending operations and open files immediately; unsynced data may be
+    /// lost
     #[arg(short, long)]
     force: bool,
-    /// Where it is mounted
+    /// Directory to unmount
     mountpoint: PathBuf,
 }
 
 impl Umount {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// Nothing of ours is mounted there; it is in use.
+    /// The path is not a Quarry mount, or the mount is busy.
     pub fn run(self, _context: &Context) -> Result<()> {
         let how = Unmount {
             lazy: self.lazy,
@@ -32,7 +35,7 @@ impl Umount {
         };
         if let Some(process) = unmount(&self.mountpoint, how)? {
             eprintln!(
-                "quarry: umount: {}: process {process} still writes out what was left in memory",
+                "quarry: umount: {}: process {process} is still flushing buffered writes",
                 self.mountpoint.display()
             );
         }

@@ -1,4 +1,4 @@
-//! `quarry user`.
+//! `quarry user`: adds and lists users and issues their client files.
 
 use crate::context::Context;
 use crate::output::table::Table;
@@ -12,10 +12,10 @@ use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
 
-/// The first uid of people, as on Debian.
+/// The first uid of regular users, as on Debian.
 const FIRST_UID: u32 = 1000;
 
-/// Users of the cluster
+/// Manage the cluster's users
 #[derive(Debug, clap::Args)]
 pub struct User {
     #[command(subcommand)]
@@ -24,35 +24,39 @@ pub struct User {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Add a user, make /home/NAME, and write the user's client file
+    /// Add a user, create /home/NAME and write the user's client file
     ///
-    /// The client file holds the user's private key: give it to that user alone. The user puts it
-    /// to ~/.config/quarry/client.toml.
+    /// The client file contains the user's private key, so give it only to that user,
+    /// who should save it as ~/.config/quarry/client.toml.
+    #[command(verbatim_doc_comment)]
     Add {
-        /// 1 to 64 of A-Z a-z 0-9 . _ -
+        /// User name: 1 to 64 characters from A-Z a-z 0-9 . _ -
         name: String,
-        /// The number that owns the user's files [default: that of the local account of this name,
-        /// else the first that is free from 1000]
+        /// User id [default: the uid of the local account with this name, or the first free uid
+        /// from 1000]
         #[arg(long)]
         uid: Option<Uid>,
-        /// Groups; the first is that of new files [default: one with the number of the user]
+        /// Group id; repeat for more groups, primary group first [default: same as the uid]
         #[arg(long = "gid", value_name = "GID")]
         gids: Vec<Gid>,
-        /// May do everything, also name other users' numbers in requests
+        /// Grant full access, including the right to act as other users
         #[arg(long)]
         admin: bool,
-        /// Where the client file goes, a file that is not there yet [default: standard output]
+        /// Write the client file to FILE, which must not exist yet [default: standard output]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
-    /// Issue a new client file to a user that there is
+    /// Issue a new client file for an existing user
     ///
-    /// For one that was lost, or whose certificate expires (it is valid for a year). The new file holds
-    /// a new private key: give it to that user alone. The old one stays good until its certificate expires.
+    /// Use this when a client file is lost or its certificate is about to expire.
+    /// Certificates are valid for one year. The new file contains a new private key, so
+    /// give it only to that user. The old file keeps working until its certificate
+    /// expires.
+    #[command(verbatim_doc_comment)]
     Renew {
-        /// As 'quarry user list' shows it
+        /// User name, as shown by 'quarry user list'
         name: String,
-        /// Where the client file goes, a file that is not there yet [default: standard output]
+        /// Write the client file to FILE, which must not exist yet [default: standard output]
         #[arg(long, value_name = "FILE")]
         out: Option<PathBuf>,
     },
@@ -61,10 +65,10 @@ enum Action {
 }
 
 impl User {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says; the file is there already, or can not be written.
+    /// A request fails, or the output file exists or cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Add {
@@ -113,10 +117,10 @@ impl User {
     }
 }
 
-/// Where a client file will go. The file is made before the cluster is asked: a key that was issued and
-/// could not be written would be lost. Unless it is filled it is removed again.
+/// The destination of a client file. The file is created before the request is sent, because an
+/// issued key that cannot be written is lost. It is removed on drop unless it was filled.
 struct ReservedFile {
-    /// `None`: standard output, or a file that was filled.
+    /// `None` for standard output, and once the file has been filled.
     path: Option<PathBuf>,
 }
 
@@ -131,28 +135,34 @@ impl ReservedFile {
             let made = folder.map_or(Ok(()), std::fs::create_dir_all);
             made.and_then(|()| file.open(path)).map_err(|error| {
                 let shown = path.display();
-                // A file where a folder should be exists too.
+                // `AlreadyExists` is also returned when a parent of the path is a file.
                 match std::fs::symlink_metadata(path).is_ok() {
-                    true => anyhow!("{shown}: exists already: name another file with --out"),
-                    false => anyhow!(
-                        "{shown}: can not be written ({error}): name another file with --out"
-                    ),
+                    true => anyhow!("{shown} already exists: choose another file with --out"),
+                    false => {
+                        anyhow!("cannot write {shown} ({error}): choose another file with --out")
+                    }
                 }
             })?;
         }
         Ok(ReservedFile { path })
     }
 
-    /// Writes the file and says so; `what` was done to the user.
+    /// Writes the client file and reports it. `what` is "added" or "renewed".
     fn fill(mut self, context: &Context, file: &ClientFile, what: &str) -> Result<()> {
         let user = &file.user;
         let Some(path) = &self.path else {
             return context.print(&file.to_toml());
         };
         file.save(path).with_context(|| {
-            format!("user {user} was {what} and has no client file: make one with 'quarry user renew {user} --out FILE'")
+            format!(
+                "user {user} was {what}, but the client file could not be written (issue a new one \
+             with 'quarry user renew {user} --out FILE')"
+            )
         })?;
-        eprintln!("user {user} {what}; its client file is {}", path.display());
+        eprintln!(
+            "user {user} {what}; client file written to {}",
+            path.display()
+        );
         self.path = None;
         Ok(())
     }
@@ -163,13 +173,13 @@ impl Drop for ReservedFile {
         if let Some(path) = &self.path
             && let Err(error) = std::fs::remove_file(path)
         {
-            tracing::debug!("{} could not be removed: {error}", path.display());
+            tracing::debug!("cannot remove {}: {error}", path.display());
         }
     }
 }
 
-/// The uid of the local account of that name if nobody has it in the cluster, else the first
-/// from 1000 on that is free.
+/// Returns the uid of the local account `name` if it is unused in the cluster, or else the first
+/// unused uid from 1000.
 fn free_uid(users: &[Account], name: &str) -> Uid {
     let taken = |uid: Uid| users.iter().any(|user| user.uid == uid);
     if let Some(uid) = crate::os::account::uid_of(name).filter(|uid| !taken(*uid)) {
@@ -215,7 +225,7 @@ mod tests {
         assert!(!path.exists(), "what the cluster refused leaves no file");
         let reserved = reserve().unwrap();
         assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        assert!(refused().contains("exists already"));
+        assert!(refused().contains("already exists"));
         let file = ClientFile {
             cluster: quarry_common::ids::ClusterId([1; 16]),
             metaservers: vec![],
@@ -229,11 +239,11 @@ mod tests {
 
         let below_a_file = path.join("x.toml");
         let error = ReservedFile::reserve(Some(below_a_file)).err().unwrap();
-        assert!(error.to_string().contains("can not be written"), "{error}");
+        assert!(error.to_string().contains("cannot write"), "{error}");
     }
 
     #[test]
-    fn a_new_user_gets_a_number_that_nobody_has() {
+    fn new_user_gets_an_unused_uid() {
         let user = |uid| Account {
             name: format!("u{uid}"),
             uid: Uid(uid),

@@ -1,4 +1,4 @@
-//! `quarry xattr`.
+//! `quarry xattr`: reads and changes extended attributes.
 
 use crate::context::Context;
 use crate::parse::at::At;
@@ -11,7 +11,7 @@ use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 
-/// Extended attributes: get, set, list, remove
+/// Manage extended attributes
 #[derive(Debug, clap::Args)]
 pub struct Xattr {
     #[command(subcommand)]
@@ -20,27 +20,27 @@ pub struct Xattr {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Write the value of an attribute to standard output, as it is
+    /// Print the raw value of an attribute
     Get {
         #[command(flatten)]
         at: At,
-        /// A file of the cluster
+        /// File in the cluster
         file: OsString,
-        /// As in user.colour
+        /// Attribute name, such as user.colour
         name: OsString,
     },
     /// Set an attribute
     Set {
-        /// A file of the cluster
+        /// File in the cluster
         file: OsString,
-        /// As in user.colour
+        /// Attribute name, such as user.colour
         name: OsString,
-        /// Up to 64 KiB
+        /// Attribute value, up to 64 KiB
         value: OsString,
-        /// Fail if it is there already
+        /// Fail if the attribute already exists
         #[arg(long, conflicts_with = "replace")]
         create: bool,
-        /// Fail if it is not there
+        /// Fail if the attribute does not exist
         #[arg(long)]
         replace: bool,
     },
@@ -48,23 +48,23 @@ enum Action {
     List {
         #[command(flatten)]
         at: At,
-        /// A file of the cluster
+        /// File in the cluster
         file: OsString,
     },
     /// Remove an attribute
     Remove {
-        /// A file of the cluster
+        /// File in the cluster
         file: OsString,
-        /// As in user.colour
+        /// Attribute name, such as user.colour
         name: OsString,
     },
 }
 
 impl Xattr {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Get { at, file, name } => {

@@ -1,4 +1,5 @@
-//! What every command gets: the global flags, the way to the cluster, the way out.
+//! The context that every command receives: the global flags, the connection to the cluster and
+//! standard output.
 
 pub mod no_leader;
 pub mod runtime;
@@ -14,24 +15,24 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// A transfer that has begun waits for the metaservers as long as for the dataservers.
+/// A running transfer waits as long for the metaservers as for the dataservers.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// What every command gets.
+/// The global flags and the output settings of a command.
 #[derive(Clone, Debug)]
 pub struct Context {
-    /// The client file that was named with `--cluster`.
+    /// The client file given with `--cluster`.
     pub cluster: Option<PathBuf>,
-    /// Whether output is for programs.
+    /// Whether `--json` is set.
     pub json: bool,
     /// Whether standard output is a terminal.
     pub terminal: bool,
-    /// The word of the command, for messages.
+    /// The subcommand's name, for messages.
     pub command: &'static str,
 }
 
 impl Context {
-    /// From the global flags.
+    /// Creates a context from the global flags.
     pub fn new(cluster: Option<PathBuf>, json: bool, command: &'static str) -> Context {
         Context {
             cluster,
@@ -41,35 +42,37 @@ impl Context {
         }
     }
 
-    /// Connects with the client file that is found.
+    /// Finds the client file and connects.
     ///
     /// # Errors
-    /// There is none, or the cluster can not be reached; [`Interrupted`].
+    /// There is no client file, or the cluster is unreachable; [`Interrupted`] after a signal.
     pub async fn connect(&self) -> Result<Client> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         interruptible(connect(found, Options::default())).await
     }
 
-    /// Connects, runs `body` until it is done or a signal comes, and ends the session.
+    /// Connects, runs `body` until it completes or a signal arrives, and closes the session.
     ///
     /// # Errors
-    /// Those of `body`; [`Interrupted`] after Ctrl-C or SIGTERM.
+    /// Returns the error of `body`, or [`Interrupted`] after Ctrl-C or SIGTERM.
     pub async fn with_client<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         self.with_client_of(found, Options::default(), body).await
     }
 
-    /// The same for what shows how the cluster is: that nobody can lead it is told after seconds.
+    /// Like [`Context::with_client`], for status queries: fails within seconds if there is no
+    /// quorum.
     ///
     /// # Errors
-    /// As [`Context::with_client`]; [`NoLeader`](crate::context::no_leader::NoLeader).
+    /// As [`Context::with_client`], or [`NoLeader`](no_leader::NoLeader).
     pub async fn ask<T>(&self, body: impl AsyncFnOnce(&Client) -> Result<T>) -> Result<T> {
         let found = ClientFile::find(self.cluster.as_deref())?;
         let file = found.1.clone();
         require_quorum(&file, self.with_client_of(found, Options::default(), body)).await
     }
 
-    /// The same for what may take hours and is not to be lost to an outage of minutes.
+    /// Like [`Context::with_client`], for transfers that may take hours and should survive an
+    /// outage of minutes.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -85,7 +88,7 @@ impl Context {
         self.with_client_of(found, options, body).await
     }
 
-    /// The same with a client file and options at hand.
+    /// Like [`Context::with_client`], with an explicit client file and options.
     ///
     /// # Errors
     /// As [`Context::with_client`].
@@ -97,9 +100,9 @@ impl Context {
     ) -> Result<T> {
         let client = interruptible(connect(found, options)).await?;
         let result = interruptible(body(&client)).await;
-        // What the session still held is given up at once; if that fails its lease ends it.
+        // Release the session's resources immediately. If this fails, its lease expires instead.
         if let Err(error) = client.close().await {
-            tracing::debug!("the session could not be closed: {error}");
+            tracing::debug!("cannot close the session: {error}");
         }
         result
     }
@@ -119,7 +122,7 @@ impl Context {
             .unwrap_or_else(|| crate::error::Reported.into())
     }
 
-    /// A name or a path for standard output: as it is for a pipe, escaped for a terminal.
+    /// Prepares a name or path for standard output: escaped for a terminal, verbatim otherwise.
     pub fn name<'a>(&self, bytes: &'a [u8]) -> Cow<'a, [u8]> {
         match self.terminal {
             true => Cow::Owned(escaped(bytes).into_bytes()),
@@ -127,10 +130,10 @@ impl Context {
         }
     }
 
-    /// Writes a JSON value as a line.
+    /// Prints a JSON value and a newline.
     ///
     /// # Errors
-    /// Those of standard output.
+    /// Standard output cannot be written.
     pub fn print_json(&self, value: &serde_json::Value) -> Result<()> {
         let mut out = std::io::stdout().lock();
         serde_json::to_writer_pretty(&mut out, value).map_err(std::io::Error::from)?;
@@ -138,10 +141,10 @@ impl Context {
         Ok(out.flush()?)
     }
 
-    /// Writes text.
+    /// Prints text.
     ///
     /// # Errors
-    /// Those of standard output.
+    /// Standard output cannot be written.
     pub fn print(&self, text: &str) -> Result<()> {
         let mut out = std::io::stdout().lock();
         out.write_all(text.as_bytes())?;
@@ -149,10 +152,10 @@ impl Context {
     }
 }
 
-/// Connects with a client file, and says what to do about one that will not be good for long.
+/// Connects with a client file, and warns if the file will soon stop working.
 ///
 /// # Errors
-/// The cluster can not be reached.
+/// The cluster is unreachable.
 pub async fn connect((path, file): (PathBuf, ClientFile), options: Options) -> Result<Client> {
     let client = Client::connect_with(file, options).await?;
     if let Some(words) = client.outdated() {
@@ -161,10 +164,10 @@ pub async fn connect((path, file): (PathBuf, ClientFile), options: Options) -> R
     Ok(client)
 }
 
-/// Runs something until it is done, or a signal to stop comes and it is dropped.
+/// Runs `work`, and drops it if SIGINT or SIGTERM arrives first.
 ///
 /// # Errors
-/// Its own; [`Interrupted`].
+/// Returns the error of `work`, or [`Interrupted`].
 pub async fn interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let mut terminate = signal(SignalKind::terminate())?;
     tokio::select! {

@@ -1,4 +1,4 @@
-//! What is told where no metaserver leads: soon, and of each of them whether it answers.
+//! Detects within seconds that the metaservers have no quorum, and reports which of them respond.
 
 use crate::output::table::Table;
 use anyhow::Result;
@@ -7,26 +7,26 @@ use serde_json::{Value, json};
 use std::fmt;
 use std::time::Duration;
 
-/// After so long without an answer each metaserver is asked whether it is there. An election takes a second or two.
+/// How long to wait for a reply before probing each metaserver. An election takes a second or two.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
 
-/// Too few metaservers answer for one of them to lead.
+/// Too few metaservers respond to elect a leader.
 #[derive(Debug)]
 pub struct NoLeader(pub QuorumProbe);
 
 impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "no metaserver leads: {}", self.0.verdict())
+        write!(f, "the cluster has no leader: {}", self.0.verdict())
     }
 }
 
 impl std::error::Error for NoLeader {}
 
-/// Does what shows how a cluster is, for which nobody waits a minute: it ends as soon as too few metaservers answer for
-/// one to lead. While enough do it goes on, since they will elect one.
+/// Runs `work`, but fails as soon as too few metaservers respond to elect a leader, so that an
+/// interactive command does not wait a minute. Keeps waiting while there is a quorum.
 ///
 /// # Errors
-/// [`NoLeader`]; those of `work`.
+/// [`NoLeader`], or the error of `work`.
 pub async fn require_quorum<T>(
     file: &ClientFile,
     work: impl Future<Output = Result<T>>,
@@ -47,6 +47,18 @@ pub async fn require_quorum<T>(
     }
 }
 
+/// A metaserver's role in text output.
+fn role_label(result: &ProbeResult) -> String {
+    match &result.says {
+        _ if result.is_removed => "removed".to_owned(),
+        Role::Leads => "leader".to_owned(),
+        Role::Follows(None) => "responding, not the leader".to_owned(),
+        Role::Follows(Some(leader)) => format!("responding, follows {leader}"),
+        Role::Nothing(_) => "not responding".to_owned(),
+    }
+}
+
+/// A metaserver's role in `--json` output. These values are a stable interface.
 fn role(result: &ProbeResult) -> String {
     match &result.says {
         _ if result.is_removed => "was removed".to_owned(),
@@ -57,7 +69,7 @@ fn role(result: &ProbeResult) -> String {
     }
 }
 
-/// Why it does not answer; its name stands beside.
+/// The reason why a metaserver did not respond, without its address, which has its own column.
 fn why(result: &ProbeResult) -> Option<&str> {
     let Role::Nothing(error) = &result.says else {
         return None;
@@ -71,21 +83,21 @@ fn why(result: &ProbeResult) -> Option<&str> {
 }
 
 impl NoLeader {
-    /// The verdict, and all that were asked.
+    /// Renders the error and a table of all probed metaservers.
     pub fn text(&self) -> String {
         let mut table = Table::new(&["metaserver", "address", "role", ""], &[0]);
         for result in &self.0.0 {
             table.row(vec![
                 result.server.to_string(),
                 result.address.clone(),
-                role(result),
+                role_label(result),
                 why(result).unwrap_or_default().to_owned(),
             ]);
         }
         format!("{self}\n\n{}", table.text())
     }
 
-    /// All that were asked.
+    /// Renders all probed metaservers as JSON.
     pub fn json(&self) -> Value {
         let one = |result: &ProbeResult| {
             json!({
@@ -109,7 +121,7 @@ mod tests {
     use quarry_common::{Code, Error};
 
     #[test]
-    fn each_metaserver_is_shown_with_what_it_says() {
+    fn each_probe_result_is_shown() {
         let silent = |why| Role::Nothing(Error::new(Code::Unreachable, why));
         let says = [
             silent("connect to metaserver/1 at meta-1:7410: nothing listens there"),
@@ -129,15 +141,16 @@ mod tests {
         assert!(lines[0].contains("1 of 3 metaservers answers"), "{text}");
         assert!(lines[0].contains("start metaserver 1 or 2"), "{text}");
         assert!(
-            lines[3].ends_with("does not answer         nothing listens there"),
+            lines[3].ends_with("not responding              nothing listens there"),
             "{text}"
         );
         assert!(lines[4].ends_with("it is late"), "{text}");
-        assert!(lines[5].contains("answers, does not lead"), "{text}");
-        assert!(lines[6].trim_end().ends_with("was removed"), "{text}");
+        assert!(lines[5].contains("responding, not the leader"), "{text}");
+        assert!(lines[6].trim_end().ends_with("  removed"), "{text}");
         let json = no_leader.json();
         assert_eq!(json[0]["answers"], false);
         assert_eq!(json[2]["answers"], true);
         assert_eq!(json[2]["leads"], false);
+        assert_eq!(json[2]["role"], "answers, does not lead");
     }
 }

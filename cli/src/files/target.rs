@@ -1,4 +1,5 @@
-//! Where a copy, a move or an upload goes: onto a name, or into a directory, as `cp` decides it.
+//! Resolves the destination of a copy, move or upload as `cp` does: either an exact name or a
+//! directory to put the sources in.
 
 use crate::error::UsageError;
 use crate::parse::path::RemotePath;
@@ -7,31 +8,31 @@ use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::wire::meta::{Attr, FileKind};
 
-/// Where things go.
+/// A resolved destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Target {
-    /// Into this directory, each under its own name.
+    /// Each source goes into this directory under its own name.
     Into(RemotePath),
-    /// To exactly this name.
+    /// The source gets exactly this path.
     As(RemotePath),
 }
 
 impl Target {
-    /// Decides by what is there: an existing directory takes things in.
+    /// Resolves `to`. An existing directory receives the sources.
     ///
     /// # Errors
-    /// Several things can go only into a directory; a path that ends in `/` must be one.
+    /// `to` is not a directory, but there are several sources or it ends in `/`.
     pub async fn find(client: &Client, to: &RemotePath, several: bool) -> Result<Target> {
         match stat_if_exists(client, to).await? {
             Some(attr) if attr.kind == FileKind::Directory => Ok(Target::Into(to.clone())),
             Some(_) if several => Err(UsageError::new(format!(
-                "{}: several things can only go into a directory",
+                "{}: the destination of multiple sources must be a directory",
                 to.shown()
             ))
             .into()),
             None if several || to.wants_directory() => {
                 bail!(
-                    "{0}: there is no such directory; make it with 'quarry mkdir -p {0}'",
+                    "{0}: no such directory; create it with 'quarry mkdir -p {0}'",
                     to.shown()
                 )
             }
@@ -39,10 +40,10 @@ impl Target {
         }
     }
 
-    /// As [`Target::find`], but a directory may go to a name with a slash that is not there.
+    /// Like [`Target::find`], but a source directory may go to a new path with a trailing slash.
     ///
     /// # Errors
-    /// As [`Target::find`]; there is nothing at `from`.
+    /// As [`Target::find`], or `from` does not exist.
     pub async fn find_for_one(
         client: &Client,
         to: &RemotePath,
@@ -57,7 +58,7 @@ impl Target {
         Target::find(client, to, false).await
     }
 
-    /// The path for something that is called `name`.
+    /// Returns the destination of a source called `name`.
     pub fn path_of(&self, name: &[u8]) -> RemotePath {
         match self {
             Target::Into(dir) => dir.join(name),
@@ -66,10 +67,10 @@ impl Target {
     }
 }
 
-/// What is at a path, links followed; `None` if there is nothing.
+/// Returns a path's attributes, following symbolic links, or `None` if it does not exist.
 ///
 /// # Errors
-/// Anything but `NotFound`.
+/// Any error other than `NotFound`.
 pub async fn stat_if_exists(client: &Client, path: &RemotePath) -> Result<Option<Attr>> {
     match client.stat(path.bytes()).await {
         Ok(attr) => Ok(Some(attr)),
@@ -78,10 +79,11 @@ pub async fn stat_if_exists(client: &Client, path: &RemotePath) -> Result<Option
     }
 }
 
-/// What is at a path, the link itself if it is one; `None` if there is nothing.
+/// Returns a path's attributes without following a final symbolic link, or `None` if it does not
+/// exist.
 ///
 /// # Errors
-/// Anything but `NotFound`.
+/// Any error other than `NotFound`.
 pub async fn lstat_if_exists(client: &Client, path: &RemotePath) -> Result<Option<Attr>> {
     match client.lstat(path.bytes()).await {
         Ok(attr) => Ok(Some(attr)),

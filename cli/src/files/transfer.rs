@@ -1,4 +1,5 @@
-//! One put, get or cp as its user sees it: a bar, each failure when it happens, the figures at the end.
+//! Reports a put, get or cp to the user: a progress bar, each failure as it happens, and a final
+//! summary.
 
 use crate::context::Context;
 use crate::error::{Interrupted, Reported, report_one};
@@ -11,14 +12,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// What a command copies, and how it goes.
+/// A running transfer and its user-facing output.
 pub struct TransferReporter {
-    /// What its files share.
+    /// The state that all files of the transfer share.
     pub transfer: Arc<Transfer>,
     events: Arc<Events>,
 }
 
-/// What is told, and what is counted for the end.
+/// Prints transfer events and counts them for the summary.
 struct Events {
     command: &'static str,
     display: ProgressDisplay,
@@ -46,7 +47,7 @@ impl Events {
             }
             TransferEvent::Skipped(path, why) => {
                 self.skipped.fetch_add(1, Ordering::Relaxed);
-                self.warn(&format!("left out {}: {why}", escape(path)));
+                self.warn(&format!("skipped {}: {why}", escape(path)));
             }
             TransferEvent::Warning(path, text) => self.warn(&format!("{}: {text}", escape(path))),
         }
@@ -54,7 +55,7 @@ impl Events {
 }
 
 impl TransferReporter {
-    /// Begins.
+    /// Creates the transfer and starts the progress bar.
     pub fn start(context: &Context, options: TreeOptions) -> TransferReporter {
         let progress = Arc::new(Progress::default());
         let events = Arc::new(Events {
@@ -72,12 +73,12 @@ impl TransferReporter {
         }
     }
 
-    /// Tells that something failed that has no source of its own.
+    /// Reports a failure that is not tied to a source and destination.
     pub fn fail(&self, error: &anyhow::Error) {
         self.events.fail(error);
     }
 
-    /// Tells how a file or a whole tree went, if it failed.
+    /// Reports the result of a file or tree if it is a failure.
     pub fn handle<T>(&self, from: &[u8], to: &[u8], done: quarry_common::Result<T>) {
         if let Err(error) = done {
             let names = format!("{} to {}", escaped(from), escaped(to));
@@ -85,7 +86,7 @@ impl TransferReporter {
         }
     }
 
-    /// Whether the next file is to be begun with; tells once why not.
+    /// Whether to start the next file. If the transfer has given up, reports the reason.
     pub fn should_continue(&self) -> bool {
         match self.transfer.given_up() {
             None => true,
@@ -97,11 +98,12 @@ impl TransferReporter {
     }
 }
 
-/// Ends a command that may have begun to copy: programs get the figures in any case, people when it was
-/// interrupted, when something was not copied, and on a terminal. `word` is what was done.
+/// Finishes a command that may have started a transfer. The summary is always printed with
+/// `--json`. Otherwise it is printed after an interruption, after a partial transfer, or on a
+/// terminal. `verb` describes the transfer, as in "stored".
 ///
 /// # Errors
-/// Those of the command; [`Reported`] if anything failed.
+/// Returns the error in `done`, or [`Reported`] if any file failed.
 pub fn finish(
     context: &Context,
     reporter: Option<TransferReporter>,
@@ -131,10 +133,10 @@ pub fn finish(
             line.push_str(&format!(", {failed} failed"));
         }
         if skipped > 0 {
-            line.push_str(&format!(", {skipped} left out"));
+            line.push_str(&format!(", {skipped} skipped"));
         }
         if interrupted {
-            line.push_str("; nothing half-done is visible");
+            line.push_str("; no partial files are visible");
         }
         eprintln!("{line}");
     }

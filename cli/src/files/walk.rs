@@ -1,4 +1,4 @@
-//! Everything below a directory of the cluster.
+//! Recursive traversal of a directory in the cluster.
 
 use crate::context::Context;
 use crate::error::Failures;
@@ -8,9 +8,9 @@ use quarry_client::Client;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 
-/// Calls `each` with the path and the attributes of everything below `dir`, whose path is `path`, a
-/// directory before what is in it. Paths are for people: a directory is listed by its inode, whatever has
-/// its name by then. What fails is reported, and the rest goes on.
+/// Calls `each` with the path and attributes of every entry below `dir`, parents first. `path` is
+/// the path of `dir` and is used only for messages: directories are listed by inode, so concurrent
+/// renames do not redirect the walk. Failures are reported and the walk continues.
 ///
 /// # Errors
 /// [`crate::error::Reported`] if anything failed.

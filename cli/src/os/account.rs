@@ -1,4 +1,4 @@
-//! Local accounts, as /etc/passwd knows them.
+//! Looks up local accounts in /etc/passwd.
 
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::User;
@@ -12,13 +12,13 @@ fn entry(wanted: impl Fn(&str, Uid) -> bool) -> Option<(String, Uid)> {
     })
 }
 
-/// The uid of the local account of that name.
+/// Returns the uid of the local account `name`.
 pub fn uid_of(name: &str) -> Option<Uid> {
     entry(|found, _| found == name).map(|(_, uid)| uid)
 }
 
-/// Whoever runs this, as a user of a cluster: same name, same uid, same groups. An account whose name
-/// a cluster can not take, or without one, is called after its number.
+/// Returns the current user as a cluster user with the same name, uid and groups. An account with
+/// no name, or one that is invalid in a cluster, is named after its uid.
 #[cfg_attr(
     not(feature = "servers"),
     expect(dead_code, reason = "only new clusters need it")
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_is_known_and_nobody_else_is_invented() {
+    fn only_existing_accounts_are_found() {
         assert_eq!(uid_of("root"), Some(Uid(0)));
         assert_eq!(uid_of("no-such-account"), None);
         assert!(!caller(true).name.is_empty());

@@ -1,4 +1,5 @@
-//! A command that goes on in the background: started as a process of its own, which says when it is ready.
+//! Runs a command in a background process, which reports its readiness to the parent on standard
+//! output.
 
 use crate::error::Reported;
 use anyhow::{Context as _, Result, bail};
@@ -9,35 +10,38 @@ use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What the process says on its standard output when it is ready.
+/// The line that the background process prints when it is ready.
 const READY: &str = "ready";
 
-/// Where the system's log takes lines.
+/// The syslog socket.
 const SYSTEM_LOG: &str = "/dev/log";
 
-/// Of a service, worth a notice (RFC 5424: facility 3, severity 5).
+/// Facility daemon (3) and severity notice (5), as defined in RFC 5424.
 const PRIORITY: u32 = 3 * 8 + 5;
 
-/// This program, to be started once more.
+/// Returns a command that runs this executable again.
 ///
 /// # Errors
-/// The system does not tell where it is.
+/// The executable's path is unavailable.
 pub fn current_exe_command() -> Result<Command> {
-    let program = std::env::current_exe().context("where this program is")?;
+    let program = std::env::current_exe().context("cannot locate the quarry executable")?;
     Ok(Command::new(program))
 }
 
-/// Starts a process and waits until it says that it is ready. Until then it says on our standard error what is wrong.
+/// Spawns a process and waits until it is ready. Until then it shares our standard error.
 ///
 /// # Errors
-/// [`Reported`] if it ended instead.
+/// [`Reported`] if it exits with an error instead.
 pub fn start(command: &mut Command) -> Result<()> {
     let mut child = command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
         .spawn()
-        .context("a process in the background")?;
-    let output = child.stdout.take().context("a pipe was asked for")?;
+        .context("cannot start the background process")?;
+    let output = child
+        .stdout
+        .take()
+        .context("the background process has no output pipe")?;
     let mut line = String::new();
     BufReader::new(output).read_line(&mut line)?;
     if line.trim_end() == READY {
@@ -45,22 +49,23 @@ pub fn start(command: &mut Command) -> Result<()> {
     }
     match child.wait()? {
         status if status.code().is_some_and(|code| code != 0) => Err(Reported.into()),
-        status => bail!("the process in the background ended before it was ready: {status}"),
+        status => bail!("the background process exited before it was ready: {status}"),
     }
 }
 
-/// Where standard error goes when nobody looks at it any more.
+/// The destination of standard error after detaching.
 pub struct Log(OwnedFd);
 
 impl Log {
-    /// A file, to which lines are added, or the system's log.
+    /// Opens a file for appending, or the system log if `file` is `None`.
     ///
     /// # Errors
-    /// The file can not be opened.
+    /// The file cannot be opened.
     pub fn open(file: Option<&Path>) -> Result<Log> {
         if let Some(path) = file {
             let opened = File::options().create(true).append(true).open(path);
-            let opened = opened.with_context(|| format!("{}: the log", path.display()))?;
+            let opened =
+                opened.with_context(|| format!("cannot open log file {}", path.display()))?;
             return Ok(Log(opened.into()));
         }
         let (lines, log) = std::io::pipe()?;
@@ -71,28 +76,28 @@ impl Log {
     }
 }
 
-/// Hands lines on to the system's log. Where there is none they are lost.
+/// Forwards lines to the system log. They are dropped if there is none.
 fn forward(lines: PipeReader) {
     let process = std::process::id();
     let socket = UnixDatagram::unbound();
-    // A log that is full, perhaps since it is on the mount itself, is not waited for.
+    // Never block on a full log, which may itself be stored on the mount.
     let socket = socket.and_then(|socket| socket.set_nonblocking(true).map(|()| socket));
     for line in BufReader::new(lines).split(b'\n').map_while(Result::ok) {
         let text = String::from_utf8_lossy(&line);
         let said = format!("<{PRIORITY}>quarry[{process}]: {text}");
         if let Ok(socket) = &socket {
-            // Nobody is left who could be told.
+            // There is nowhere left to report a failure.
             socket.send_to(said.as_bytes(), SYSTEM_LOG).ok();
         }
     }
 }
 
-/// Says that this process is ready, and leaves the terminal and the folder of whoever started it.
+/// Announces readiness, and detaches from the parent's terminal and working directory.
 ///
 /// # Errors
-/// Those of the system.
+/// A system call fails.
 pub fn detach(log: Log) -> Result<()> {
-    rustix::process::setsid().context("the process can not leave its terminal")?;
+    rustix::process::setsid().context("cannot detach from the terminal")?;
     std::env::set_current_dir("/")?;
     rustix::stdio::dup2_stderr(&log.0)?;
     let mut out = std::io::stdout().lock();

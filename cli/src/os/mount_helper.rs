@@ -1,5 +1,10 @@
-//! The programs that mount(8) and umount(8) start for a file system of our type: `mount.quarry SOURCE DIR [-sfnv] [-N SPACE] [-t
-//! TYPE] [-o OPTIONS]`, `umount.fuse.quarry DIR [-nlfvr] [-N SPACE] [-t TYPE]`. They are this program under other names.
+//! Translates the arguments of mount(8) and umount(8) helpers into a `quarry` command line. The
+//! helpers are this executable under other names:
+//!
+//! ```text
+//! mount.quarry SOURCE DIR [-sfnv] [-N SPACE] [-t TYPE] [-o OPTIONS]
+//! umount.fuse.quarry DIR [-nlfvr] [-N SPACE] [-t TYPE]
+//! ```
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
@@ -10,19 +15,19 @@ const MOUNT_NAMES: [&str; 2] = ["mount.quarry", "mount.fuse.quarry"];
 /// Our names as a helper of umount(8).
 const UMOUNT_NAMES: [&str; 2] = ["umount.quarry", "umount.fuse.quarry"];
 
-/// What mount(8) wants to have done.
+/// A request from mount(8) or umount(8).
 #[derive(Debug, PartialEq, Eq)]
 pub enum HelperRequest {
-    /// What these words of our own command line mean.
+    /// Run this `quarry` command line.
     Run(Vec<OsString>),
-    /// Nothing: it only tries.
+    /// Do nothing (`mount --fake`).
     Nothing,
 }
 
-/// What was asked for, if this program was started as a helper.
+/// Parses the request. Returns `None` unless this executable was started as a helper.
 ///
 /// # Errors
-/// It was not started as mount(8) does.
+/// A usage message if the arguments are invalid.
 pub fn parse(words: &[OsString]) -> Option<Result<HelperRequest, String>> {
     let (program, words) = words.split_first()?;
     let name = Path::new(program).file_name()?;
@@ -38,7 +43,7 @@ pub fn parse(words: &[OsString]) -> Option<Result<HelperRequest, String>> {
     })
 }
 
-/// What a helper was given.
+/// The arguments of a helper.
 #[derive(Default)]
 struct HelperArgs {
     operands: Vec<OsString>,
@@ -58,7 +63,7 @@ impl HelperArgs {
                 }
                 flags if flags.len() > 1 && flags.starts_with('-') => {
                     if !flags[1..].chars().all(|flag| "sfnvrwl".contains(flag)) {
-                        return Err(format!("'{flags}' is not understood; {usage}"));
+                        return Err(format!("unknown option '{flags}'; {usage}"));
                     }
                     args.flags.push_str(&flags[1..]);
                 }
@@ -72,7 +77,7 @@ impl HelperArgs {
         let [source, mountpoint] = &self.operands[..] else {
             return Err(usage.to_owned());
         };
-        // It only tries.
+        // `-f` requests a dry run.
         if self.flags.contains('f') {
             return Ok(HelperRequest::Nothing);
         }
@@ -123,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn what_mount_asks_for_is_understood() {
+    fn helper_arguments_are_translated() {
         assert_eq!(of("/usr/bin/quarry mount /mnt"), None);
         let mounts = |line, words: &str| assert_eq!(of(line), Some(Ok(words.to_owned())), "{line}");
         mounts(

@@ -1,4 +1,4 @@
-//! Standard input, read by a thread of its own.
+//! Async access to standard input through a dedicated reader thread.
 
 use bytes::Bytes;
 use std::io::{self, Read};
@@ -7,20 +7,20 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 use tokio::sync::mpsc;
 
-/// Read at a time.
+/// Bytes per read.
 const PIECE_LEN: usize = 256 << 10;
 
-/// Pieces read ahead.
+/// The number of pieces to read ahead.
 const AHEAD: usize = 4;
 
-/// Standard input. A read that waits for ever is that of a thread that nobody waits for, so that Ctrl-C
-/// ends a command at once and what else the runtime has under way is still ended in order.
+/// Standard input. A blocked read only blocks a detached thread, so Ctrl-C ends the command
+/// immediately and the runtime still shuts down cleanly.
 pub struct Input {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
     held: Bytes,
 }
 
-/// Begins to read standard input.
+/// Starts reading standard input.
 pub fn standard_input() -> Input {
     let (sender, pieces) = mpsc::channel(AHEAD);
     std::thread::spawn(move || read_all(io::stdin().lock(), &sender));
@@ -30,7 +30,7 @@ pub fn standard_input() -> Input {
     }
 }
 
-/// Reads to the end, to the first failure, or until nobody wants more.
+/// Reads until end of input, the first error, or the receiver is dropped.
 fn read_all(mut source: impl Read, pieces: &mpsc::Sender<io::Result<Bytes>>) {
     loop {
         let mut piece = vec![0; PIECE_LEN];
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
     use tokio::io::AsyncReadExt;
 
-    /// So many bytes, and then an error.
+    /// Yields this many bytes and then fails.
     struct Broken(usize);
 
     impl Read for Broken {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_input_that_breaks_is_not_taken_for_one_that_ends() {
+    async fn read_error_is_not_end_of_input() {
         let (len, ended) = read(io::repeat(7).take(1_000_000)).await;
         assert_eq!((len, ended.unwrap()), (1_000_000, 1_000_000));
         let (len, ended) = read(Broken(1_000_000)).await;

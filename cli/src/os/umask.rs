@@ -2,7 +2,7 @@
 
 use quarry_common::wire::meta::NewMode;
 
-/// The permissions of what is made.
+/// Returns the mode for a new file or directory, with the process umask.
 pub fn new_mode(bits: u16) -> NewMode {
     NewMode {
         bits,
@@ -10,10 +10,10 @@ pub fn new_mode(bits: u16) -> NewMode {
     }
 }
 
-/// The permissions that a new file or directory does not get, from the process (umask(2)).
+/// Returns the process umask.
 pub fn umask() -> u16 {
     use rustix::fs::Mode;
-    // There is no call that only reads it; nothing else runs yet that makes files.
+    // umask(2) cannot read without writing. No other thread creates files at this point.
     let mask = rustix::process::umask(Mode::empty());
     rustix::process::umask(mask);
     mask.bits() as u16 & 0o777

@@ -1,4 +1,4 @@
-//! Sizes, counts, times and modes, as people type and read them.
+//! Formats sizes, counts, times and modes for output.
 
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
@@ -33,12 +33,12 @@ pub fn grouped(count: u64) -> String {
     text
 }
 
-/// A count and its word, in the plural unless it is one.
+/// A count and its noun, which is plural unless the count is one.
 pub fn counted(count: u64, one: &str, many: &str) -> String {
     format!("{} {}", grouped(count), if count == 1 { one } else { many })
 }
 
-/// Seconds in the largest unit that says them exactly: `15m`, `36h`, `7d`.
+/// Seconds in the largest unit that divides them: `15m`, `36h`, `7d`.
 pub fn exactly(seconds: u32) -> String {
     let units = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
     match units.iter().find(|(len, _)| seconds.is_multiple_of(*len)) {
@@ -47,7 +47,7 @@ pub fn exactly(seconds: u32) -> String {
     }
 }
 
-/// A time as RFC 3339 in UTC; the number of seconds where the calendar ends.
+/// A time as RFC 3339 in UTC, or as `@SECONDS` if it is out of range.
 pub fn rfc3339(time: Nanos) -> String {
     let (seconds, nanos) = time.parts();
     match jiff::Timestamp::new(seconds, nanos as i32) {
@@ -81,7 +81,7 @@ pub fn kind_letter(kind: FileKind) -> char {
     }
 }
 
-/// The word of a kind.
+/// The name of a file type.
 pub fn kind_word(kind: FileKind) -> &'static str {
     match kind {
         FileKind::File => "file",

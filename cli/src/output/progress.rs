@@ -1,5 +1,5 @@
-//! What a person sees of a transfer: a bar with bytes, files, rate and time left on a terminal,
-//! nothing in a pipe; and the figures at the end.
+//! The progress bar of a transfer (bytes, files, rate and time left) and its final summary. The bar
+//! is drawn only on a terminal.
 
 use crate::output::format::{counted, human};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
-/// How often the bar is drawn anew.
+/// The interval between redraws.
 const REDRAW_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Shows the progress of a transfer until it is dropped.
@@ -21,7 +21,8 @@ pub struct ProgressDisplay {
 }
 
 impl ProgressDisplay {
-    /// Starts; draws only if `wanted` and standard error is a terminal. `word` is what is being done.
+    /// Starts the display. It draws only if `wanted` is set and standard error is a terminal.
+    /// `word` labels the bar.
     pub fn start(progress: Arc<Progress>, wanted: bool, word: &'static str) -> ProgressDisplay {
         let mut display = ProgressDisplay {
             bar: None,
@@ -59,7 +60,7 @@ impl ProgressDisplay {
         )
     }
 
-    /// The figures for a program.
+    /// The summary as JSON.
     pub fn json(&self, failed: usize, skipped: usize) -> serde_json::Value {
         serde_json::json!({
             "bytes": self.progress.bytes.load(Relaxed),
@@ -71,7 +72,7 @@ impl ProgressDisplay {
         })
     }
 
-    /// Takes the bar away, so that other lines can be written.
+    /// Removes the bar so that other lines can be written.
     pub fn clear(&self) {
         if let Some(task) = &self.task {
             task.abort();
@@ -96,7 +97,7 @@ async fn draw(bar: ProgressBar, progress: Arc<Progress>) {
     };
     bar.set_style(style(open));
     let mut is_whole = false;
-    // Somebody may be asked for a password before: the bar would write over it.
+    // Wait for progress first: the bar would overwrite a password prompt.
     let counts = [
         &progress.files_total,
         &progress.directories,

@@ -1,14 +1,14 @@
-//! Tables for people: columns as wide as what is in them.
+//! Text tables whose columns are sized to their contents.
 
-/// Rows of cells; the first row is the head.
+/// Rows of cells. The first row is the header.
 pub struct Table {
     rows: Vec<Vec<String>>,
-    /// Columns whose cells stand at the right.
+    /// The right-aligned columns.
     right: &'static [usize],
 }
 
 impl Table {
-    /// With a head; `right` names the columns of numbers.
+    /// Creates a table with a header. `right` lists the right-aligned columns.
     pub fn new(head: &[&str], right: &'static [usize]) -> Table {
         Table {
             rows: vec![head.iter().map(|cell| (*cell).to_owned()).collect()],
@@ -21,7 +21,7 @@ impl Table {
         self.rows.push(cells);
     }
 
-    /// The text, with two spaces between columns and before each line.
+    /// Renders the table, with two spaces between columns and before each line.
     pub fn text(&self) -> String {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {

@@ -1,14 +1,14 @@
-//! Where a server is reached.
+//! Parses `HOST:PORT` server addresses, where the port is optional.
 
 use crate::error::UsageError;
 use anyhow::Result;
 use quarry_common::config::values;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// The port of a metaserver unless said otherwise (DESIGN §7).
+/// The default port of a metaserver.
 pub const METASERVER_PORT: u16 = 7410;
 
-/// The port of a dataserver.
+/// The default port of a dataserver.
 pub const DATASERVER_PORT: u16 = 7420;
 
 /// `host:port`.
@@ -19,10 +19,10 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads it; `default_port` is the port if it is left out.
+    /// Parses an address, using `default_port` if it has no port.
     ///
     /// # Errors
-    /// [`UsageError`].
+    /// [`UsageError`] if the address is invalid.
     pub fn parse(text: &str, default_port: u16) -> Result<Address> {
         let address = match (text.parse::<SocketAddr>(), text.parse::<IpAddr>()) {
             (Ok(address), _) => Address {
@@ -38,8 +38,9 @@ impl Address {
                     None => (text, Some(default_port)),
                     Some((host, port)) => (host, port.parse().ok()),
                 };
-                let port =
-                    port.ok_or_else(|| UsageError::new(format!("'{text}' is no HOST:PORT")))?;
+                let port = port.ok_or_else(|| {
+                    UsageError::new(format!("invalid address '{text}': expected HOST:PORT"))
+                })?;
                 let host = host.to_owned();
                 Address { host, port }
             }
@@ -49,7 +50,7 @@ impl Address {
         Ok(address)
     }
 
-    /// As others write it.
+    /// Formats the address for peers to connect to.
     pub fn text(&self) -> String {
         match self.host.parse::<Ipv6Addr>() {
             Ok(ip) => format!("[{ip}]:{}", self.port),
@@ -57,7 +58,8 @@ impl Address {
         }
     }
 
-    /// Where a server listens that is reached there: an IP address is listened on as it is; of a name only the machine itself knows the addresses.
+    /// The address to listen on: the IP address itself, or all interfaces for a host name, which
+    /// may resolve differently on the server.
     pub fn listen(&self) -> SocketAddr {
         let ip = self
             .host
@@ -72,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_have_usual_ports() {
+    fn addresses_have_default_ports() {
         let text = |text| {
             Address::parse(text, 7410)
                 .map(|address| address.text())

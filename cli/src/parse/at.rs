@@ -1,4 +1,5 @@
-//! Which state a command reads: the present, or a snapshot that `--at` or `.snapshot` in a path names.
+//! Selects the live tree or a snapshot, from `--at` or from `.snapshot` in a path, and parses
+//! times.
 
 use crate::error::UsageError;
 use crate::parse::path::{RemotePath, escaped};
@@ -11,20 +12,23 @@ use quarry_common::time::Nanos;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
-/// Which state a command reads.
+/// The `--at` flag of commands that can read a snapshot.
 #[derive(Clone, Debug, Default, clap::Args)]
 pub struct At {
-    /// As it was in a snapshot of the directory or of one above it: a name, or a time (2026-11-20T10:00, 3h: three hours ago) for the
-    /// newest that is not younger
-    #[arg(long, value_name = "NAME|TIME")]
+    /// Read from a snapshot of the directory or one of its ancestors
+    ///
+    /// Give a snapshot name, or a time to select the newest snapshot taken at
+    /// or before it. A time is absolute (2026-11-20T10:00) or relative (3h
+    /// for three hours ago).
+    #[arg(long, value_name = "NAME|TIME", verbatim_doc_comment)]
     at: Option<OsString>,
 }
 
 impl At {
-    /// The client that sees what a path names.
+    /// Returns a client for the live tree or the snapshot that `path` refers to.
     ///
     /// # Errors
-    /// There is no such snapshot.
+    /// The snapshot does not exist.
     pub async fn client(&self, client: &Client, path: &RemotePath) -> Result<Client> {
         Ok(match &self.at {
             Some(at) => client.at(path.trimmed(), &wanted(at)?).await?,
@@ -33,13 +37,13 @@ impl At {
     }
 }
 
-/// What names a snapshot.
+/// Parses a snapshot name or time.
 ///
 /// # Errors
-/// A [`UsageError`] for nothing.
+/// [`UsageError`] if it is empty.
 pub fn wanted(typed: &OsStr) -> Result<SnapshotSelector> {
     if typed.is_empty() {
-        return Err(UsageError::new("an empty name names no snapshot").into());
+        return Err(UsageError::new("the snapshot name is empty").into());
     }
     Ok(SnapshotSelector {
         name: typed.as_bytes().to_vec(),
@@ -49,10 +53,10 @@ pub fn wanted(typed: &OsStr) -> Result<SnapshotSelector> {
     })
 }
 
-/// A time to come, or a duration from now on.
+/// Parses a future time, or a duration from now.
 ///
 /// # Errors
-/// A [`UsageError`] if it is neither.
+/// [`UsageError`] if it is neither.
 pub fn until(typed: &str) -> Result<Nanos> {
     let now = ZonedDateTime::now();
     let after = span(typed).filter(|span| !span.is_negative());
@@ -60,14 +64,14 @@ pub fn until(typed: &str) -> Result<Nanos> {
     let time = after.map(|at| nanos(at.timestamp()));
     let time = time.or_else(|| time_of(typed, &now)).ok_or_else(|| {
         let text = format!(
-            "{}: is no time: 2027-01-01, 2027-01-01T10:00 or 30d (from now on) would be",
+            "invalid time '{}': expected a date or a duration from now, such as 2027-01-01, 2027-01-01T10:00 or 30d",
             escaped(typed.as_bytes())
         );
         UsageError::new(text)
     })?;
     if time <= nanos(now.timestamp()) {
         let text = format!(
-            "{}: is over already: name a time to come",
+            "invalid time '{}': it is in the past",
             escaped(typed.as_bytes())
         );
         return Err(UsageError::new(text).into());
@@ -79,20 +83,20 @@ fn nanos(stamp: Timestamp) -> Nanos {
     Nanos(i64::try_from(stamp.as_nanosecond()).unwrap_or(i64::MAX))
 }
 
-/// A duration. `10:00:00` would be one as well, but who types that means a time of the day.
+/// Parses a duration. Rejects `10:00:00`, which users mean as a time of day.
 fn span(typed: &str) -> Option<Span> {
     let parsed = typed.parse::<Span>().ok();
     parsed.filter(|_| !typed.contains(':'))
 }
 
-/// A time, or how long ago it was: `3 hours ago` is what `3h` is.
+/// Parses an absolute time or an age. `3 hours ago` is the same as `3h`.
 fn time(typed: &str, now: &ZonedDateTime) -> Option<Nanos> {
     let ago = span(typed).and_then(|span| now.checked_sub(span.abs()).ok());
     let ago = ago.map(|at| nanos(at.timestamp()));
     ago.or_else(|| time_of(typed, now))
 }
 
-/// A time with a zone, or in that of `now`; a day stands for its beginning.
+/// Parses a time in its own zone or in that of `now`. A date means the start of that day.
 fn time_of(typed: &str, now: &ZonedDateTime) -> Option<Nanos> {
     if let Ok(stamp) = typed.parse::<Timestamp>() {
         return Some(nanos(stamp));

@@ -1,26 +1,26 @@
-//! `chmod`'s modes: octal (`644`) and symbolic (`u+x,go-w`), as POSIX says.
+//! Parses and applies POSIX `chmod` modes, both octal (`644`) and symbolic (`u+x,go-w`).
 
 /// A change of permissions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ModeChange {
-    /// These bits.
+    /// An octal mode.
     Exact {
         /// The bits.
         mode: u16,
-        /// Whether a directory keeps the set-id bits it has: they are cleared only by five digits, as GNU does it,
-        /// since who writes `755` rarely means them.
+        /// Whether a directory keeps its set-id bits. As in GNU chmod, only a five-digit mode
+        /// clears them, because `755` is rarely meant to.
         keeps_set_id: bool,
     },
-    /// These steps, one after the other.
+    /// A symbolic mode, whose steps apply in order.
     Steps(Vec<Step>),
 }
 
 /// One `who`, `op`, `permissions` of a symbolic mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Step {
-    /// Bits of the classes it is about, each with its special one: 0o4700, 0o2070, 0o1007.
+    /// The bits of the affected classes, each with its special bit: 0o4700, 0o2070, 0o1007.
     classes: u16,
-    /// No class was named: the umask holds back bits.
+    /// No class was given, so the umask applies.
     masked: bool,
     op: char,
     permissions: Permissions,
@@ -30,16 +30,20 @@ pub struct Step {
 enum Permissions {
     /// The letters `rwxXst`.
     Letters(String),
-    /// What the class of that letter has now.
+    /// The current permissions of the class at this bit offset.
     CopyOf(u32),
 }
 
 /// Parses a mode.
 ///
 /// # Errors
-/// What is wrong, for clap.
+/// A message for clap.
 pub fn parse_mode(text: &str) -> Result<ModeChange, String> {
-    let wrong = || format!("'{text}' is no mode: 644, u+x and go-w,a+r are");
+    let wrong = || {
+        format!(
+            "invalid mode '{text}': expected an octal or symbolic mode, such as 644, u+x or go-w,a+r"
+        )
+    };
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
         return match u16::from_str_radix(text, 8) {
             Ok(mode) if mode <= 0o7777 => Ok(ModeChange::Exact {
@@ -92,7 +96,7 @@ pub fn parse_mode(text: &str) -> Result<ModeChange, String> {
 }
 
 impl ModeChange {
-    /// The permissions after the change of something that has `mode`.
+    /// Returns the result of applying the change to `mode`.
     pub fn apply(&self, mode: u16, is_directory: bool, umask: u16) -> u16 {
         let steps = match self {
             ModeChange::Exact {
@@ -219,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_mode_is_refused() {
+    fn invalid_modes_are_rejected() {
         for bad in ["", "888", "77777", "u", "u+q", "z+x", "u+x,", "rwx"] {
             assert!(parse_mode(bad).is_err(), "{bad}");
         }

@@ -1,4 +1,4 @@
-//! Paths of the cluster as they are typed and shown: absolute, bytes.
+//! Parses and prints paths in the cluster, which are absolute byte strings.
 
 use crate::error::UsageError;
 use anyhow::Result;
@@ -11,34 +11,31 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStringExt;
 use std::path::Path;
 
-/// An absolute path in the cluster. Repeated slashes and `.` are kept as typed: the metaserver
-/// resolves them; a trailing slash says that a directory is meant.
+/// An absolute path in the cluster. Repeated slashes and `.` are kept for the metaserver to
+/// resolve. A trailing slash requires a directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemotePath(Vec<u8>);
 
 impl RemotePath {
-    /// Takes a path as it was typed.
+    /// Parses a command-line argument.
     ///
     /// # Errors
-    /// A [`UsageError`] for a relative path, an empty one, or one that is too long.
+    /// [`UsageError`] if the path is relative, empty or too long.
     pub fn parse(typed: &OsString) -> Result<RemotePath> {
         let bytes = typed.clone().into_vec();
         let shown = escaped(&bytes);
         if bytes.is_empty() {
-            return Err(UsageError::new(
-                "an empty path names nothing: paths of the cluster begin with /",
-            )
-            .into());
+            return Err(UsageError::new("empty path: cluster paths start with /").into());
         }
         if bytes[0] != b'/' {
             return Err(UsageError::new(format!(
-                "{shown}: paths of the cluster are absolute: did you mean /{shown}?"
+                "{shown}: cluster paths must be absolute: did you mean /{shown}?"
             ))
             .into());
         }
         if bytes.len() > PATH_LEN_MAX {
             return Err(UsageError::new(format!(
-                "{}...: the path has {} bytes, at most {PATH_LEN_MAX} are possible",
+                "{}...: path too long: {} bytes, the limit is {PATH_LEN_MAX}",
                 escaped(&bytes[..64]),
                 bytes.len()
             ))
@@ -47,7 +44,7 @@ impl RemotePath {
         Ok(RemotePath(bytes))
     }
 
-    /// All of a list.
+    /// Parses a list of arguments.
     ///
     /// # Errors
     /// As [`RemotePath::parse`].
@@ -55,7 +52,7 @@ impl RemotePath {
         typed.iter().map(RemotePath::parse).collect()
     }
 
-    /// The bytes as typed: with a slash at their end the metaserver refuses what is no directory.
+    /// The bytes as typed. With a trailing slash, the metaserver accepts only a directory.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
@@ -65,7 +62,7 @@ impl RemotePath {
         trimmed(&self.0)
     }
 
-    /// Whether it ends in a slash: a directory is meant.
+    /// Whether the path ends in a slash, which requires a directory.
     pub fn wants_directory(&self) -> bool {
         self.0.ends_with(b"/")
     }
@@ -82,19 +79,19 @@ impl RemotePath {
         RemotePath(join(&self.0, name))
     }
 
-    /// For a message: odd bytes escaped.
+    /// The path for messages, with unprintable bytes escaped.
     pub fn shown(&self) -> String {
         escaped(&self.0)
     }
 }
 
-/// The name of a local file, which is not empty: the system would only say that there is no such file.
+/// Checks that a local path is not empty, which the system would report only as a missing file.
 ///
 /// # Errors
-/// A [`UsageError`].
+/// [`UsageError`] if it is empty.
 pub fn local(typed: &OsStr) -> Result<&Path> {
     match typed.is_empty() {
-        true => Err(UsageError::new("an empty name is no local file's").into()),
+        true => Err(UsageError::new("empty name: expected the path of a local file").into()),
         false => Ok(Path::new(typed)),
     }
 }
@@ -115,7 +112,7 @@ pub fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
     path
 }
 
-/// A JSON object of these fields and of bytes, each as `key` if they are UTF-8, else as `key_base64`.
+/// Adds byte strings to a JSON object, each as `key` if it is UTF-8 and as `key_base64` otherwise.
 pub fn json_object(bytes: &[(&str, &[u8])], mut fields: Value) -> Value {
     for (key, bytes) in bytes {
         match std::str::from_utf8(bytes) {
@@ -136,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_relative_path_is_misuse_and_says_what_was_meant() {
+    fn relative_path_is_a_usage_error_with_a_suggestion() {
         let error = parse("a/b").unwrap_err();
         assert!(error.is::<UsageError>());
         assert!(error.to_string().contains("/a/b"));

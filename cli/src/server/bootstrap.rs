@@ -1,4 +1,5 @@
-//! What a new cluster begins with: its authority, the identities of its servers, its admin.
+//! Creates the credentials and default settings of a new cluster: its certificate authority (CA),
+//! server identities and client files.
 
 use anyhow::{Context as _, Result};
 use quarry_client::{ClientFile, MetaAddress};
@@ -9,60 +10,60 @@ use quarry_common::limits::{PG_COUNT_MAX, REPLICAS_MAX};
 use std::path::Path;
 use std::time::SystemTime;
 
-/// Placement groups that a disk should be a member of, at most (DESIGN §4.1: 50 to 100).
+/// The target for placement groups per disk is between half of this and this.
 const GROUPS_PER_DISK: u64 = 100;
 
-/// Placement groups of a new pool: a power of two that gives each disk 50 to 100.
+/// The PG count of a new pool: a power of two that gives each disk 50 to 100 PGs.
 pub fn pg_count(disks: u32, replicas: u8) -> u32 {
     let wanted = u64::from(disks) * GROUPS_PER_DISK / u64::from(replicas.max(1));
     let wanted = wanted.clamp(1, u64::from(PG_COUNT_MAX));
     1 << wanted.ilog2()
 }
 
-/// Copies of every chunk in a cluster of so many dataservers, unless said otherwise.
+/// The default number of replicas for a cluster of this size.
 pub fn default_replicas(dataservers: u32) -> u8 {
     dataservers.clamp(1, 3) as u8
 }
 
-/// A group takes writes with at least so many members, unless said otherwise.
+/// The default number of members that a PG needs to accept writes.
 pub fn default_min_members(replicas: u8) -> u8 {
     replicas.min(2)
 }
 
-/// The greatest number of copies.
+/// The valid replica counts.
 pub const REPLICAS: std::ops::RangeInclusive<i64> = 1..=REPLICAS_MAX as i64;
 
-/// A new cluster with its authority.
+/// Creates a CA with a new cluster id.
 ///
 /// # Errors
-/// The authority's key could not be made.
+/// Key generation fails.
 pub fn authority() -> Result<Authority> {
     let cluster = ClusterId(rand::random());
     Ok(Authority::create(cluster, SystemTime::now())?)
 }
 
-/// Writes the authority with its private key, mode 0600.
+/// Writes the CA and its private key with mode 0600.
 ///
 /// # Errors
-/// The file can not be written.
+/// The file cannot be written.
 pub fn save_authority(authority: &Authority, path: &Path) -> Result<()> {
     durable::replace_private(path, authority.to_pem().as_bytes())
-        .with_context(|| format!("{}: can not be written", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 /// Issues a server's identity and writes it to a file.
 ///
 /// # Errors
-/// The file can not be written.
+/// The file cannot be written.
 pub fn issue_server(authority: &Authority, name: &PeerName, path: &Path) -> Result<()> {
     let identity = authority.issue(name, SERVER_VALID, SystemTime::now())?;
     Ok(identity.save(path)?)
 }
 
-/// Issues a user's certificate and makes its client file.
+/// Issues a user's certificate and returns the client file.
 ///
 /// # Errors
-/// A name that can not be.
+/// The user name is invalid.
 pub fn client_file(
     authority: &Authority,
     user: &str,

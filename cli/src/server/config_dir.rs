@@ -1,4 +1,4 @@
-//! Folders with all that a server is started with, to be copied to its machine.
+//! Writes a server's configuration directory, which the operator copies to the server's machine.
 
 use crate::parse::address::Address;
 use anyhow::{Context as _, Result, bail};
@@ -7,29 +7,29 @@ use quarry_common::ids::ServerId;
 use quarry_metaserver::ClusterSeed;
 use std::path::Path;
 
-/// What a metaserver is started with.
+/// The contents of a metaserver's configuration directory.
 pub struct MetaserverFiles<'a> {
     /// The text of its identity file.
     pub identity: &'a str,
-    /// The text of the file of the cluster's authority.
+    /// The text of the CA file.
     pub authority: &'a str,
-    /// Where it will be reached.
+    /// Its advertised address.
     pub address: &'a Address,
-    /// What a new cluster begins with.
+    /// The seed, for a new cluster.
     pub seed: Option<&'a ClusterSeed>,
-    /// The metaservers of a cluster that there is.
+    /// The current metaservers, for joining an existing cluster.
     pub metaservers: &'a [(ServerId, String)],
-    /// Those of the metaserver that leads the cluster that there is: another that leads decides by its own.
+    /// Copied from the existing cluster's leader, because each leader applies its own setting.
     pub doom_grace_seconds: Option<u64>,
-    /// The same.
+    /// Copied from the leader for the same reason.
     pub out_after_seconds: Option<u64>,
 }
 
 impl MetaserverFiles<'_> {
-    /// Writes them into a new folder, for its owner alone.
+    /// Writes the files into a new directory with mode 0700.
     ///
     /// # Errors
-    /// The folder is there already, or can not be written.
+    /// The directory exists or cannot be written.
     pub fn write(&self, folder: &Path) -> Result<()> {
         make_private(folder)?;
         for (name, text) in [
@@ -38,20 +38,20 @@ impl MetaserverFiles<'_> {
         ] {
             let path = folder.join(name);
             durable::replace_private(&path, text.as_bytes())
-                .with_context(|| format!("{}: can not be written", path.display()))?;
+                .with_context(|| format!("cannot write {}", path.display()))?;
         }
-        let mut config = "# A metaserver: quarry metaserver run --config metaserver.toml\n\
-             # Relative paths start at this file's folder.\n\n\
-             identity = \"identity.pem\"\n\
-             authority = \"authority.pem\"  # signs the certificates of users: guard it\n"
+        let mut config = "# Metaserver configuration. Start with: quarry metaserver run --config metaserver.toml\n\
+         # Relative paths are resolved from this file's directory.\n\n\
+         identity = \"identity.pem\"\n\
+         authority = \"authority.pem\"  # CA key that signs user certificates: keep it secret\n"
             .to_owned();
         if let Some(seed) = self.seed {
             write(&folder.join("seed.toml"), &toml::to_string(seed)?)?;
-            config.push_str("seed = \"seed.toml\"           # what the cluster began with\n");
+            config.push_str("seed = \"seed.toml\"           # initial settings of the cluster\n");
         }
         if !self.metaservers.is_empty() {
             config.push_str(&format!(
-                "metaservers = {}  # whom it hears until it has the state\n",
+                "metaservers = {}  # peers to trust until this server has the cluster state\n",
                 metaservers_toml(self.metaservers)
             ));
         }
@@ -60,8 +60,8 @@ impl MetaserverFiles<'_> {
              listen = \"{}\"\n\
              advertise = {}\n\
              # cache_mib = 256\n\
-             {} # data that nothing refers to is deleted after so long\n\
-             {} # what a disk held that was down for so long is rebuilt on others\n",
+             {} # delay before unreferenced data is deleted\n\
+             {} # delay before a down disk is rebuilt on other disks\n",
             self.address.listen(),
             quoted(&self.address.text()),
             setting("doom_grace_seconds", self.doom_grace_seconds, 300),
@@ -71,7 +71,7 @@ impl MetaserverFiles<'_> {
     }
 }
 
-/// A key and its value; a comment if that is the usual one.
+/// Formats a setting, commented out if it has the default value.
 fn setting(key: &str, value: Option<u64>, usual: u64) -> String {
     let line = match value.filter(|value| *value != usual) {
         Some(value) => format!("{key} = {value}"),
@@ -80,12 +80,12 @@ fn setting(key: &str, value: Option<u64>, usual: u64) -> String {
     format!("{line:30}")
 }
 
-/// A text as TOML.
+/// Quotes a string for TOML.
 pub fn quoted(text: &str) -> String {
     toml::Value::String(text.to_owned()).to_string()
 }
 
-/// Metaservers as the value of a key.
+/// Formats a list of metaservers as a TOML value.
 pub fn metaservers_toml(metaservers: &[(ServerId, String)]) -> String {
     let known = metaservers
         .iter()
@@ -93,12 +93,12 @@ pub fn metaservers_toml(metaservers: &[(ServerId, String)]) -> String {
     format!("[{}]", known.collect::<Vec<_>>().join(", "))
 }
 
-/// Makes a directory that is empty.
+/// Creates a directory, or accepts an existing empty one.
 ///
 /// # Errors
-/// It can not be made, or has something in it.
+/// The directory cannot be created or is not empty.
 pub fn make_empty(dir: &Path) -> Result<()> {
-    let failed = || format!("{}: can not be made", dir.display());
+    let failed = || format!("cannot create {}", dir.display());
     std::fs::create_dir_all(dir).with_context(failed)?;
     if std::fs::read_dir(dir)
         .with_context(failed)?
@@ -106,30 +106,30 @@ pub fn make_empty(dir: &Path) -> Result<()> {
         .is_some()
     {
         bail!(
-            "{}: is not empty: a directory of its own is needed",
+            "{} is not empty: choose a new or empty directory",
             dir.display()
         );
     }
     Ok(())
 }
 
-/// Makes a new directory for its owner alone: there are keys in it.
+/// Creates a directory with mode 0700, since it holds keys.
 ///
 /// # Errors
-/// It is there already, or can not be made.
+/// The directory exists or cannot be created.
 pub fn make_private(dir: &Path) -> Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     let made = std::fs::DirBuilder::new().mode(0o700).create(dir);
-    made.with_context(|| format!("{}: can not be made", dir.display()))
+    made.with_context(|| format!("cannot create {}", dir.display()))
 }
 
-/// Writes a file whole or not at all.
+/// Writes a file atomically.
 ///
 /// # Errors
-/// It can not be written.
+/// The file cannot be written.
 pub fn write(path: &Path, text: &str) -> Result<()> {
     durable::replace(path, text.as_bytes())
-        .with_context(|| format!("{}: can not be written", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_setting_that_is_not_usual_is_set() {
+    fn only_default_settings_are_commented_out() {
         let line = |value| setting("out_after_seconds", value, 600);
         assert_eq!(line(Some(20)).trim_end(), "out_after_seconds = 20");
         assert_eq!(line(Some(600)).trim_end(), "# out_after_seconds = 600");

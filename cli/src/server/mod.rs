@@ -1,4 +1,4 @@
-//! What the commands that run servers share: settings, the runtime, the end.
+//! Code shared by the commands that run servers: settings, identities, the runtime and shutdown.
 
 pub mod bootstrap;
 pub mod config_dir;
@@ -16,16 +16,17 @@ use std::time::{Duration, SystemTime};
 use tokio::signal::unix::{SignalKind, signal};
 use toml::Value;
 
-/// Ends when the process is to stop: SIGTERM or Ctrl-C.
+/// Completes on SIGTERM or Ctrl-C.
 pub type Stopped = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// Threads that wait for disks. Each disk uses 64 at most, so that one that hangs takes none from the others.
+/// The limit on blocking threads. Each disk uses at most 64, so a hung disk cannot starve the
+/// others.
 const BLOCKING_THREADS_MAX: usize = 4_096;
 
-/// What was acknowledged is durable by the end: a disk that hangs keeps a server no longer.
+/// How long a hung disk may delay the exit. Acknowledged writes are already durable by then.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Lets this process have as many files open as it may allow itself: the usual limit of 1,024 is for those who use select(2).
+/// Raises the open-file limit to the hard limit. The default of 1,024 exists only for select(2).
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let most = Rlimit {
@@ -33,14 +34,14 @@ fn raise_file_limit() {
         ..limit
     };
     if let Err(error) = setrlimit(Resource::Nofile, most) {
-        tracing::warn!(%error, "the limit of open files stays as it is");
+        tracing::warn!(%error, "cannot raise the open-file limit");
     }
 }
 
-/// Runs a server on a runtime of its own until it has ended.
+/// Runs a server to completion on its own runtime.
 ///
 /// # Errors
-/// Those of `body`.
+/// Returns the error of `body`.
 pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
     quarry_common::telemetry::init(false);
     raise_file_limit();
@@ -63,36 +64,38 @@ pub fn run(body: impl AsyncFnOnce(Stopped) -> Result<()>) -> Result<()> {
     done
 }
 
-/// Tells whoever started the server that it serves.
+/// Announces readiness on standard output.
 ///
 /// # Errors
-/// Those of standard output.
+/// Standard output cannot be written.
 pub fn announce_ready(what: &str) -> Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "{what} is ready")?;
     Ok(out.flush()?)
 }
 
-/// A path from a flag, else from the file.
+/// Returns a path from a flag, or else from the file.
 ///
 /// # Errors
-/// `Configuration`: the file's value is no text.
+/// `Configuration` if the file's value is not a string.
 pub fn path(file: &mut ConfigFile, key: &str, flag: &Option<PathBuf>) -> Result<Option<PathBuf>> {
     let in_file = file.take_path(key)?;
     Ok(flag.clone().or(in_file))
 }
 
-/// A metaserver as a flag names it: `ID=HOST:PORT`.
+/// Parses `ID=HOST:PORT`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// A message for clap.
 pub fn parse_metaserver(text: &str) -> Result<(u32, String), String> {
     let parts = text.split_once('=');
     let parsed = parts.and_then(|(id, address)| Some((id.parse().ok()?, address.to_owned())));
-    parsed.ok_or_else(|| format!("'{text}' is no metaserver: 1=host:7410 is"))
+    parsed.ok_or_else(|| {
+        format!("invalid metaserver '{text}': expected ID=HOST:PORT, such as 1=host:7410")
+    })
 }
 
-/// Puts the metaservers of flags, if there are some, over those of the file.
+/// Overrides the file's metaservers with those from flags, if there are any.
 pub fn set_metaservers(file: &mut ConfigFile, metaservers: &[(u32, String)]) {
     let known = metaservers.iter().map(|(id, address)| {
         Value::Array(vec![
@@ -104,24 +107,24 @@ pub fn set_metaservers(file: &mut ConfigFile, metaservers: &[(u32, String)]) {
     file.set("metaservers", (!known.is_empty()).then_some(known));
 }
 
-/// A key that must have a value.
+/// Unwraps the value of a required key.
 ///
 /// # Errors
-/// `Configuration`, naming key and file.
+/// `Configuration`, naming the key and the file.
 pub fn needed<T>(file: &ConfigFile, key: &str, value: Option<T>) -> Result<T> {
     Ok(value.ok_or_else(|| file.wrong(&format!("the key '{key}' is missing")))?)
 }
 
-/// A path as a TOML text.
+/// Converts a path to a TOML string.
 ///
 /// # Errors
-/// `Configuration`: TOML has no way to write a path that is not UTF-8.
+/// `Configuration` if the path is not UTF-8, which TOML cannot represent.
 pub fn text(path: &Path) -> Result<String> {
     match path.to_str() {
         Some(text) => Ok(text.to_owned()),
         None => {
             let text = format!(
-                "{}: a server's paths must be UTF-8: choose another",
+                "invalid path {}: server paths must be valid UTF-8",
                 path.display()
             );
             Err(Error::new(Code::Configuration, text).into())
@@ -129,18 +132,18 @@ pub fn text(path: &Path) -> Result<String> {
     }
 }
 
-/// Reads a server's identity; its name and validity are for the server and its peers to judge.
+/// Loads a server's identity without checking its name or validity.
 ///
 /// # Errors
-/// The file can not be read or understood.
+/// The file is unreadable or invalid.
 pub fn load_identity(path: &Path) -> Result<Arc<Identity>> {
     Ok(Arc::new(Identity::load(path)?))
 }
 
-/// Reads the identity that a server is to be started with.
+/// Loads a server's identity and checks it before startup.
 ///
 /// # Errors
-/// As [`load_identity`]; nobody would talk to who has it, or it is another role's.
+/// As [`load_identity`], or the certificate is not currently valid or is for another role.
 pub fn load_valid_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
     let identity = load_identity(path)?;
     let name = identity.name();
@@ -148,12 +151,13 @@ pub fn load_valid_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
         true => identity.check_valid(SystemTime::now()),
         false => {
             let text = format!(
-                "{name} is the identity of a {}, not of a {role}: use the one that 'quarry cluster init' made for it",
+                "{name} is the identity of a {}, not of a {role}: use the one that 'quarry \
+                 cluster init' generated for this server",
                 name.role
             );
             Err(Error::new(Code::Configuration, text))
         }
     };
-    fits.map_err(|error| error.context(format_args!("the identity {}", path.display())))?;
+    fits.map_err(|error| error.context(format_args!("identity file {}", path.display())))?;
     Ok(identity)
 }

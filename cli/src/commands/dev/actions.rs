@@ -1,4 +1,5 @@
-//! `quarry dev kill`, `pause`, `resume` and `start`.
+//! `quarry dev kill`, `pause`, `resume` and `start`: sends the action to the supervisor and waits
+//! for it to take effect.
 
 use super::control::{Reply, Request, ask};
 use super::directory::DevDir;
@@ -10,20 +11,21 @@ use anyhow::{Context as _, Result, bail};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// A signal is done at once, unless a process hangs in the kernel.
+/// A signal takes effect immediately unless the process hangs in the kernel.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A dataserver waits for the metaservers, and a metaserver reads its log.
+/// Allows for a dataserver to wait for the metaservers, and for a metaserver to replay its log.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Whoever waits is told so often what for.
+/// Interval between progress notices during a slow start.
 const NOTICE_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Does something to a server and waits until it is done. `replaced` are the disks that a start makes anew.
+/// Applies an action to a server and waits for it to take effect. `replaced` lists the data
+/// directories to initialize as new disks on start.
 ///
 /// # Errors
-/// The cluster does not run, or not with `--processes`; there is no such server; it is not in a state for
-/// that; it is not done in time, or the server ends instead of starting.
+/// The cluster is not running with `--processes`, the server does not exist or is in the wrong
+/// state, the action times out, or the server exits during startup.
 pub fn apply(
     context: &Context,
     dev_dir: &DevDir,
@@ -52,7 +54,7 @@ pub fn apply(
     let mut notice_at = Instant::now() + NOTICE_INTERVAL;
     loop {
         let Some(server) = info else {
-            bail!("the cluster has no server {name} any more");
+            bail!("server {name} is no longer in the cluster");
         };
         if action.is_done(server.state) {
             return match context.json {
@@ -65,14 +67,14 @@ pub fn apply(
         }
         if action == Action::Start && server.state == State::Dead {
             bail!(
-                "{name} has not started ({}){}",
-                server.ended.as_deref().unwrap_or("it ended"),
+                "{name} failed to start ({}){}",
+                server.ended.as_deref().unwrap_or("exited"),
                 log_excerpt(&server)
             );
         }
         if Instant::now() > until {
             bail!(
-                "{name} is {} after {} s{}",
+                "{name} is still {} after {} s{}",
                 server.state,
                 within.as_secs(),
                 log_excerpt(&server)
@@ -87,7 +89,7 @@ pub fn apply(
     }
 }
 
-/// A disk that is gone for good leaves an empty directory, or none.
+/// Checks that the directory of a lost disk is empty or missing.
 fn check_gone(disk: &Path) -> Result<()> {
     let entries = std::fs::read_dir(disk).into_iter().flatten();
     let mut names = entries
@@ -95,7 +97,8 @@ fn check_gone(disk: &Path) -> Result<()> {
         .map(|entry| entry.file_name());
     if names.any(|name| name != "lost+found") {
         bail!(
-            "{}: is not empty, so the disk is not gone: start the server without --replace-disk, or empty the directory first",
+            "cannot replace disk {}: the directory is not empty; start the server without \
+             --replace-disk, or empty the directory first",
             disk.display()
         );
     }
@@ -117,17 +120,17 @@ fn log_excerpt(server: &ServerInfo) -> String {
         return String::new();
     };
     let end = log_tail(log, server.log_from);
-    let mut text = format!("; its log, {}, ends:\n{end}", log.display());
+    let mut text = format!("; last lines of {}:\n{end}", log.display());
     if end.contains("--replace-disk") {
         let name = &server.name;
         text.push_str(&format!(
-            "\n(here that is 'quarry dev start {name} --replace-disk DIR')"
+            "\n(in a development cluster, run 'quarry dev start {name} --replace-disk DIR')"
         ));
     }
     text
 }
 
-/// That a server has not started for a while, with what it says.
+/// Reports that a server is slow to start, with its latest log line.
 fn report_slow_start(server: &ServerInfo) {
     let Some(log) = &server.log else {
         return;
@@ -135,7 +138,7 @@ fn report_slow_start(server: &ServerInfo) {
     let end = log_tail(log, server.log_from);
     let last = end.lines().last().unwrap_or("nothing");
     eprintln!(
-        "quarry: dev: {} is {} still; its log, {}, says last: {last}",
+        "quarry: dev: {} is still {}; last line of {}: {last}",
         server.name,
         server.state,
         log.display()
@@ -146,21 +149,21 @@ fn find(servers: Vec<ServerInfo>, name: &str) -> Option<ServerInfo> {
     servers.into_iter().find(|server| server.name == name)
 }
 
-/// Asks the parent of the servers.
+/// Sends a request to the supervisor and returns the state of all servers.
 fn servers(dev_dir: &DevDir, request: &Request) -> Result<Vec<ServerInfo>> {
     let (dir, place) = (dev_dir.dir().display(), dev_dir.dir_flag());
     let start = format!("'quarry dev --processes --detach{place}'");
     let pid = match holder(&dev_dir.lock())? {
-        Holder::Nobody => bail!("no cluster runs in {dir}: start it with {start}"),
-        Holder::Unknown => bail!("{dir}: a process is just starting there: try again"),
+        Holder::Nobody => bail!("no cluster is running in {dir}: start one with {start}"),
+        Holder::Unknown => bail!("the cluster in {dir} is just starting: try again"),
         Holder::Process { pid, .. } => pid,
     };
     match ask(dev_dir, request)? {
         Some(Reply::Servers(servers)) => Ok(servers),
         Some(Reply::Refused(reason)) => bail!("{reason}"),
         None => bail!(
-            "the cluster in {dir} runs in one process ({pid}), whose servers can only be stopped together: \
-             'quarry dev stop{place}', then {start}, makes each a process of its own"
+            "the cluster in {dir} runs in one process ({pid}), so its servers cannot be \
+             controlled individually: run 'quarry dev stop{place}', then {start}"
         ),
     }
 }

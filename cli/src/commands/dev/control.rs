@@ -1,7 +1,7 @@
-//! The control socket of a cluster whose servers are processes of their own: their parent owns them, and it
-//! alone signals them, so that no number of a process is ever used that could have come to mean another one.
+//! The control socket of `quarry dev --processes`. Only the supervisor, the parent of the servers,
+//! sends them signals, so a signal can never reach a recycled pid.
 //!
-//! A connection carries one request and its reply, each a line of JSON.
+//! A connection carries one request and one reply, each a line of JSON.
 
 use super::directory::DevDir;
 use super::servers::{Action, ServerInfo};
@@ -20,34 +20,34 @@ use tokio::sync::{mpsc, oneshot};
 /// The longest request, in bytes.
 const REQUEST_LEN_MAX: u64 = 4096;
 
-/// Both sides give up after that: the parent answers at once.
+/// Timeout on both sides. The supervisor normally replies immediately.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Requests that wait for the parent; more wait in the socket.
+/// Maximum number of queued requests. Further ones wait in the socket.
 const CALLS_MAX: usize = 16;
 
-/// What the parent is asked for.
+/// A request to the supervisor.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Request {
-    /// How all servers are.
+    /// Returns the state of all servers.
     Status,
-    /// To begin to do something to a server.
+    /// Starts an action on a server.
     Act {
-        /// What.
+        /// The action.
         action: Action,
         /// The server's name.
         server: String,
-        /// The data directories that a dataserver's start makes new disks of.
+        /// Data directories to initialize as new disks when a dataserver starts.
         replaced: Vec<PathBuf>,
     },
 }
 
-/// What the parent answers.
+/// The supervisor's reply.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Reply {
-    /// How all servers are.
+    /// The state of all servers.
     Servers(Vec<ServerInfo>),
-    /// It is not done, for this reason.
+    /// The request was rejected for this reason.
     Refused(String),
 }
 
@@ -61,28 +61,28 @@ pub struct Call {
 impl Call {
     /// Sends the reply.
     pub fn answer(self, reply: Reply) {
-        // Whoever asked may have gone.
+        // The requester may have disconnected.
         self.reply.send(reply).ok();
     }
 }
 
-/// The socket's path and what it is valid with: by way of the open directory, since a socket's path has
-/// 107 bytes and a directory's may have more.
+/// Returns the socket's path and the open directory that keeps it valid. The path goes through
+/// `/proc/self/fd` because socket paths are limited to 107 bytes.
 fn socket(dev_dir: &DevDir) -> Result<(PathBuf, File)> {
     let dir = File::open(dev_dir.dir())
-        .with_context(|| format!("{}: can not be opened", dev_dir.dir().display()))?;
+        .with_context(|| format!("cannot open {}", dev_dir.dir().display()))?;
     let path = format!("/proc/self/fd/{}/control", dir.as_raw_fd());
     Ok((path.into(), dir))
 }
 
-/// Listens for requests; whoever calls holds the directory's lock. Needs a tokio runtime.
+/// Listens for requests. The caller must hold the directory's lock and be inside a tokio runtime.
 ///
 /// # Errors
-/// The socket can not be made.
+/// The socket cannot be created.
 pub fn listen(dev_dir: &DevDir) -> Result<mpsc::Receiver<Call>> {
     let (path, _dir) = socket(dev_dir)?;
-    let failed = || format!("{}: can not be made", dev_dir.control().display());
-    // Of a process that was killed.
+    let failed = || format!("cannot create {}", dev_dir.control().display());
+    // Remove the socket that a killed process left behind.
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => {
             return Err(error).with_context(failed);
@@ -99,7 +99,7 @@ pub fn listen(dev_dir: &DevDir) -> Result<mpsc::Receiver<Call>> {
                     tokio::spawn(tokio::time::timeout(REQUEST_TIMEOUT, served));
                 }
                 Err(error) => {
-                    tracing::warn!("the control socket: {error}");
+                    tracing::warn!("cannot accept a connection on the control socket: {error}");
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -108,7 +108,7 @@ pub fn listen(dev_dir: &DevDir) -> Result<mpsc::Receiver<Call>> {
     Ok(calls)
 }
 
-/// One request. One that is cut off, not understood or not allowed has no answer.
+/// Serves one request. A truncated, malformed or unauthorized request gets no reply.
 async fn serve(mut stream: tokio::net::UnixStream, calls: mpsc::Sender<Call>) -> Option<()> {
     let asking = stream.peer_cred().ok()?.uid();
     if asking != 0 && asking != rustix::process::geteuid().as_raw() {
@@ -126,10 +126,11 @@ async fn serve(mut stream: tokio::net::UnixStream, calls: mpsc::Sender<Call>) ->
     write.write_all(&text).await.ok()
 }
 
-/// Asks the parent; `None` if nobody listens: the servers are no processes of their own.
+/// Sends a request to the supervisor. Returns `None` if there is no listener, which means that the
+/// cluster runs in a single process.
 ///
 /// # Errors
-/// The parent does not answer.
+/// The supervisor does not reply.
 pub fn ask(dev_dir: &DevDir, request: &Request) -> Result<Option<Reply>> {
     let (path, _dir) = socket(dev_dir)?;
     let mut stream = match UnixStream::connect(path) {
@@ -155,7 +156,7 @@ pub fn ask(dev_dir: &DevDir, request: &Request) -> Result<Option<Reply>> {
     };
     let reply = exchange().with_context(|| {
         format!(
-            "{}: the process that runs the cluster does not answer (is it just stopping?)",
+            "no reply on {}: the cluster process may be shutting down",
             dev_dir.control().display()
         )
     })?;
@@ -174,7 +175,7 @@ mod tests {
         let asking = dev_dir.clone();
         let ask = move || super::ask(&asking, &Request::Status);
         assert_eq!(ask().unwrap(), None);
-        // What a killed process leaves behind is in nobody's way.
+        // A stale socket does not prevent listening.
         let (path, dir) = socket(&dev_dir).unwrap();
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         drop(dir);

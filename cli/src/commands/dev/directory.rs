@@ -1,4 +1,5 @@
-//! The directory of a development cluster: what is in it, and what it is made of.
+//! The state directory of a development cluster: its layout, its creation, and the server settings
+//! derived from it.
 
 use crate::error::UsageError;
 use crate::os::account;
@@ -21,69 +22,70 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// Dataservers of a new cluster, unless said otherwise.
+/// Default number of dataservers.
 const DATASERVERS: u32 = 3;
 
-/// Metaservers of a new cluster, unless said otherwise.
+/// Default number of metaservers.
 const METASERVERS: u32 = 1;
 
-/// Memory for a metaserver's block cache, in MiB: it shares the machine with everything else.
+/// Size of a metaserver's block cache, in MiB. It is small because all servers share one machine.
 const CACHE_MIB: u64 = 128;
 
-/// Its disks are small: they look often for what nobody committed.
+/// Development disks are small, so they scan often for uncommitted chunks.
 const COLLECT_EVERY_SECONDS: u64 = 60;
 
-/// Who tries things out does not want to wait ten minutes for a rebuild (DESIGN §4.1).
+/// Short, so that an experiment does not wait ten minutes for a rebuild.
 const OUT_AFTER_SECONDS: u64 = 20;
 
-/// The directory.
+/// The state directory of a development cluster.
 ///
 /// ```text
-/// dev.toml                 what the cluster is made of; written last, so it says that the rest is there
-/// lock                     the number of the process that runs it, which holds a lock on it
-/// log                      of a detached process
-/// control                  the socket of a process whose servers are processes of their own
-/// meta-1.log ...           of such servers, also dataservers' (data-1.log ...)
-/// seed.toml                what such metaservers are started with
-/// seed.toml.begun-1        the cluster was begun: it is not begun again without its state
-/// making                   all this is being made for the first time
-/// authority.pem            the cluster's authority
-/// client.toml              the admin's client file
-/// meta-1/ ...              identity.pem, and a metaserver's state; metaserver.toml of a process of its own
-/// dataserver-1/ ...        identity.pem, and disk-1 ...; dataserver.toml of a process of its own
+/// dev.toml            the topology; written last, so it marks the directory as complete
+/// lock                locked by the process that runs the cluster; contains its pid
+/// log                 log of a detached cluster
+/// control             control socket (--processes)
+/// meta-1.log ...      log of each server, also data-1.log ... (--processes)
+/// seed.toml           cluster seed for the metaservers (--processes)
+/// seed.toml.begun-1   bootstrap marker: prevents a second bootstrap if the state is missing
+/// making              exists while the directory is being created
+/// authority.pem       the cluster's certificate authority
+/// client.toml         the admin's client file
+/// meta-1/ ...         identity.pem and state; metaserver.toml (--processes)
+/// dataserver-1/ ...   identity.pem and disk-1 ...; dataserver.toml (--processes)
 /// ```
 #[derive(Clone, Debug)]
 pub struct DevDir {
     dir: PathBuf,
 }
 
-/// What was asked for; nothing means what there is, or what is usual.
+/// The topology given on the command line. `None` means the existing value, or the default for a
+/// new cluster.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RequestedTopology {
-    /// Metaservers.
+    /// Number of metaservers.
     pub metaservers: Option<u32>,
-    /// Dataservers.
+    /// Number of dataservers.
     pub dataservers: Option<u32>,
-    /// Disks of each.
+    /// Number of disks per dataserver.
     pub disks: Option<u32>,
 }
 
-/// What a development cluster is made of: `dev.toml`.
+/// The servers and ports of a development cluster, stored in `dev.toml`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Topology {
-    /// The cluster, 32 hexadecimal digits.
+    /// The cluster id, as 32 hexadecimal digits.
     pub cluster: String,
-    /// Dataservers.
+    /// Number of dataservers.
     pub dataservers: u32,
-    /// Disks of each.
+    /// Number of disks per dataserver.
     pub disks: u32,
-    /// Chosen once, one for each metaserver. Clusters of earlier versions have one, as a number.
+    /// One port per metaserver, chosen at creation. Earlier versions stored a single number.
     #[serde(alias = "metaserver_port", deserialize_with = "one_or_more")]
     pub metaserver_ports: Vec<u16>,
-    /// Chosen once, one for each dataserver.
+    /// One port per dataserver, chosen at creation.
     pub dataserver_ports: Vec<u16>,
-    /// The admin.
+    /// The admin's user name.
     pub admin: String,
 }
 
@@ -101,7 +103,7 @@ fn one_or_more<'de, D: Deserializer<'de>>(ports: D) -> Result<Vec<u16>, D::Error
 }
 
 impl DevDir {
-    /// The directory at that absolute path.
+    /// Wraps an absolute path.
     pub fn new(dir: PathBuf) -> DevDir {
         DevDir { dir }
     }
@@ -116,12 +118,12 @@ impl DevDir {
         self.dir.join("lock")
     }
 
-    /// There from the first moment until dev.toml is.
+    /// Exists from the start of creation until `dev.toml` is written.
     fn creation_marker(&self) -> PathBuf {
         self.dir.join("making")
     }
 
-    /// The seed of the cluster, a file where its servers are processes of their own.
+    /// The cluster seed, which is written only with `--processes`.
     pub fn seed(&self) -> PathBuf {
         self.dir.join("seed.toml")
     }
@@ -131,12 +133,13 @@ impl DevDir {
         self.dir.join("log")
     }
 
-    /// The socket at which the parent of servers that are processes of their own is asked.
+    /// The supervisor's control socket.
     pub fn control(&self) -> PathBuf {
         self.dir.join("control")
     }
 
-    /// How a command names it, with a space before: ` --dir DIR`, or nothing if that is the usual one.
+    /// Returns ` --dir DIR` (with the leading space) for suggested commands, or an empty string for
+    /// the default directory.
     pub fn dir_flag(&self) -> String {
         match self.dir == super::default_dir().unwrap_or_default() {
             true => String::new(),
@@ -149,10 +152,11 @@ impl DevDir {
         self.dir.join("client.toml")
     }
 
-    /// Makes the directory, for its owner alone: there are keys in it. There from before it must be a cluster's, or empty.
+    /// Creates the directory with mode 0700, since it holds keys. An existing directory must be
+    /// empty or hold a development cluster.
     ///
     /// # Errors
-    /// It can not be made, or is somebody else's.
+    /// The directory cannot be created, or contains unrelated files.
     pub fn make(&self) -> Result<()> {
         use std::os::unix::fs::DirBuilderExt;
         let made = std::fs::DirBuilder::new()
@@ -161,7 +165,7 @@ impl DevDir {
             .create(&self.dir);
         made.with_context(|| {
             format!(
-                "{}: can not be made; choose another place with --dir",
+                "cannot create {} (choose another directory with --dir)",
                 self.dir.display()
             )
         })?;
@@ -172,45 +176,45 @@ impl DevDir {
         }
         if self.metaserver_dir(ServerId(1)).join("state").exists() && !is_made() {
             bail!(
-                "{}: has the state of a cluster but no dev.toml: restore that file, or choose another place with --dir",
+                "{} contains cluster state but no dev.toml: restore that file, or choose another directory with --dir",
                 self.dir.display()
             );
         }
         for entry in std::fs::read_dir(&self.dir)? {
             let name = entry?.file_name();
-            // Another process may have begun it, now or before it was cut off.
+            // Another process may be creating the cluster, or may have been interrupted doing so.
             if name != "lost+found" && !creation_marker.exists() && !is_made() {
                 bail!(
-                    "{}: has something else in it ({}) and no development cluster: choose another place with --dir",
+                    "{} is not a development cluster and is not empty (found {}): choose another directory with --dir",
                     self.dir.display(),
                     escaped(name.as_encoded_bytes())
                 );
             }
         }
         std::fs::write(&creation_marker, "")
-            .with_context(|| format!("{}: can not be written", creation_marker.display()))
+            .with_context(|| format!("cannot write {}", creation_marker.display()))
     }
 
-    /// What the cluster there is made of; `None` if there is none yet.
+    /// Reads the topology. Returns `None` if the cluster has not been created yet.
     ///
     /// # Errors
-    /// `dev.toml` can not be read or understood.
+    /// `dev.toml` is unreadable or invalid.
     pub fn topology(&self) -> Result<Option<Topology>> {
         let path = self.dir.join("dev.toml");
         let file = match given_file::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-            other => other.with_context(|| format!("{}: can not be read", path.display()))?,
+            other => other.with_context(|| format!("cannot read {}", path.display()))?,
         };
         let topology: Topology = match toml::from_str(&file.text) {
             Ok(topology) => topology,
             Err(error) => bail!("{}: {}", path.display(), error.to_string().trim_end()),
         };
         if topology.metaserver_ports.is_empty() {
-            bail!("{}: has no port for a metaserver", path.display());
+            bail!("{}: no metaserver port is listed", path.display());
         }
         if topology.dataserver_ports.len() != topology.dataservers as usize {
             bail!(
-                "{}: has {} ports for {} dataservers",
+                "{}: lists {} ports for {} dataservers",
                 path.display(),
                 topology.dataserver_ports.len(),
                 topology.dataservers
@@ -219,10 +223,10 @@ impl DevDir {
         Ok(Some(topology))
     }
 
-    /// The cluster that is there, or a new one.
+    /// Loads the existing cluster, or creates one.
     ///
     /// # Errors
-    /// What is there is made of something else than was asked for, or can not be used.
+    /// The existing cluster is unusable or differs from the requested topology.
     pub fn load_or_create(&self, wanted: RequestedTopology) -> Result<Topology> {
         match self.topology()? {
             Some(topology) => {
@@ -234,7 +238,7 @@ impl DevDir {
         }
     }
 
-    /// Earlier versions had one metaserver, in a directory of another name.
+    /// Renames the single metaserver directory that earlier versions created.
     fn move_earlier_metaserver(&self) -> Result<()> {
         let (earlier, now) = (
             self.dir.join("metaserver"),
@@ -242,15 +246,15 @@ impl DevDir {
         );
         if earlier.exists() && !now.exists() {
             std::fs::rename(&earlier, &now)
-                .with_context(|| format!("{}: can not be renamed", earlier.display()))?;
+                .with_context(|| format!("cannot rename {}", earlier.display()))?;
         }
         Ok(())
     }
 
-    /// Whether the cluster that is there is what was asked for.
+    /// Checks that the existing cluster matches the requested topology.
     ///
     /// # Errors
-    /// [`UsageError`] with the remedy if it is not.
+    /// [`UsageError`] if it does not.
     pub fn check(&self, topology: &Topology, wanted: RequestedTopology) -> Result<()> {
         let differs = |wanted: Option<u32>, is: u32| wanted.is_some_and(|wanted| wanted != is);
         if differs(wanted.metaservers, topology.metaserver_ports.len() as u32)
@@ -258,8 +262,8 @@ impl DevDir {
             || differs(wanted.disks, topology.disks)
         {
             let text = format!(
-                "the cluster in {} has {} and {} with {} each: \
-                 leave --metaservers, --dataservers and --disks out to start it as it is, or make another one with --dir",
+                "the cluster in {} has {} and {} with {} each: omit --metaservers, --dataservers \
+                 and --disks to start it unchanged, or create another cluster with --dir",
                 self.dir.display(),
                 counted(
                     topology.metaserver_ports.len() as u64,
@@ -275,7 +279,8 @@ impl DevDir {
     }
 
     fn create_cluster(&self, wanted: RequestedTopology) -> Result<Topology> {
-        // What is there without dev.toml is of an earlier start that was cut off before there was anything to lose.
+        // Without dev.toml, existing files are left over from an interrupted creation and hold no
+        // data.
         let dataservers = wanted.dataservers.unwrap_or(DATASERVERS);
         let metaservers = wanted.metaservers.unwrap_or(METASERVERS) as usize;
         let mut metaserver_ports = free_ports(metaservers + dataservers as usize)?;
@@ -305,13 +310,13 @@ impl DevDir {
         self.write_client_file(&authority, &topology)?;
         let text = toml::to_string(&topology)?;
         let head =
-            "# A development cluster (quarry dev). The state beside this file belongs to it.\n";
+            "# Development cluster, created by 'quarry dev'. Its state is in this directory.\n";
         let path = self.dir.join("dev.toml");
         durable::replace(&path, format!("{head}{text}").as_bytes())
-            .with_context(|| format!("{}: can not be written", path.display()))?;
+            .with_context(|| format!("cannot write {}", path.display()))?;
         let creation_marker = self.creation_marker();
         std::fs::remove_file(&creation_marker)
-            .with_context(|| format!("{}: can not be removed", creation_marker.display()))?;
+            .with_context(|| format!("cannot remove {}", creation_marker.display()))?;
         Ok(topology)
     }
 
@@ -320,7 +325,7 @@ impl DevDir {
         Ok(file.save(&self.client_file())?)
     }
 
-    /// The cluster's authority, with its key.
+    /// The file with the CA's certificate and private key.
     pub fn authority_path(&self) -> PathBuf {
         self.dir.join("authority.pem")
     }
@@ -335,17 +340,17 @@ impl DevDir {
         self.dir.join(format!("dataserver-{server}"))
     }
 
-    /// The cluster's authority.
+    /// Loads the cluster's CA.
     ///
     /// # Errors
-    /// The file can not be read, or is another cluster's.
+    /// The file cannot be read or belongs to another cluster.
     pub fn authority(&self, topology: &Topology) -> Result<Authority> {
         let path = self.authority_path();
         let authority = Authority::load(&path)?;
         let cluster: ClusterId = topology.cluster.parse().map_err(anyhow::Error::msg)?;
         if authority.cluster() != cluster {
             bail!(
-                "{}: is of cluster {}, dev.toml of cluster {cluster}",
+                "{} belongs to cluster {}, but dev.toml describes cluster {cluster}",
                 path.display(),
                 authority.cluster()
             );
@@ -353,10 +358,10 @@ impl DevDir {
         Ok(authority)
     }
 
-    /// The admin's client file; a certificate that will soon end is renewed first.
+    /// Loads the admin's client file, first renewing a certificate that expires soon.
     ///
     /// # Errors
-    /// It can neither be read nor made.
+    /// The file can be neither read nor created.
     pub fn renewed_client_file(
         &self,
         authority: &Authority,
@@ -373,10 +378,10 @@ impl DevDir {
         Ok(ClientFile::load(&self.client_file())?)
     }
 
-    /// A metaserver's settings and identity.
+    /// Returns a metaserver's settings and identity.
     ///
     /// # Errors
-    /// Its identity can not be read or renewed.
+    /// The identity cannot be read or renewed.
     pub fn metaserver(
         &self,
         authority: &Authority,
@@ -396,10 +401,10 @@ impl DevDir {
         Ok((config, identity))
     }
 
-    /// A dataserver's settings and identity.
+    /// Returns a dataserver's settings and identity.
     ///
     /// # Errors
-    /// Its identity can not be read or renewed.
+    /// The identity cannot be read or renewed.
     pub fn dataserver(
         &self,
         authority: &Authority,
@@ -450,7 +455,7 @@ impl Topology {
             .collect()
     }
 
-    /// What the cluster begins with.
+    /// The seed from which the cluster is bootstrapped.
     pub fn seed(&self, authority: &Authority) -> ClusterSeed {
         let replicas = bootstrap::default_replicas(self.dataservers);
         let admin = User {
@@ -473,7 +478,7 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Ports that nobody uses now; all are held until all are found, so that they differ.
+/// Finds unused ports. All are bound at once so that they are distinct.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
     let sockets = (0..count).map(|_| UdpSocket::bind(local(0)));
     let sockets = sockets.collect::<std::io::Result<Vec<_>>>();
@@ -484,13 +489,13 @@ fn free_ports(count: usize) -> Result<Vec<u16>> {
         .collect()
 }
 
-/// Whether a certificate is good for at least a third of its life.
+/// Whether a certificate has more than a third of its lifetime left.
 fn lasts(identity: &Identity, valid: Duration) -> bool {
     let left = |end: SystemTime| end.duration_since(SystemTime::now()).unwrap_or_default();
     identity.expires_at().is_ok_and(|end| left(end) > valid / 3)
 }
 
-/// A server's identity; one that will soon end is renewed first.
+/// Loads a server's identity, first renewing it if it expires soon.
 fn renewed(authority: &Authority, name: &PeerName, path: &Path) -> Result<Arc<Identity>> {
     let identity = load_identity(path)?;
     if lasts(&identity, SERVER_VALID) {
@@ -582,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_of_somebody_else_is_left_alone_and_a_start_that_was_cut_off_goes_on() {
+    fn foreign_directory_is_rejected_and_interrupted_creation_resumes() {
         let folder = tempfile::tempdir().unwrap();
         let dev_dir = DevDir::new(folder.path().to_path_buf());
         std::fs::write(dev_dir.client_file(), "another cluster's").unwrap();

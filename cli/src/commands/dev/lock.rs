@@ -1,4 +1,5 @@
-//! One process for a directory: a lock file that its process holds, with its number in it.
+//! The lock file that allows one process per cluster directory. The holder writes its pid into the
+//! file.
 
 use anyhow::{Context as _, Result, bail};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -10,22 +11,22 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The lock, held until this is dropped or the process ends, however it ends.
+/// The lock. It is released on drop, or when the process exits for any reason.
 #[derive(Debug)]
 pub struct Lock {
     file: File,
 }
 
-/// Who holds the lock.
+/// The holder of the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Holder {
-    /// Nobody.
+    /// The lock is free.
     Nobody,
-    /// A process that has not written its number yet.
+    /// A process that has not written its pid yet.
     Unknown,
-    /// This process.
+    /// A known process.
     Process {
-        /// Its number.
+        /// Its pid.
         pid: u32,
         /// Whether its cluster is ready.
         ready: bool,
@@ -36,22 +37,21 @@ fn open(path: &Path) -> Result<File> {
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     let opened = options.open(path);
-    opened.with_context(|| format!("{}: can not be opened", path.display()))
+    opened.with_context(|| format!("cannot open {}", path.display()))
 }
 
 impl Lock {
-    /// Takes the lock and writes this process's number; `None` if another process holds it.
+    /// Takes the lock and writes this process's pid. Returns `None` if another process holds it.
     ///
     /// # Errors
-    /// The file can not be made.
+    /// The file cannot be created.
     pub fn take(path: &Path) -> Result<Option<Lock>> {
         let file = open(path)?;
         match file.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Ok(None),
             Err(TryLockError::Error(error)) => {
-                return Err(error)
-                    .with_context(|| format!("{}: can not be locked", path.display()));
+                return Err(error).with_context(|| format!("cannot lock {}", path.display()));
             }
         }
         let mut lock = Lock { file };
@@ -59,10 +59,10 @@ impl Lock {
         Ok(Some(lock))
     }
 
-    /// Notes for others that the cluster is ready.
+    /// Records that the cluster is ready.
     ///
     /// # Errors
-    /// The file can not be written.
+    /// The file cannot be written.
     pub fn set_ready(&mut self) -> Result<()> {
         self.write(&format!("{} ready\n", std::process::id()))
     }
@@ -74,10 +74,10 @@ impl Lock {
     }
 }
 
-/// Who holds the lock at `path`.
+/// Returns the holder of the lock at `path`.
 ///
 /// # Errors
-/// The file can not be read.
+/// The file cannot be read.
 pub fn holder(path: &Path) -> Result<Holder> {
     if !path.exists() {
         return Ok(Holder::Nobody);
@@ -87,7 +87,7 @@ pub fn holder(path: &Path) -> Result<Holder> {
         Ok(()) => return Ok(Holder::Nobody),
         Err(TryLockError::WouldBlock) => {}
         Err(TryLockError::Error(error)) => {
-            return Err(error).with_context(|| format!("{}: can not be locked", path.display()));
+            return Err(error).with_context(|| format!("cannot lock {}", path.display()));
         }
     }
     let mut text = String::new();
@@ -102,34 +102,39 @@ pub fn holder(path: &Path) -> Result<Holder> {
     })
 }
 
-/// Asks the process that holds the lock to end, and waits until it has.
+/// Sends SIGTERM to the holder of the lock and waits for it to exit.
 ///
 /// # Errors
-/// The process that is written in the file is not the one that holds the lock, may not be asked, or
-/// does not end in time.
+/// `pid` does not hold the lock, cannot be signalled, or does not exit in time.
 pub fn stop_holder(path: &Path, pid: u32, within: Duration) -> Result<()> {
     let number = i32::try_from(pid).ok().and_then(Pid::from_raw);
     let Some(number) = number else {
-        bail!("{}: '{pid}' is no process", path.display());
+        bail!("{}: invalid pid '{pid}'", path.display());
     };
-    // From here on the number can not come to mean another process.
+    // The pidfd protects against pid reuse from here on.
     let process = pidfd_open(number, PidfdFlags::empty());
-    let process = process.with_context(|| format!("process {pid} of {}", path.display()))?;
+    let process = process.with_context(|| {
+        format!(
+            "cannot open process {pid}, which is recorded in {}",
+            path.display()
+        )
+    })?;
     if !has_open(pid, path)? {
         bail!(
-            "{}: names process {pid}, which does not hold it: find out who does ('fuser {}') and end that",
+            "{} records process {pid}, which does not hold it: find the real holder with 'fuser \
+             {}' and stop that process",
             path.display(),
             path.display()
         );
     }
     pidfd_send_signal(&process, Signal::TERM)
-        .with_context(|| format!("process {pid} can not be asked to stop"))?;
-    // The lock is free a little before the process is gone, and with it its threads and ports.
+        .with_context(|| format!("cannot send SIGTERM to process {pid}"))?;
+    // Wait for the exit itself: the lock is released shortly before the threads and ports are.
     let mut ended = [PollFd::new(&process, PollFlags::IN)];
     let limit = Timespec::try_from(within)?;
     if retry_on_intr(|| poll(&mut ended, Some(&limit)))? == 0 {
         bail!(
-            "process {pid} has not stopped within {} s: look into its log, or 'kill -9 {pid}': what was stored is safe",
+            "process {pid} did not stop within {} s: check its log, or run 'kill -9 {pid}' (stored data is safe)",
             within.as_secs()
         );
     }
@@ -142,7 +147,7 @@ fn has_open(pid: u32, path: &Path) -> Result<bool> {
     let folder = PathBuf::from(format!("/proc/{pid}/fd"));
     let entries = std::fs::read_dir(&folder).with_context(|| {
         format!(
-            "process {pid} belongs to someone else: {} can not be read",
+            "process {pid} belongs to another user: cannot read {}",
             folder.display()
         )
     })?;
@@ -172,7 +177,7 @@ mod tests {
         lock.set_ready().unwrap();
         assert_eq!(holder(&path).unwrap(), Holder::Process { pid, ready: true });
         drop(lock);
-        // The number is still in the file: only the lock counts.
+        // The pid is still in the file, but only the lock counts.
         assert_eq!(holder(&path).unwrap(), Holder::Nobody);
     }
 
@@ -198,10 +203,10 @@ mod tests {
     }
 
     #[test]
-    fn whoever_ends_a_process_waits_until_it_is_gone() {
+    fn stop_holder_waits_for_the_exit() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("lock");
-        // It lets go of the lock long before it ends.
+        // The script releases the lock long before it exits.
         let script = r#"exec 9>>"$0"; flock 9; trap 'exec 9>&-; sleep 0.5; exit' TERM; echo; while :; do sleep 0.05; done"#;
         let mut command = std::process::Command::new("bash");
         command.arg("-c").arg(script).arg(&path);

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io::{Read, Seek, SeekFrom};
 use std::path::Path;
 
-/// What a failed detached process wrote last, in lines.
+/// Maximum number of log lines to quote.
 const LOG_LINES: usize = 12;
 
-/// And at most so many bytes.
+/// Maximum number of log bytes to read.
 const LOG_TAIL_LEN: u64 = 64 << 10;
 
-/// The last lines of a log, of what was written behind `from`: earlier starts end there.
+/// Returns the last lines written after offset `from`, where the output of earlier runs ends.
 pub fn log_tail(path: &Path, from: u64) -> String {
     let from = from.max(log_len(path).saturating_sub(LOG_TAIL_LEN));
     let mut log = Vec::new();
@@ -19,7 +19,7 @@ pub fn log_tail(path: &Path, from: u64) -> String {
         file.read_to_end(&mut log)
     });
     if let Err(error) = read {
-        return format!("it can not be read: {error}");
+        return format!("(cannot read the log: {error})");
     }
     let log = String::from_utf8_lossy(&log);
     let lines: Vec<&str> = log.lines().collect();

@@ -1,4 +1,4 @@
-//! `quarry dev`: a whole cluster on this machine, in one process or in one each.
+//! `quarry dev`: runs a whole cluster on this machine, in one process or in one process per server.
 
 mod actions;
 mod control;
@@ -18,21 +18,26 @@ use clap::Subcommand;
 use directory::DevDir;
 use std::path::PathBuf;
 
-/// Run a whole cluster on this machine, for trying, developing and breaking
+/// Run a local cluster for development and testing
 ///
-/// Metaservers and dataservers with their state in DIR; it starts again on that state. Ready
-/// within seconds, and says so. Ctrl-C or 'quarry dev stop' stops it.
+/// Starts metaservers and dataservers that keep their state in DIR, and prints a
+/// message when the cluster is ready, usually within seconds. A later run reuses
+/// the same state. Stop the cluster with Ctrl-C or 'quarry dev stop'.
 ///
-/// All servers run in one process, or with --processes each in its own, to be broken while you watch:
+/// By default all servers share one process. With --processes each server gets its
+/// own, so you can simulate failures:
 ///
 ///   quarry dev --metaservers 3 --dataservers 5 --processes --detach
-///   quarry dev status                  # meta-1 to meta-3, data-1 to data-5, and how the cluster is
-///   quarry dev kill meta-2             # as a crash does; 'quarry metaserver status' shows who leads now
+///   quarry dev status          # list meta-1..meta-3, data-1..data-5 and health
+///   quarry dev kill meta-2     # simulate a crash
+///   quarry metaserver status   # show the current leader
 ///   quarry dev start meta-2
-///   quarry dev pause data-3            # as a machine that hangs; 'quarry dev resume data-3'
+///   quarry dev pause data-3    # simulate a hung machine
+///   quarry dev resume data-3
 ///
-/// A disk that was down for 20 s is out; elsewhere that takes ten minutes. What is removed is on the disks for five
-/// minutes more, as it is everywhere: whoever reads it has as long to finish.
+/// A disk is marked out after 20 seconds down, instead of the usual ten minutes. As
+/// in any cluster, deleted data stays on disk for five more minutes so that readers
+/// can finish.
 #[derive(Debug, clap::Args)]
 #[command(args_conflicts_with_subcommands = true, verbatim_doc_comment)]
 pub struct Dev {
@@ -46,39 +51,39 @@ pub struct Dev {
 pub struct Start {
     #[command(flatten)]
     place: DirArg,
-    /// Metaservers of a new cluster [default: 1]
+    /// Number of metaservers in a new cluster [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=9))]
     metaservers: Option<u32>,
-    /// Dataservers of a new cluster [default: 3]
+    /// Number of dataservers in a new cluster [default: 3]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     dataservers: Option<u32>,
-    /// Disks of each dataserver of a new cluster [default: 1]
+    /// Number of disks per dataserver in a new cluster [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     disks: Option<u32>,
-    /// Each server in a process of its own, with its log in DIR/NAME.log
+    /// Run each server in its own process, logging to DIR/NAME.log
     ///
-    /// They end with this command, however it ends. A server that ends by itself is reported and not
-    /// started again.
-    #[arg(long)]
+    /// The servers always exit with this command, even if it is killed. A
+    /// server that exits unexpectedly is reported but not restarted.
+    #[arg(long, verbatim_doc_comment)]
     processes: bool,
-    /// In the background, with its log in DIR/log; returns when the cluster is ready
+    /// Run in the background, logging to DIR/log, and return when the cluster is ready
     #[arg(long)]
     detach: bool,
-    /// This is the process that --detach starts
+    /// Internal: marks the process that --detach starts
     #[arg(long, hide = true, conflicts_with = "detach")]
     detached: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct DirArg {
-    /// Where the cluster's state is [default: quarry/dev in the XDG data directory]
+    /// State directory of the cluster [default: quarry/dev in the XDG data directory]
     #[arg(long, value_name = "DIR")]
     dir: Option<PathBuf>,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct ServerArgs {
-    /// The server's name, as 'quarry dev status' shows it: meta-2, data-3
+    /// Server name from 'quarry dev status', such as meta-2 or data-3
     #[arg(value_name = "NAME")]
     server: String,
     #[command(flatten)]
@@ -89,43 +94,50 @@ pub struct ServerArgs {
 struct Restart {
     #[command(flatten)]
     named: ServerArgs,
-    /// The disk that was in this data directory is gone for good: the empty directory becomes a new disk
+    /// Initialize this empty data directory as a new disk, replacing one that is permanently lost
     ///
-    /// Only for a dataserver, whose other disks stay as they are.
-    #[arg(long, value_name = "DISK")]
+    /// Applies only to dataservers. The server's other disks are not
+    /// affected.
+    #[arg(long, value_name = "DISK", verbatim_doc_comment)]
     replace_disk: Vec<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Stop the cluster and wait until it has ended
+    /// Stop the cluster and wait for it to exit
     Stop(DirArg),
-    /// Show whether the cluster runs, its servers, and how it is
+    /// Show the cluster's servers and health
     ///
-    /// A server is running, starting (its process runs, and it has not said yet that it is ready), paused or
-    /// dead. Exit code 1 if the cluster does not run, or no metaserver can lead it.
+    /// Each server is running, starting (its process exists but is not ready yet),
+    /// paused or dead. Exits with code 1 if the cluster is not running or cannot elect
+    /// a leader.
+    #[command(verbatim_doc_comment)]
     Status(DirArg),
-    /// Kill a server of a cluster that runs with --processes, and wait until it is dead
+    /// Kill a server to simulate a crash (needs --processes)
     ///
-    /// By SIGKILL: as if it had crashed, or its machine had lost power. What was acknowledged is on its disks.
-    /// 'quarry dev start NAME' starts it again.
+    /// Sends SIGKILL, as if the server had crashed or lost power, and waits for it to
+    /// exit. Acknowledged writes remain on its disks. Restart it with
+    /// 'quarry dev start NAME'.
+    #[command(verbatim_doc_comment)]
     Kill(ServerArgs),
-    /// Pause a server of a cluster that runs with --processes
+    /// Pause a server to simulate a hang (needs --processes)
     ///
-    /// By SIGSTOP: as a machine that hangs, or whose network is cut. It does not answer, and does not know that it
-    /// was away when 'quarry dev resume NAME' lets it go on.
+    /// Sends SIGSTOP, so the server stops responding, as if its machine had hung or
+    /// lost its network. After 'quarry dev resume NAME' it continues, unaware of the
+    /// pause.
+    #[command(verbatim_doc_comment)]
     Pause(ServerArgs),
-    /// Let a paused server go on
+    /// Resume a paused server
     Resume(ServerArgs),
-    /// Start a server that was killed, or ended by itself, and wait until it is ready
+    /// Restart a dead server and wait until it is ready
     Start(Restart),
 }
 
 impl Dev {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// The cluster runs already, can not start, or ends with an error.
+    /// The cluster is already running, cannot start, or fails.
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Some(Action::Stop(place)) => stop::stop(context, &place.dev_dir()?),
@@ -178,7 +190,7 @@ impl DirArg {
         let dir = std::path::absolute(&dir).with_context(|| format!("{}", dir.display()))?;
         if dir.to_str().is_none() {
             return Err(UsageError::new(format!(
-                "{}: the directory's path must be UTF-8: choose another",
+                "invalid directory {}: the path must be valid UTF-8",
                 dir.display()
             ))
             .into());
@@ -199,7 +211,7 @@ fn default_dir() -> Result<PathBuf> {
     match data {
         Some(data) => Ok(data.join("quarry/dev")),
         None => Err(UsageError::new(
-            "neither XDG_DATA_HOME nor HOME is set: say where the state goes with --dir",
+            "neither XDG_DATA_HOME nor HOME is set: choose a state directory with --dir",
         )
         .into()),
     }

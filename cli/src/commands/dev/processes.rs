@@ -1,5 +1,5 @@
-//! The servers of a development cluster as processes of their own, for `--processes`: this process starts them,
-//! signals them, reports those that end by themselves, and takes all with it when it ends, however it ends.
+//! The supervisor of `quarry dev --processes`. It starts and signals one process per server and
+//! reports unexpected exits. The servers always exit with the supervisor, even if it is killed.
 
 use super::control::{self, Call, Reply, Request};
 use super::directory::{DevDir, Topology};
@@ -30,13 +30,13 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 
-/// A server that has not ended so long after SIGTERM is killed. `quarry dev stop` waits longer.
+/// A server still running this long after SIGTERM is killed. `quarry dev stop` waits longer.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Servers of a parent that was killed end with it; this is for a slow machine.
+/// Servers exit with a killed supervisor. This allows for a slow machine.
 const ORPHAN_EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a condition is looked at again.
+/// Interval between checks while waiting for a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// All servers, running or not.
@@ -44,10 +44,10 @@ struct Processes<'a> {
     dev_dir: &'a DevDir,
     topology: &'a Topology,
     authority: Authority,
-    /// This program by its path: a server that is started again is what stands there then.
+    /// The path of this executable. A restarted server runs the binary that is there at that time.
     program: PathBuf,
     all: Vec<Member>,
-    /// Ends by themselves that nobody was told of yet.
+    /// Unexpected exits that have not been reported yet.
     deaths: Vec<String>,
 }
 
@@ -56,26 +56,28 @@ struct Member {
     server: Server,
     address: String,
     log: PathBuf,
-    /// Where in the log its last process began to write.
+    /// The log offset at which its latest process started writing.
     log_from: u64,
     running: Option<Running>,
-    /// Of its last process.
+    /// The exit status of its latest process.
     ended: Option<ExitStatus>,
 }
 
-/// The process of a server. Until this is dropped nobody waits for it, so that its number means no other process.
+/// A server's process. It is not reaped until this is dropped, so its pid cannot be reused.
 struct Running {
     child: Child,
     is_ready: Arc<AtomicBool>,
-    /// Whether it was asked to end.
+    /// Whether it was asked to exit.
     is_ending: bool,
 }
 
-/// Starts the servers, calls `announce` when the cluster is ready, and does what it is asked for until `stopped`;
-/// then stops the servers. To be awaited on the main thread: servers end with the thread that started them.
+/// Starts the servers, calls `announce` when the cluster is ready, serves control requests until
+/// `stopped`, and then stops the servers. Must be awaited on the main thread, because the servers
+/// die with the thread that spawned them.
 ///
 /// # Errors
-/// A server ends, or the cluster is not ready in time; those of `announce`; a server stops with an error.
+/// A server exits during startup or stops with an error, the cluster is not ready in time, or
+/// `announce` fails.
 pub async fn run(
     dev_dir: &DevDir,
     topology: &Topology,
@@ -91,10 +93,10 @@ pub async fn run(
     ran.and(ended)
 }
 
-/// Waits until the servers of an earlier parent, which was killed, have ended: each holds a lock on its log.
+/// Waits for the servers of a killed supervisor to exit. Each holds a lock on its log.
 ///
 /// # Errors
-/// One does not end.
+/// A server does not exit in time.
 pub fn wait_for_orphans(dev_dir: &DevDir, topology: &Topology) -> Result<()> {
     let until = Instant::now() + ORPHAN_EXIT_TIMEOUT;
     for (server, _) in Server::all(topology) {
@@ -105,7 +107,7 @@ pub fn wait_for_orphans(dev_dir: &DevDir, topology: &Topology) -> Result<()> {
         while let Err(TryLockError::WouldBlock) = log.try_lock_shared() {
             if Instant::now() > until {
                 bail!(
-                    "{server} of an earlier start still runs: 'fuser {}' finds it",
+                    "{server} is still running from an earlier start: find its process with 'fuser {}'",
                     path.display()
                 );
             }
@@ -133,7 +135,7 @@ impl<'a> Processes<'a> {
             dev_dir,
             topology,
             authority,
-            program: std::env::current_exe().context("where this program is")?,
+            program: std::env::current_exe().context("cannot locate the quarry executable")?,
             all: all.collect(),
             deaths: Vec::new(),
         })
@@ -146,7 +148,7 @@ impl<'a> Processes<'a> {
         mut calls: mpsc::Receiver<Call>,
         mut stopped: Stopped,
     ) -> Result<()> {
-        // Before there is a child: none may end unseen.
+        // Subscribe before spawning, so that no exit is missed.
         let mut children = signal(SignalKind::child())?;
         for at in 0..self.all.len() {
             self.start(at, &[])?;
@@ -164,7 +166,7 @@ impl<'a> Processes<'a> {
                     taken?;
                     takes_writes = true;
                 }
-                // The servers say a moment later that they are ready.
+                // The servers announce readiness a moment later.
                 () = tokio::time::sleep(POLL_INTERVAL), if takes_writes && announce.is_some() => {
                     let are_running = self.all.iter().all(|member| member.state() == State::Running);
                     if are_running && let Some(announce) = announce.take() {
@@ -187,7 +189,8 @@ impl<'a> Processes<'a> {
         }
     }
 
-    /// The command of a server, and its files, written anew: they say what the cluster in one process is told.
+    /// Builds a server's command and rewrites its configuration file, with the same settings as in
+    /// single-process mode.
     fn command(&self, server: Server) -> Result<Command> {
         #[derive(Serialize)]
         struct Settings<'a, C> {
@@ -232,7 +235,7 @@ impl<'a> Processes<'a> {
         };
         let file = dir.join(format!("{role}.toml"));
         command.args([role, "run", "--config"]).arg(file);
-        // A variable would win over the file.
+        // Environment variables would override the file.
         for (variable, _) in std::env::vars_os() {
             if variable.as_bytes().starts_with(b"QUARRY_") && variable != LOG_VARIABLE {
                 command.env_remove(variable);
@@ -241,38 +244,40 @@ impl<'a> Processes<'a> {
         Ok(command)
     }
 
-    /// Starts the process of a server that has none; a dataserver makes new disks of the directories that are replaced.
+    /// Spawns a server that is not running. A dataserver initializes `replaced` as new disks.
     fn start(&mut self, at: usize, replaced: &[PathBuf]) -> Result<()> {
         let mut command = self.command(self.all[at].server)?;
         for disk in replaced {
             command.arg("--replace-disk").arg(disk);
         }
         let member = &mut self.all[at];
-        let failed = || format!("{}: can not be started", member.server);
+        let failed = || format!("cannot start {}", member.server);
         let log = OpenOptions::new()
             .append(true)
             .create(true)
             .open(&member.log);
-        let log = log.with_context(|| format!("{}: can not be written", member.log.display()))?;
-        // The lock goes on with the server's copy of the file, until that ends: see `wait_for_orphans`.
+        let log = log.with_context(|| format!("cannot write {}", member.log.display()))?;
+        // The server inherits the lock with the file and holds it until it exits: see
+        // `wait_for_orphans`.
         log.try_lock().with_context(failed)?;
         member.log_from = log_len(&member.log);
         command
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(log);
-        // Ctrl-C is for this process, which stops the servers in their order.
+        // Only the supervisor receives Ctrl-C, and it stops the servers in order.
         command.process_group(0);
         let parent = getpid();
         let end_with_parent = move || {
             set_parent_process_death_signal(Some(Signal::KILL))?;
-            // It may have died before that.
+            // The parent may have died before the call above.
             match getppid() == Some(parent) {
                 true => Ok(()),
                 false => Err(std::io::Error::from(rustix::io::Errno::SRCH)),
             }
         };
-        // SAFETY: between fork and exec it makes two system calls and touches neither memory of the heap nor locks.
+        // SAFETY: between fork and exec the closure makes two system calls, and neither allocates
+        // nor locks.
         unsafe { command.pre_exec(end_with_parent) };
         let mut child = command.spawn().with_context(failed)?;
         let is_ready = Arc::new(AtomicBool::new(false));
@@ -310,14 +315,14 @@ impl<'a> Processes<'a> {
             .collect();
         let Some(at) = names.iter().position(|there| there == name) else {
             return Err(format!(
-                "there is no server '{name}': the servers are {}",
+                "unknown server '{name}': expected one of {}",
                 names.join(", ")
             ));
         };
         let member = &mut self.all[at];
         if !replaced.is_empty() && matches!(member.server, Server::Meta(_)) {
             return Err(format!(
-                "{name} is a metaserver: it has no disks to be replaced"
+                "{name} is a metaserver: --replace-disk applies only to dataservers"
             ));
         }
         action.check(name, member.state(), &self.dev_dir.dir_flag())?;
@@ -330,7 +335,7 @@ impl<'a> Processes<'a> {
         done.map_err(|error| text(&error))
     }
 
-    /// Takes note of processes that have ended.
+    /// Reaps the processes that have exited.
     fn reap(&mut self) {
         let place = self.dev_dir.dir_flag();
         for member in &mut self.all {
@@ -343,7 +348,8 @@ impl<'a> Processes<'a> {
             if !running.is_ending {
                 let name = member.server;
                 self.deaths.push(format!(
-                    "{name} ended by itself ({status}); 'quarry dev start {name}{place}' starts it again; its log, {}, ends:\n{}",
+                    "{name} exited unexpectedly ({status}); restart it with 'quarry dev start \
+                     {name}{place}'; last lines of {}:\n{}",
                     member.log.display(),
                     log_tail(&member.log, member.log_from)
                 ));
@@ -353,10 +359,11 @@ impl<'a> Processes<'a> {
         }
     }
 
-    /// Stops all: dataservers first, since what they acknowledge while they stop is still known to the metaservers.
+    /// Stops all servers. Dataservers go first, so that the metaservers still record the writes
+    /// that they acknowledge while stopping.
     ///
     /// # Errors
-    /// A server does not stop, or not well.
+    /// A server does not stop, or exits with an error.
     async fn stop(&mut self) -> Result<()> {
         let until = Instant::now() + STOP_TIMEOUT;
         let mut wrong = Vec::new();
@@ -370,7 +377,7 @@ impl<'a> Processes<'a> {
                 .collect();
             for at in &stopping {
                 self.all[*at].end(Signal::TERM)?;
-                // A paused one hears it only then.
+                // A paused process handles SIGTERM only once it continues.
                 self.all[*at].signal(Signal::CONT)?;
             }
             let mut are_killed = false;
@@ -409,7 +416,7 @@ impl Member {
         let Some(running) = &self.running else {
             return State::Dead;
         };
-        // As it is, not as it was asked for: anyone may send signals.
+        // Read the actual state, since any process may have sent a signal.
         match is_stopped(running.child.id()) {
             true => State::Paused,
             false if running.is_ready.load(Ordering::Acquire) => State::Running,
@@ -433,12 +440,12 @@ impl Member {
     fn signal(&mut self, signal: Signal) -> Result<()> {
         if let Some(running) = &self.running {
             kill_process(Pid::from_child(&running.child), signal)
-                .with_context(|| format!("{}: can not be signalled", self.server))?;
+                .with_context(|| format!("cannot send a signal to {}", self.server))?;
         }
         Ok(())
     }
 
-    /// A signal that ends it.
+    /// Sends a terminating signal and marks the exit as expected.
     fn end(&mut self, signal: Signal) -> Result<()> {
         if let Some(running) = &mut self.running {
             running.is_ending = true;
@@ -446,31 +453,31 @@ impl Member {
         self.signal(signal)
     }
 
-    /// What is wrong with how it ended after SIGTERM.
+    /// Describes an abnormal exit after SIGTERM, if there was one.
     fn exit_error(&self) -> Option<String> {
         let status = self.ended?;
-        // It may have had no time to say what it does at SIGTERM.
+        // It may not have installed its SIGTERM handler yet.
         if status.success() || status.signal() == Some(Signal::TERM.as_raw()) {
             return None;
         }
         let (name, log) = (self.server, self.log.display());
         Some(match status.signal() == Some(Signal::KILL.as_raw()) {
             true => format!(
-                "{name} did not stop and was killed: what was stored is safe; its log is {log}"
+                "{name} did not stop in time and was killed (stored data is safe); see {log}"
             ),
-            false => format!("{name} stopped with {status}: its log is {log}"),
+            false => format!("{name} stopped with {status}; see {log}"),
         })
     }
 }
 
-/// Reads what a server says until it ends; the first line says that it is ready.
+/// Drains a server's standard output. The first line announces readiness.
 fn listen_for_ready(output: ChildStdout, is_ready: &AtomicBool) {
     for _line in BufReader::new(output).lines().map_while(Result::ok) {
         is_ready.store(true, Ordering::Release);
     }
 }
 
-/// Whether a process is stopped by a signal: state `T` of proc(5), behind the name in brackets.
+/// Whether a process is stopped by a signal: state `T` in proc(5), after the name in parentheses.
 fn is_stopped(pid: u32) -> bool {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
     let state = stat.rsplit_once(") ").map(|(_, rest)| rest);
@@ -479,11 +486,11 @@ fn is_stopped(pid: u32) -> bool {
 
 fn write(path: &Path, settings: &impl Serialize) -> Result<()> {
     let text = format!(
-        "# Written by 'quarry dev --processes' at each start\n{}",
+        "# Generated by 'quarry dev --processes' and overwritten at each start.\n{}",
         toml::to_string(settings)?
     );
     durable::replace(path, text.as_bytes())
-        .with_context(|| format!("{}: can not be written", path.display()))
+        .with_context(|| format!("cannot write {}", path.display()))
 }
 
 #[cfg(test)]
@@ -538,7 +545,7 @@ mod tests {
         let log =
             File::create(Server::Data(topology.servers().next().unwrap()).log(&dev_dir)).unwrap();
         log.lock().unwrap();
-        // It has the only copy of the file.
+        // The child has the only handle to the file.
         let mut earlier = Command::new("sleep").arg("60").stderr(log).spawn().unwrap();
         let begun = Instant::now();
         let lives = Duration::from_millis(300);

@@ -6,13 +6,14 @@ use quarry_client::{Client, ClientFile, Options};
 use quarry_common::wire::meta::{Serves, Status};
 use std::time::{Duration, Instant};
 
-/// A cluster that is not ready by then says what it waits for.
+/// How long a cluster may take to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Ready is what a client finds ready: every dataserver is heard and every group takes writes.
+/// Waits until a client sees that every dataserver has registered and every placement group accepts
+/// writes.
 pub async fn wait_until_ready(file: ClientFile, topology: &Topology) -> Result<()> {
     let options = Options {
-        // Metaservers that are processes of their own may only be starting.
+        // With `--processes` the metaservers may still be starting.
         meta_deadline: READY_TIMEOUT,
         ..Options::default()
     };
@@ -54,10 +55,10 @@ pub fn missing(status: &Status, topology: &Topology) -> Option<String> {
     )| {
         let placed = counts.clean + counts.crowded + counts.degraded;
         (counts.unwritable > 0 || placed == 0)
-            .then(|| format!("pool {id} '{}' takes no writes yet", pool.name))
+            .then(|| format!("pool {id} '{}' accepts no writes yet", pool.name))
     };
     match status.pools.is_empty() {
-        true => Some("there is no pool yet".into()),
+        true => Some("no pool exists yet".into()),
         false => status.pools.iter().find_map(unplaced),
     }
 }

@@ -1,4 +1,4 @@
-//! Starting a development cluster, in the foreground or detached.
+//! Starts a development cluster, in the foreground or detached, and announces that it is ready.
 
 use super::control::{Request, ask};
 use super::directory::{DevDir, RequestedTopology, Topology};
@@ -35,10 +35,10 @@ pub struct RunMode {
     pub detached: bool,
 }
 
-/// Runs the cluster until this process is told to stop.
+/// Runs the cluster until SIGTERM or Ctrl-C.
 ///
 /// # Errors
-/// Another process runs it, or it can not start.
+/// Another process is running it, or it cannot start.
 pub fn foreground(
     context: &Context,
     dev_dir: &DevDir,
@@ -46,8 +46,8 @@ pub fn foreground(
     mode: RunMode,
 ) -> Result<()> {
     if mode.detached {
-        // Away from the terminal of whoever started it.
-        rustix::process::setsid().context("the process can not leave its terminal")?;
+        // Detach from the caller's terminal.
+        rustix::process::setsid().context("cannot detach from the terminal")?;
     }
     dev_dir.make()?;
     let Some(mut lock) = Lock::take(&dev_dir.lock())? else {
@@ -132,13 +132,14 @@ async fn start(dev_dir: &DevDir, topology: &Topology, file: ClientFile) -> Resul
 
 fn with_ports(dev_dir: &DevDir, error: quarry_common::Error) -> anyhow::Error {
     let hint = format!(
-        "(ports are in {})",
+        "(ports are configured in {})",
         dev_dir.dir().join("dev.toml").display()
     );
     anyhow!("{error} {hint}")
 }
 
-/// Dataservers first: what they acknowledge while they stop is still known to the metaservers.
+/// Stops dataservers first, so that the metaservers still record the writes that they acknowledge
+/// while stopping.
 async fn stop(servers: Servers) -> Result<()> {
     for dataserver in servers.dataservers {
         dataserver.stop().await?;
@@ -149,12 +150,12 @@ async fn stop(servers: Servers) -> Result<()> {
     Ok(())
 }
 
-/// Gives the client file to the user who has none yet; returns where a command finds it.
+/// Installs the client file as the user's default unless there is one already.
 fn publish(dev_dir: &DevDir, file: &ClientFile) -> Result<ClientFileLocation> {
     let usual = ClientFile::default_path()?;
     match ClientFile::load(&usual) {
         Ok(there) if there.cluster == file.cluster => {
-            // The same cluster: a renewed certificate takes the place of the old one.
+            // Same cluster: replace the old certificate with the renewed one.
             if there.user == file.user && there.identity != file.identity {
                 file.save(&usual)?;
             }
@@ -164,20 +165,20 @@ fn publish(dev_dir: &DevDir, file: &ClientFile) -> Result<ClientFileLocation> {
             file.save(&usual)?;
             Ok(ClientFileLocation::Default(usual))
         }
-        // Another cluster's, or one that can not be read: the user's own.
+        // Leave another cluster's file, or an unreadable one, untouched.
         Ok(_) | Err(_) => Ok(ClientFileLocation::Explicit(dev_dir.client_file(), usual)),
     }
 }
 
-/// How a command finds the cluster.
+/// Where commands find the cluster's client file.
 enum ClientFileLocation {
-    /// In the XDG config directory, without being told.
+    /// In the XDG config directory, with no flag needed.
     Default(PathBuf),
-    /// Only by name: the file in the XDG config directory is for another cluster.
+    /// Only at the first path. The second, in the XDG config directory, belongs to another cluster.
     Explicit(PathBuf, PathBuf),
 }
 
-/// Says that the cluster is ready.
+/// Announces that the cluster is ready.
 fn announce(
     context: &Context,
     dev_dir: &DevDir,
@@ -237,7 +238,7 @@ fn announcement(
     if topology.metaserver_ports.len().is_multiple_of(2) {
         let fewer = topology.metaserver_ports.len() - 1;
         text.push_str(&format!(
-            "  note         of an even number of metaservers as few may fail as of {fewer}\n"
+            "  note         an even number of metaservers tolerates no more failures than {fewer}\n"
         ));
     }
     let command = match found {
@@ -251,7 +252,9 @@ fn announcement(
         }
         ClientFileLocation::Explicit(path, other) => {
             text.push_str(&format!(
-                "  client file  {}\n  note         {} is for another cluster; it was left alone.\n               export QUARRY_CLUSTER={} to use this one\n",
+                "  client file  {}\n  \
+                 note         {} is for another cluster and was not changed.\n               \
+                 To use this cluster: export QUARRY_CLUSTER={}\n",
                 path.display(),
                 other.display(),
                 path.display()
@@ -265,8 +268,8 @@ fn announcement(
     let place = dev_dir.dir_flag();
     if mode.processes {
         text.push_str(&format!(
-            "  break it     quarry dev kill data-1{place} (or pause, resume, start; quarry dev status{place})\n  \
-               servers' log {}/NAME.log\n",
+            "  test faults  quarry dev kill data-1{place} (also pause, resume, start; see quarry dev status{place})\n  \
+             server logs  {}/NAME.log\n",
             dev_dir.dir().display()
         ));
     }
@@ -288,15 +291,16 @@ fn in_use(dev_dir: &DevDir) -> Result<anyhow::Error> {
     };
     let dir = dev_dir.dir().display();
     Ok(anyhow!(
-        "{dir}: {who} runs the cluster there already: stop it with 'quarry dev stop --dir {dir}', or use another --dir"
+        "{who} is already running the cluster in {dir}: stop it with 'quarry dev stop --dir \
+         {dir}', or use another --dir"
     ))
 }
 
-/// Starts the cluster in the background and waits until it is ready. One that runs already and
-/// is what was asked for is fine.
+/// Starts the cluster in the background and waits until it is ready. Succeeds if a matching cluster
+/// is already running.
 ///
 /// # Errors
-/// It can not start; the text has the end of its log.
+/// The cluster cannot start. The message quotes the end of its log.
 pub fn detach(
     context: &Context,
     dev_dir: &DevDir,
@@ -312,7 +316,7 @@ pub fn detach(
             Holder::Process { pid, ready: true } => {
                 let topology = dev_dir
                     .topology()?
-                    .with_context(|| format!("{}: has no dev.toml", dev_dir.dir().display()))?;
+                    .with_context(|| format!("{}: dev.toml is missing", dev_dir.dir().display()))?;
                 dev_dir.check(&topology, wanted)?;
                 let mode = RunMode {
                     processes: ask(dev_dir, &Request::Status)?.is_some(),
@@ -320,7 +324,8 @@ pub fn detach(
                 };
                 if processes && !mode.processes {
                     bail!(
-                        "the cluster in {} runs in one process ({pid}): stop it first, with 'quarry dev stop{}'",
+                        "the cluster in {} is already running in one process ({pid}): stop it \
+                         first with 'quarry dev stop{}'",
                         dev_dir.dir().display(),
                         dev_dir.dir_flag()
                     );
@@ -340,13 +345,13 @@ pub fn detach(
             && let Some(ended) = child.try_wait()?
         {
             bail!(
-                "the cluster did not start ({ended}); its log ends:\n{}",
+                "the cluster did not start ({ended}); last lines of its log:\n{}",
                 log_tail(&dev_dir.log(), log_from)
             );
         }
         if Instant::now() > until {
             bail!(
-                "the cluster is not ready after {} s; its log ends:\n{}",
+                "the cluster is not ready after {} s; last lines of its log:\n{}",
                 READY_TIMEOUT.as_secs(),
                 log_tail(&dev_dir.log(), log_from)
             );
@@ -361,8 +366,9 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, processes: bool) -> Result
         .append(true)
         .create(true)
         .open(&path);
-    let log = log.with_context(|| format!("{}: can not be written", path.display()))?;
-    let mut command = Command::new(std::env::current_exe().context("where this program is")?);
+    let log = log.with_context(|| format!("cannot write {}", path.display()))?;
+    let mut command =
+        Command::new(std::env::current_exe().context("cannot locate the quarry executable")?);
     command
         .args(["dev", "--detached", "--dir"])
         .arg(dev_dir.dir());
@@ -382,11 +388,9 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, processes: bool) -> Result
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
-    // The working directory may be on a file system that is to be unmounted.
+    // Do not keep the caller's working directory busy: it may need to be unmounted.
     command.current_dir("/");
-    command
-        .spawn()
-        .context("the cluster's process can not be started")
+    command.spawn().context("cannot start the cluster process")
 }
 
 #[cfg(test)]
@@ -407,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn ready_is_when_all_are_heard_and_writes_are_taken() {
+    fn ready_needs_all_dataservers_and_writable_pools() {
         let mut status = healthy().report;
         assert_eq!(missing(&status, &topology()), None);
         status.pools[0].2.unwritable = 1;

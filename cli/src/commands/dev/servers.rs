@@ -1,4 +1,5 @@
-//! The servers of a development cluster: their names, how each is, and what can be done to it.
+//! The names and states of a development cluster's servers, and the table of which action is
+//! allowed in which state.
 
 use super::directory::{DevDir, Topology};
 use crate::output::table::Table;
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::PathBuf;
 
-/// A server. Its text is its name: `meta-1`, `data-3`.
+/// A server, displayed as its name: `meta-1`, `data-3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Server {
     /// A metaserver.
@@ -26,14 +27,14 @@ impl Server {
         metaservers.chain(dataservers).collect()
     }
 
-    /// Its number.
+    /// Its server id.
     pub fn id(self) -> ServerId {
         match self {
             Server::Meta(id) | Server::Data(id) => id,
         }
     }
 
-    /// Where the log of its process is.
+    /// The path of its log file.
     pub fn log(self, dev_dir: &DevDir) -> PathBuf {
         dev_dir.dir().join(format!("{self}.log"))
     }
@@ -48,15 +49,15 @@ impl fmt::Display for Server {
     }
 }
 
-/// How a server is.
+/// The state of a server's process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
-    /// Its process runs and has not said yet that it is ready.
+    /// The process exists but has not announced readiness.
     Starting,
-    /// It serves.
+    /// The server is ready.
     Running,
-    /// Its process is stopped (SIGSTOP) and holds on to everything.
+    /// The process is stopped by SIGSTOP and keeps all its resources.
     Paused,
     /// It has no process.
     Dead,
@@ -78,23 +79,23 @@ impl fmt::Display for State {
 pub struct ServerInfo {
     /// Its name.
     pub name: String,
-    /// Its number.
+    /// Its server id.
     pub server: ServerId,
-    /// Where it listens.
+    /// Its listen address.
     pub address: String,
-    /// Its process; of a cluster in one process, that one.
+    /// Its pid, which all servers share in single-process mode.
     pub pid: Option<u32>,
-    /// How it is.
+    /// Its state.
     pub state: State,
-    /// How its last process ended, if it is dead.
+    /// The exit status of its latest process, if it is dead.
     pub ended: Option<String>,
     /// The log of its process, if it has one of its own.
     pub log: Option<PathBuf>,
-    /// Where in the log its last process began to write.
+    /// The log offset at which its latest process started writing.
     pub log_from: u64,
 }
 
-/// What can be done to a server that is a process of its own.
+/// An action on a server that has its own process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -109,32 +110,33 @@ pub enum Action {
 }
 
 impl Action {
-    /// Whether it can be done to a server in that state.
+    /// Checks that the action is allowed in `state`. `place` is the ` --dir DIR` suffix for
+    /// suggested commands.
     ///
     /// # Errors
-    /// The server's state and the remedy. `place` is `--dir DIR` for commands, with a space before.
+    /// A message with the server's state and the next step.
     pub fn check(self, name: &str, state: State, place: &str) -> Result<(), String> {
-        let start = format!("'quarry dev start {name}{place}' starts it again");
-        let resume = format!("'quarry dev resume {name}{place}' lets it go on");
+        let start = format!("restart it with 'quarry dev start {name}{place}'");
+        let resume = format!("resume it with 'quarry dev resume {name}{place}'");
         Err(match (self, state) {
             (Action::Kill, State::Starting | State::Running | State::Paused)
             | (Action::Pause, State::Starting | State::Running)
             | (Action::Resume, State::Paused)
             | (Action::Start, State::Dead) => return Ok(()),
-            (Action::Kill, State::Dead) => format!("{name} is dead already: {start}"),
+            (Action::Kill, State::Dead) => format!("{name} is already dead: {start}"),
             (Action::Pause | Action::Resume, State::Dead) => format!("{name} is dead: {start}"),
-            (Action::Pause, State::Paused) => format!("{name} is paused already: {resume}"),
+            (Action::Pause, State::Paused) => format!("{name} is already paused: {resume}"),
             (Action::Resume, State::Starting | State::Running) => {
-                format!("{name} is {state}, not paused: there is nothing to resume")
+                format!("{name} is {state}, not paused: nothing to resume")
             }
             (Action::Start, State::Paused) => format!("{name} is paused, not dead: {resume}"),
             (Action::Start, State::Starting | State::Running) => {
-                format!("{name} is {state} already: there is nothing to start")
+                format!("{name} is already {state}: nothing to start")
             }
         })
     }
 
-    /// Whether it is done once the server is in that state.
+    /// Whether the action is complete once the server is in `state`.
     pub fn is_done(self, state: State) -> bool {
         match self {
             Action::Kill => state == State::Dead,
@@ -147,7 +149,7 @@ impl Action {
 
 /// The table of `quarry dev status`.
 pub fn text(servers: &[ServerInfo]) -> String {
-    let mut table = Table::new(&["name", "number", "address", "process", "state"], &[1, 3]);
+    let mut table = Table::new(&["name", "id", "address", "pid", "state"], &[1, 3]);
     for server in servers {
         let state = match &server.ended {
             Some(how) => format!("{} ({how})", server.state),
@@ -172,7 +174,7 @@ mod tests {
     const STATES: [State; 4] = [State::Starting, State::Running, State::Paused, State::Dead];
 
     #[test]
-    fn what_is_done_already_is_refused_and_what_is_refused_has_its_reason() {
+    fn redundant_actions_are_rejected_with_a_remedy() {
         for action in ACTIONS {
             for state in STATES {
                 let checked = action.check("data-3", state, " --dir /d");

@@ -1,4 +1,4 @@
-//! `quarry dev stop` and `quarry dev status`.
+//! `quarry dev stop` and `quarry dev status`, which find the cluster through its lock file.
 
 use super::control::{Reply, Request, ask};
 use super::directory::DevDir;
@@ -17,15 +17,15 @@ use std::time::Duration;
 /// How long a cluster may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Stops the cluster and waits until it has ended; one that does not run is fine.
+/// Stops the cluster and waits for it to exit. Succeeds if it is not running.
 ///
 /// # Errors
-/// It does not stop, or the process may not be asked.
+/// The process cannot be signalled or does not exit.
 pub fn stop(context: &Context, dev_dir: &DevDir) -> Result<()> {
     let stopped = match holder(&dev_dir.lock())? {
         Holder::Nobody => None,
         Holder::Unknown => bail!(
-            "{}: a process is just starting there: try again",
+            "the cluster in {} is just starting: try again",
             dev_dir.dir().display()
         ),
         Holder::Process { pid, .. } => {
@@ -39,14 +39,14 @@ pub fn stop(context: &Context, dev_dir: &DevDir) -> Result<()> {
     }
     context.print(&match stopped {
         Some(pid) => format!("stopped (process {pid})\n"),
-        None => format!("no cluster runs in {}\n", dev_dir.dir().display()),
+        None => format!("no cluster is running in {}\n", dev_dir.dir().display()),
     })
 }
 
-/// Shows whether the cluster runs, its servers, and how it is.
+/// Prints whether the cluster is running, its servers and its health.
 ///
 /// # Errors
-/// [`Reported`] if it does not run, or no metaserver can lead.
+/// [`Reported`] if it is not running or cannot elect a leader.
 pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
     let dir = dev_dir.dir().display();
     let (pid, ready) = match holder(&dev_dir.lock())? {
@@ -58,9 +58,11 @@ pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
                 context
                     .print_json(&json!({ "running": false, "dir": dev_dir.dir(), "made": made }))?;
             } else if made {
-                context.print(&format!("not running; start the cluster in {dir} with 'quarry dev --dir {dir} --detach'\n"))?;
+                context.print(&format!(
+                    "not running; start the cluster with 'quarry dev --dir {dir} --detach'\n"
+                ))?;
             } else {
-                context.print(&format!("there is no cluster in {dir} yet; 'quarry dev --dir {dir} --detach' makes one\n"))?;
+                context.print(&format!("there is no cluster in {dir} yet; create one with 'quarry dev --dir {dir} --detach'\n"))?;
             }
             return Err(Reported.into());
         }
@@ -86,7 +88,7 @@ pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
     }
     let pid = pid.map_or("a process".to_owned(), |pid| format!("process {pid}"));
     let does = match ready {
-        true => "runs",
+        true => "is running",
         false => "is starting",
     };
     let table = servers::text(&servers);
@@ -100,7 +102,7 @@ pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
     context.print(&membership_changes(&servers, &info.metaservers))
 }
 
-/// How the cluster is.
+/// Fetches the cluster's status from the leader.
 fn cluster_report(context: &Context, dev_dir: &DevDir) -> Result<status::ClusterReport> {
     let file = ClientFile::load(&dev_dir.client_file())?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -112,7 +114,7 @@ fn cluster_report(context: &Context, dev_dir: &DevDir) -> Result<status::Cluster
     runtime.block_on(require_quorum(&file, asked))
 }
 
-/// The metaservers that run here and are no more in the cluster, and those that are in it and do not.
+/// Describes the metaservers that were removed from or added to the cluster since its creation.
 fn membership_changes(servers: &[ServerInfo], members: &[MetaserverStatus]) -> String {
     let metaservers = servers
         .iter()
@@ -122,7 +124,7 @@ fn membership_changes(servers: &[ServerInfo], members: &[MetaserverStatus]) -> S
     for gone in &metaservers {
         if !members.iter().any(|member| member.id == gone.server) {
             text.push_str(&format!(
-                "{} was removed from the cluster: it has no part in it, whether it runs or not\n",
+                "{} was removed from the cluster and takes no part in it, even if it is running\n",
                 gone.name
             ));
         }
@@ -130,7 +132,7 @@ fn membership_changes(servers: &[ServerInfo], members: &[MetaserverStatus]) -> S
     for member in members {
         if !metaservers.iter().any(|server| server.server == member.id) {
             text.push_str(&format!(
-                "metaserver {} at {} was added to the cluster: 'quarry dev' does not start it\n",
+                "metaserver {} at {} was added to the cluster and is not managed by 'quarry dev'\n",
                 member.id, member.address
             ));
         }
@@ -138,14 +140,14 @@ fn membership_changes(servers: &[ServerInfo], members: &[MetaserverStatus]) -> S
     text
 }
 
-/// All servers, and whether they are processes of their own.
+/// Returns all servers, and whether each has its own process.
 fn servers_of(dev_dir: &DevDir, pid: Option<u32>, ready: bool) -> Result<(Vec<ServerInfo>, bool)> {
     match ask(dev_dir, &Request::Status)? {
         Some(Reply::Servers(servers)) => return Ok((servers, true)),
         Some(Reply::Refused(reason)) => bail!("{reason}"),
         None => {}
     }
-    // It may not be made yet.
+    // The cluster may not have been created yet.
     let all = dev_dir
         .topology()?
         .iter()
@@ -173,7 +175,7 @@ mod tests {
     use quarry_common::ids::ServerId;
 
     #[test]
-    fn who_was_removed_or_added_is_told() {
+    fn membership_changes_are_reported() {
         let runs = |id| ServerInfo {
             name: format!("meta-{id}"),
             server: ServerId(id),

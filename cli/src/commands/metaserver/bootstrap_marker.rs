@@ -1,24 +1,25 @@
-//! A seed begins a cluster once.
+//! A marker file that lets a seed bootstrap a cluster only once.
 //!
-//! The directory of the state may be away, as a disk is that was not mounted. A metaserver that began anew in its place
-//! would show an empty cluster, and take writes that are gone when the disk is back.
+//! The state directory may be missing temporarily, for example because a disk is not mounted. A
+//! metaserver that bootstrapped again would serve an empty cluster, and the writes that it accepted
+//! would vanish when the disk returned.
 
 use anyhow::{Result, bail};
 use quarry_common::ids::ServerId;
 use quarry_metaserver::ClusterSeed;
 use std::path::{Path, PathBuf};
 
-/// What is known of the beginning of the metaserver that begins the cluster of a seed.
+/// Records that a metaserver has bootstrapped the cluster of a seed.
 pub struct BootstrapMarker {
-    /// A file beside the seed: there once the cluster was begun.
+    /// The marker, next to the seed. It exists once the cluster has been bootstrapped.
     file: PathBuf,
-    /// The directory of the metaserver's state.
+    /// The metaserver's state directory.
     dir: PathBuf,
     bootstraps: bool,
 }
 
 impl BootstrapMarker {
-    /// Of one metaserver, with its seed's file.
+    /// Returns the marker of `server` for the seed file at `path`.
     pub fn new(server: ServerId, path: &Path, seed: &ClusterSeed, dir: &Path) -> BootstrapMarker {
         let mut file = path.as_os_str().to_owned();
         file.push(format!(".begun-{server}"));
@@ -29,16 +30,16 @@ impl BootstrapMarker {
         }
     }
 
-    /// Checks that it does not begin its cluster once more.
+    /// Checks that starting would not bootstrap the cluster a second time.
     ///
     /// # Errors
-    /// It has begun it, and its state is not there.
+    /// The marker exists but the state is missing.
     pub fn check(&self) -> Result<()> {
         if self.bootstraps && self.file.exists() && !quarry_metaserver::has_state(&self.dir) {
             bail!(
-                "'{}' holds no metaserver's state, but this metaserver began its cluster before: mount the disk that has the \
-                 state, or set 'dir' to where it is (only where the state is lost and an empty cluster is to take its place: \
-                 remove {})",
+                "'{}' contains no metaserver state, but this metaserver has already bootstrapped \
+                 its cluster: mount the disk with the state, or set 'dir' to its location (if the \
+                 state is lost and you want an empty cluster instead, remove {})",
                 self.dir.display(),
                 self.file.display()
             );
@@ -46,15 +47,15 @@ impl BootstrapMarker {
         Ok(())
     }
 
-    /// Notes that it has begun its cluster.
+    /// Writes the marker if this is the metaserver that bootstraps the cluster.
     pub fn write(&self) {
         if !self.bootstraps || self.file.exists() {
             return;
         }
-        let text = "The cluster of this seed was begun: without its state it is not begun again.\n";
+        let text = "This seed has bootstrapped a cluster. This file prevents a second bootstrap if the state is missing.\n";
         if let Err(error) = quarry_common::durable::replace(&self.file, text.as_bytes()) {
             tracing::warn!(
-                "{} can not be written ({error}): if the state was lost, this metaserver would begin an empty cluster",
+                "cannot write {} ({error}): if its state goes missing, this metaserver will bootstrap an empty cluster",
                 self.file.display()
             );
         }
@@ -67,7 +68,7 @@ mod tests {
     use quarry_common::ids::ClusterId;
 
     #[test]
-    fn a_cluster_is_begun_once_and_by_one_metaserver() {
+    fn one_metaserver_bootstraps_the_cluster_once() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("state");
         let seed = ClusterSeed {

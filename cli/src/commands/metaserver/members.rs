@@ -1,6 +1,6 @@
-//! `quarry metaserver add`, `remove` and `status`.
+//! `quarry metaserver add`, `remove` and `status`: changes and shows the Raft membership.
 
-use crate::commands::status::role;
+use crate::commands::status::Role;
 use crate::context::Context;
 use crate::output::table::Table;
 use crate::parse::address::{Address, METASERVER_PORT};
@@ -14,47 +14,48 @@ use std::path::PathBuf;
 
 #[derive(Debug, clap::Args)]
 pub struct Add {
-    /// Where it will be reached; the port is 7410 if left out
+    /// Address of the new metaserver (default port 7410)
     #[arg(value_name = "HOST:PORT")]
     address: String,
-    /// A folder that is not there yet
+    /// Directory to create for the new metaserver's files; must not exist yet
     #[arg(long, value_name = "DIR")]
     out: PathBuf,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct Remove {
-    /// Its number, as 'quarry metaserver status' shows it
-    #[arg(value_name = "NUMBER", value_parser = number)]
+    /// Metaserver id, as shown by 'quarry metaserver status'
+    #[arg(value_name = "ID", value_parser = number)]
     id: ServerId,
 }
 
 #[derive(Debug, clap::Args)]
 pub struct Status {}
 
-/// A metaserver by its number.
+/// Parses a metaserver id.
 fn number(text: &str) -> Result<ServerId, String> {
     let number = text.parse().map(ServerId);
     number.map_err(|_| {
-        format!("'{text}' is no number of a metaserver: 'quarry metaserver status' lists them")
+        format!("invalid metaserver id '{text}': list the ids with 'quarry metaserver status'")
     })
 }
 
 impl Add {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says; the folder is there already or can not be written.
+    /// A request fails, or the output directory exists or cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
         let address = Address::parse(&self.address, METASERVER_PORT)?;
-        // Before the cluster has invited one that has no folder then.
+        // Check first, so that the cluster does not invite a metaserver whose files cannot be
+        // written.
         if self.out.exists() {
             bail!(
-                "{}: is there already: name another folder",
+                "{} already exists: choose another directory with --out",
                 self.out.display()
             );
         }
-        // Names may be known where it runs, and not here.
+        // Only a warning: the name may resolve on the servers but not here.
         let lookup_error = tokio::net::lookup_host(address.text()).await.err();
         let ask = async |client: &Client| {
             let settings = client.settings().await?;
@@ -72,21 +73,23 @@ impl Add {
         };
         files.write(&self.out).map_err(|error| {
             error.context(format!(
-                "metaserver {id} was invited and has no folder: remove it again with 'quarry metaserver remove {id}'",
+                "metaserver {id} was invited, but its files could not be written (undo with \
+                 'quarry metaserver remove {id}')",
                 id = new.id
             ))
         })?;
         let dir = self.out.display();
         context.print(&format!(
-            "metaserver {id} is invited; {dir} is its folder: copy it to its machine and run there\n  \
+            "metaserver {id} is invited; copy {dir} to its machine and run this in that directory:\n  \
              quarry metaserver run --config metaserver.toml\n\
-             'quarry metaserver status' shows when it votes\n",
+             'quarry metaserver status' shows when it has become a voter\n",
             id = new.id
         ))?;
         if let Some(error) = lookup_error {
             eprintln!(
-                "quarry: {}: warning: {} is not found from here ({error}): the other metaservers must find it; if it is wrong, \
-                 'quarry metaserver remove {}' takes it back",
+                "quarry: {}: warning: cannot resolve {} on this machine ({error}): the other \
+                 metaservers must be able to; if the address is wrong, undo with 'quarry \
+                 metaserver remove {}'",
                 context.command,
                 address.text(),
                 new.id
@@ -97,16 +100,16 @@ impl Add {
 }
 
 impl Remove {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let id = self.id;
         let ask = async |client: &Client| {
             client.remove_metaserver(id).await?;
             context.print(&format!(
-                "metaserver {id} is removed: stop its process and remove its directory\n"
+                "metaserver {id} is removed: stop its process and delete its directory\n"
             ))?;
             Ok(client.metaservers().await?)
         };
@@ -114,7 +117,7 @@ impl Remove {
         let left = left.into_iter().filter(|metaserver| metaserver.votes);
         let left: Vec<_> = left.map(|there| (there.id, there.address)).collect();
         context.print(&format!(
-            "a dataserver.toml that names none of those that are left is to be changed; a client says so itself:\n  \
+            "update any dataserver.toml that lists none of the remaining metaservers (clients warn if their file needs an update):\n  \
              metaservers = {}\n",
             metaservers_toml(&left)
         ))
@@ -122,10 +125,10 @@ impl Remove {
 }
 
 impl Status {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let ask = async |client: &Client| Ok(client.metaservers().await?);
         let metaservers = context.ask(ask).await;
@@ -137,7 +140,7 @@ impl Status {
     }
 }
 
-/// Entries that it has still to apply, of those that the leader has.
+/// The number of entries in the leader's log that this metaserver has not applied yet.
 fn lag(metaserver: &MetaserverStatus, all: &[MetaserverStatus]) -> Option<u64> {
     let applied = metaserver
         .standing
@@ -173,7 +176,7 @@ fn text(metaservers: &[MetaserverStatus]) -> String {
         table.row(vec![
             metaserver.id.to_string(),
             metaserver.address.clone(),
-            role(metaserver).to_owned(),
+            Role::of(metaserver).label().to_owned(),
             shown(standing.map(|standing| standing.term)),
             shown(standing.and_then(|standing| standing.last_log)),
             shown(standing.and_then(|standing| standing.applied)),
@@ -189,7 +192,7 @@ fn json(metaserver: &MetaserverStatus) -> Value {
     json!({
         "server": metaserver.id,
         "address": metaserver.address,
-        "role": role(metaserver),
+        "role": Role::of(metaserver),
         "votes": metaserver.votes,
         "leads": metaserver.leads,
         "answers": standing.is_some(),
@@ -216,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn the_table_says_who_leads_who_lags_and_who_is_not_there() {
+    fn table_shows_roles_and_lag() {
         let at = |last_log, applied| Standing {
             term: 4,
             last_log: Some(last_log),
@@ -232,11 +235,13 @@ mod tests {
         let text = text(&all);
         let lines: Vec<&str> = text.lines().collect();
         assert!(
-            lines[1].contains("leads") && lines[1].contains("120"),
+            lines[1].contains("leader") && lines[1].contains("120"),
             "{text}"
         );
-        assert!(lines[2].contains("does not answer"), "{text}");
-        assert!(lines[3].contains("catches up"), "{text}");
+        assert!(lines[2].contains("not responding"), "{text}");
+        assert!(lines[3].contains("catching up"), "{text}");
+        let roles = all.each_ref().map(|one| json(one)["role"].clone());
+        assert_eq!(roles, ["leads", "does not answer", "catches up"]);
         assert_eq!(lag(&all[0], &all), Some(1));
         assert_eq!(lag(&all[1], &all), None);
         assert_eq!(lag(&all[2], &all), Some(25));

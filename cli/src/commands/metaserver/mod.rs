@@ -1,4 +1,4 @@
-//! `quarry metaserver`.
+//! `quarry metaserver`: runs a metaserver and manages the cluster's set of metaservers.
 
 mod bootstrap_marker;
 mod members;
@@ -13,7 +13,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use members::{Add, Remove, Status};
 
-/// Metaservers: they keep the metadata
+/// Run and manage metaservers, which store the metadata
 #[derive(Debug, clap::Args)]
 pub struct Metaserver {
     #[command(subcommand)]
@@ -22,28 +22,38 @@ pub struct Metaserver {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Run until SIGTERM or Ctrl-C
-    Run(Run),
-    /// Invite another metaserver and make the folder that it is started with
+    /// Run a metaserver until SIGTERM or Ctrl-C
     ///
-    /// Copy DIR to its machine and run there 'quarry metaserver run --config metaserver.toml'. It gets the
-    /// metadata from the others while they serve, and votes once it has everything. DIR holds the key of the
-    /// cluster's authority: guard it.
+    /// Flags override environment variables, which override the configuration file.
+    /// Relative paths in the file are resolved from the file's directory.
+    #[command(verbatim_doc_comment)]
+    Run(Run),
+    /// Add a metaserver to the cluster and generate its configuration
+    ///
+    /// Copy DIR to the new machine and run this in it:
+    ///
+    ///   quarry metaserver run --config metaserver.toml
+    ///
+    /// The new metaserver copies the metadata while the cluster keeps serving, and
+    /// becomes a voter once it has caught up. DIR contains the private key of the
+    /// cluster's certificate authority (CA). Keep it secret.
+    #[command(verbatim_doc_comment)]
     Add(Add),
     /// Remove a metaserver from the cluster
     ///
-    /// It is refused if too few of the others run to go on without it. Afterwards stop the process and remove its
-    /// directory; its number is not used again.
+    /// Fails if the remaining metaservers would have no quorum. Afterwards, stop the
+    /// removed metaserver and delete its directory. Its id is never reused.
+    #[command(verbatim_doc_comment)]
     Remove(Remove),
-    /// Show all metaservers and how far each is
+    /// Show each metaserver's role and replication progress
     Status(Status),
 }
 
 impl Metaserver {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// Those of the action.
+    /// Returns the subcommand's error.
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Run(run) => run.run(),

@@ -1,4 +1,4 @@
-//! `quarry status`.
+//! `quarry status`: fetches the cluster's health from the leader and prints it, once or repeatedly.
 
 mod render;
 mod summary;
@@ -17,31 +17,32 @@ use std::time::Duration;
 use summary::Summary;
 
 #[cfg(feature = "servers")]
-pub use summary::role;
+pub use summary::Role;
 
-/// `--watch` asks this often: as often as disks report.
+/// The refresh interval of `--watch`, which matches the interval of disk reports.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Show the health of the cluster on one screen
+/// Show the health of the cluster
 ///
-/// Exit code 1 if no metaserver leads: then it shows which of them answer.
+/// If there is no leader, lists which metaservers respond and exits with code 1.
 #[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
 pub struct Status {
-    /// Show it again every second, until Ctrl-C
+    /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
 }
 
 impl Status {
-    /// Runs it.
+    /// Runs the command.
     ///
     /// # Errors
-    /// What the cluster says; [`Reported`] if nobody leads.
+    /// A request fails; [`Reported`] if there is no leader.
     pub async fn run(self, context: &Context) -> Result<()> {
         let found = ClientFile::find(context.cluster.as_deref())?;
         let shown = interruptible(Box::pin(self.show(context, found))).await;
         match shown {
-            // That is how watching ends.
+            // Ctrl-C is the normal way to end `--watch`.
             Err(error) if self.watch && error.is::<Interrupted>() => Ok(()),
             shown => shown,
         }
@@ -69,7 +70,7 @@ impl Status {
         }
     }
 
-    /// Whoever watches waits for the cluster to come back.
+    /// Reports a failed refresh. With `--watch` the command keeps waiting for the cluster.
     fn show_failed(&self, context: &Context, error: anyhow::Error) -> Result<()> {
         match error.downcast_ref::<NoLeader>() {
             Some(no_leader) if context.json => context.print_json(&no_leader_json(no_leader))?,
@@ -85,10 +86,10 @@ impl Status {
         }
     }
 
-    /// The text, in place of the one before on a terminal.
+    /// Frames the text for output. With `--watch` on a terminal it replaces the previous screen.
     fn screen(&self, context: &Context, text: &str) -> String {
         match (self.watch, context.terminal) {
-            // To the upper left corner, each line cleared, and what is below.
+            // Move the cursor home, then clear the rest of each line and everything below.
             (true, true) => format!("\x1b[H{}\x1b[J", text.replace('\n', "\x1b[K\n")),
             (true, false) => format!("{text}\n"),
             (false, _) => text.to_owned(),
@@ -96,23 +97,23 @@ impl Status {
     }
 }
 
-/// What the leader says.
+/// The leader's view of the cluster.
 pub struct ClusterReport {
-    /// Of the cluster.
+    /// The cluster status.
     pub report: Report,
-    /// Of all metaservers, those that are only invited too.
+    /// All metaservers, including invited ones.
     pub metaservers: Vec<MetaserverStatus>,
-    /// What else people must know.
+    /// Further warnings for the operator.
     warnings: Vec<String>,
-    /// After so long what is doomed is deleted.
+    /// The delay between the decision to delete a chunk and its deletion.
     doom_grace: Duration,
 }
 
 impl ClusterReport {
-    /// As it is now.
+    /// Fetches the current report.
     ///
     /// # Errors
-    /// What the cluster says.
+    /// A request fails.
     pub async fn of(client: &Client) -> Result<ClusterReport> {
         let (report, metaservers, warnings, settings) = tokio::try_join!(
             client.status(),
@@ -129,20 +130,20 @@ impl ClusterReport {
     }
 }
 
-/// The screen.
+/// Renders the status screen.
 pub fn text(cluster: &ClusterReport) -> String {
     render::text(&Summary::of(cluster))
 }
 
-/// The same for programs.
+/// Renders the status as JSON.
 ///
 /// # Errors
-/// None today.
+/// Serialization fails, which the current types never do.
 pub fn json(cluster: &ClusterReport) -> Result<Value> {
     Ok(serde_json::to_value(Summary::of(cluster))?)
 }
 
-/// What programs are told where nobody leads.
+/// The JSON status of a cluster that has no leader.
 pub fn no_leader_json(no_leader: &NoLeader) -> Value {
     json!({
         "healthy": false,

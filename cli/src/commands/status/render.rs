@@ -1,4 +1,4 @@
-//! A [`Summary`] as a screen.
+//! Renders a [`Summary`] as text.
 
 use super::summary::{PoolSummary, Rebuild, Server, State, Summary};
 use crate::output::format::{counted, human};
@@ -19,10 +19,10 @@ impl State {
     }
 }
 
-/// The screen.
+/// Renders the status screen.
 pub fn text(summary: &Summary) -> String {
     let mut text = String::new();
-    // Writing to a String can not fail.
+    // Writing to a String cannot fail.
     let mut line = |words: String| writeln!(text, "{words}").unwrap_or_default();
     line(format!(
         "cluster {}, map epoch {}",
@@ -37,7 +37,9 @@ pub fn text(summary: &Summary) -> String {
     for one in &summary.metaservers {
         line(format!(
             "metaserver {} at {}, {}",
-            one.server, one.address, one.role
+            one.server,
+            one.address,
+            one.role.label()
         ));
     }
     line(servers(&summary.servers));
@@ -49,15 +51,15 @@ pub fn text(summary: &Summary) -> String {
         .for_each(&mut line);
     rebuild(&summary.rebuild).into_iter().for_each(&mut line);
     line(format!(
-        "holds {} in {} and {}; {} open",
+        "usage: {} in {} and {}; {} open",
         human(summary.bytes),
         counted(summary.files, "file", "files"),
         counted(summary.directories, "directory", "directories"),
         counted(summary.sessions, "session", "sessions")
     ));
     line(format!(
-        "waiting: {} to be emptied, {} to be deleted",
-        counted(summary.orphans, "unnamed file", "unnamed files"),
+        "garbage collection: {} to be emptied, {} to be deleted",
+        counted(summary.orphans, "unlinked file", "unlinked files"),
         counted(
             summary.unreferenced_chunks,
             "unreferenced chunk",
@@ -65,13 +67,13 @@ pub fn text(summary: &Summary) -> String {
         )
     ));
     line(format!(
-        "deleting: {}, by the disks {} after that was decided; {} in the trash of the disks{}",
-        counted(summary.doomed_chunks, "more chunk", "more chunks"),
+        "pending delete: {} (grace period {}); {} in disk trash{}",
+        counted(summary.doomed_chunks, "chunk", "chunks"),
         HumanDuration(Duration::from_secs(summary.doom_grace_seconds)),
         human(summary.trash_bytes),
         match summary.servers.iter().all(|server| server.used.is_some()) {
             true => "",
-            false => " that were heard",
+            false => " (reporting disks only)",
         }
     ));
     text
@@ -80,7 +82,7 @@ pub fn text(summary: &Summary) -> String {
 fn health(summary: &Summary) -> String {
     let notices = counted(summary.notices.len() as u64, "notice", "notices");
     match (summary.problems.len(), summary.notices.len()) {
-        (0, 0) => "health: all is well".to_owned(),
+        (0, 0) => "health: ok".to_owned(),
         (0, _) => format!("health: no problems, {notices}"),
         (problems, _) => format!(
             "health: {}",
@@ -93,17 +95,17 @@ fn servers(servers: &[Server]) -> String {
     let head = [
         "dataserver",
         "state",
-        "heard",
+        "heartbeat",
         "host",
         "address",
         "disks",
         "used",
-        "of",
+        "capacity",
     ];
     let mut table = Table::new(&head, &[0, 5, 6, 7]);
     for server in servers {
         let ago = match server.heard_ms_ago {
-            None => "not yet".to_owned(),
+            None => "none yet".to_owned(),
             Some(ms) => format!("{:.1} s ago", ms as f64 / 1000.0),
         };
         let of = |is: fn(State) -> bool| server.disks.iter().filter(|disk| is(disk.state)).count();
@@ -131,13 +133,13 @@ fn pools(pools: &[PoolSummary]) -> String {
     let head = [
         "pool",
         "name",
-        "copies",
-        "groups",
+        "replicas",
+        "PGs",
         "clean",
         "unclean",
-        "filling",
+        "backfilling",
         "crowded",
-        "lacking",
+        "degraded",
         "unwritable",
     ];
     let mut table = Table::new(&head, &[0, 3, 4, 5, 6, 7, 8, 9]);
@@ -148,7 +150,7 @@ fn pools(pools: &[PoolSummary]) -> String {
         let mut row = vec![
             pool.pool.to_string(),
             pool.name.clone(),
-            format!("{} (writes with {})", pool.replicas, pool.min_members),
+            format!("{} (min {})", pool.replicas, pool.min_members),
             pool.pg_count.to_string(),
             pool.clean.to_string(),
             pool.unclean.to_string(),
@@ -159,13 +161,13 @@ fn pools(pools: &[PoolSummary]) -> String {
     let mut text = table.text();
     if besides > 0 {
         text.push_str(
-            "  (each group is clean or unclean; the columns after that may count it too)\n",
+            "  (each PG is either clean or unclean; the later columns may count it too)\n",
         );
     }
     text
 }
 
-/// Which chunks have fewer copies than they should, a line for each number of copies.
+/// Describes under-replicated chunks, with one line per number of available replicas.
 fn under_replicated(pool: &PoolSummary) -> Vec<String> {
     let mut found = Vec::new();
     // A pool that is not in use has no chunks.
@@ -176,27 +178,27 @@ fn under_replicated(pool: &PoolSummary) -> Vec<String> {
             None => "chunks".to_owned(),
         };
         found.push(format!(
-            "pool {}: {chunks} with {copies} of {} copies up, in {}",
+            "pool {}: {chunks} with {copies} of {} replicas up, in {}",
             pool.pool,
             pool.replicas,
-            counted(pool.groups_by_copies[copies].into(), "group", "groups"),
+            counted(pool.groups_by_copies[copies].into(), "PG", "PGs"),
         ));
     }
     found
 }
 
-/// What is copied, and what will be.
+/// Describes the running rebuild and the next one.
 fn rebuild(rebuild: &Rebuild) -> Vec<String> {
     let mut lines = Vec::new();
     if rebuild.groups > 0 {
-        let mut words = format!("rebuilding: {}", counted(rebuild.groups, "group", "groups"));
+        let mut words = format!("rebuilding: {}", counted(rebuild.groups, "PG", "PGs"));
         if let Some(chunks) = rebuild.chunks {
             let chunks = counted(chunks, "chunk", "chunks");
             words.push_str(&format!(", about {chunks} to check or copy"));
         }
         if let Some(left) = rebuild.seconds_left {
             words.push_str(&format!(
-                "\n            at {}/s, at most {} more",
+                "\n            at {}/s, at most {} left",
                 human(rebuild.bytes_per_second),
                 HumanDuration(Duration::from_secs(left))
             ));
@@ -206,19 +208,19 @@ fn rebuild(rebuild: &Rebuild) -> Vec<String> {
     let until_then = match rebuild.waiting_groups {
         0 => String::new(),
         groups => format!(
-            "; {} to substitutes until then",
-            counted(groups, "group writes", "groups write")
+            "; {} to substitute disks until then",
+            counted(groups, "PG writes", "PGs write")
         ),
     };
     if rebuild.held_back {
         lines.push(
-            "not rebuilt: more than a fifth of the disks in several hosts, or a whole rack, are down.\n             \
-             Nothing of that is rebuilt by itself: start what is down"
+            "rebuild suspended: more than a fifth of the disks (on several hosts), or a whole rack, are down.\n                   \
+             Their data is not rebuilt automatically: restart the servers that are down"
                 .to_owned(),
         );
     } else if let Some(ms) = rebuild.begins_in_ms {
         lines.push(format!(
-            "not rebuilt yet: what is down is rebuilt elsewhere in {} s{until_then}",
+            "rebuild pending: down disks will be rebuilt elsewhere in {} s{until_then}",
             ms.div_ceil(1000)
         ));
     }

@@ -1,4 +1,5 @@
-//! What `quarry status` says of a cluster: the screen and `--json` show this one value.
+//! Derives the problems, notices and figures of `quarry status`. The text and `--json` both render
+//! this one value.
 
 use super::ClusterReport;
 use crate::commands::disk::{available, disks, is_replaced, used};
@@ -12,19 +13,19 @@ use quarry_common::wire::meta::{
 };
 use serde::Serialize;
 
-/// A disk fuller than this, in per cent, is worth a warning.
+/// Disk usage, in per cent, from which a disk is reported as a problem.
 const NEARLY_FULL: u64 = 90;
 
-/// How a cluster is.
+/// The health and usage of a cluster.
 #[derive(Debug, Serialize)]
 pub struct Summary {
     pub cluster: String,
     pub epoch: Epoch,
-    /// There are no problems, and this leader has heard all dataservers.
+    /// True if there are no problems and this leader knows the state of every dataserver.
     pub healthy: bool,
-    /// What is wrong, each with what to do.
+    /// Problems, each with its remedy.
     pub problems: Vec<String>,
-    /// What is no danger, and worth knowing.
+    /// Conditions that are worth knowing but put no data at risk.
     pub notices: Vec<String>,
     pub leader: ServerId,
     pub leads_for_ms: u64,
@@ -39,34 +40,35 @@ pub struct Summary {
     pub orphans: u64,
     pub unreferenced_chunks: u64,
     pub doomed_chunks: u64,
-    /// So long after it was doomed each of them is deleted.
+    /// The grace period before a chunk that is pending delete is deleted.
     pub doom_grace_seconds: u64,
-    /// In the trash of all disks that were heard: kept for a day, and free when it is needed.
+    /// Bytes in the trash of all reporting disks. Trash is kept for a day, or until the space is
+    /// needed.
     pub trash_bytes: u64,
     pub copied_bytes: u64,
 }
 
-/// A metaserver, which may be only invited.
+/// A metaserver, possibly one that is only invited.
 #[derive(Debug, Serialize)]
 pub struct Metaserver {
     pub server: ServerId,
     pub address: String,
-    pub role: &'static str,
+    pub role: Role,
     pub votes: bool,
     pub answers: bool,
 }
 
-/// Whether a server or a disk serves, in one word.
+/// The state of a server or a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum State {
     Up,
-    /// The leader has not led for long enough to know.
+    /// The leader was elected too recently to know.
     Unknown,
     Down,
-    /// It was down for so long that what it held is rebuilt elsewhere, or was.
+    /// Down for so long that its data is being, or has been, rebuilt elsewhere.
     Out,
-    /// Of a disk: another one has taken its place.
+    /// A disk that another disk has replaced.
     Replaced,
 }
 
@@ -79,7 +81,7 @@ pub struct Server {
     pub state: State,
     pub heard_ms_ago: Option<u64>,
     pub disks: Vec<Disk>,
-    /// Of all its disks, if any was heard of.
+    /// Bytes used on all its disks, if any has reported.
     pub used: Option<u64>,
     pub total: Option<u64>,
 }
@@ -92,11 +94,12 @@ pub struct Disk {
     pub state: State,
     pub failed: Option<String>,
     pub returns_in_ms: Option<u64>,
-    /// It goes out in so many milliseconds, unless [`Rebuild::held_back`].
+    /// Milliseconds until the disk is marked out, unless [`Rebuild::held_back`] is set.
     pub out_in_ms: Option<u64>,
 }
 
-/// A pool, with its groups by state: one is clean or unclean, and may be several of the others besides.
+/// A pool and its PG counts. Each PG is either clean or unclean, and may also be in several of the
+/// other states.
 #[derive(Debug, Serialize)]
 pub struct PoolSummary {
     pub pool: PoolId,
@@ -112,32 +115,34 @@ pub struct PoolSummary {
     pub crowded: u32,
     pub degraded: u32,
     pub unwritable: u32,
-    /// By on how many disks that are up each of their chunks is at least: none, one, ….
+    /// PG counts, indexed by the minimum number of replicas that their chunks have on disks that
+    /// are up.
     pub groups_by_copies: Vec<u32>,
-    /// About how many chunks these groups have, if any disk was heard of.
+    /// The estimated number of chunks in those PGs, if any disk has reported.
     pub chunks_by_copies: Option<Vec<u64>>,
 }
 
-/// What is copied until every group is whole, or will be.
+/// The progress of running and pending rebuilds.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 pub struct Rebuild {
-    /// Groups with a member that fetches what it lacks.
+    /// PGs with a member that is backfilling.
     pub groups: u64,
-    /// About so many chunks are to be checked or copied.
+    /// The estimated number of chunks to check or copy.
     pub chunks: Option<u64>,
     pub bytes_per_second: u64,
-    /// At most.
+    /// An upper estimate.
     pub seconds_left: Option<u64>,
-    /// Groups with a member that takes new writes and fetches nothing, since what it stands in for may come back.
+    /// PGs with a substitute member that accepts new writes but does not backfill yet, because the
+    /// down disk may return.
     pub waiting_groups: u64,
-    /// The first that is down goes out in so many milliseconds, and is rebuilt from then on.
+    /// Milliseconds until the first down disk is marked out and its rebuild starts.
     pub begins_in_ms: Option<u64>,
-    /// Too much is down at once for anything to go out by itself.
+    /// Too many disks are down at once for any to be marked out automatically.
     pub held_back: bool,
 }
 
 impl Summary {
-    /// Of what the leader says.
+    /// Summarizes the leader's report.
     pub fn of(cluster: &ClusterReport) -> Summary {
         let ClusterReport {
             report,
@@ -173,14 +178,42 @@ impl Summary {
     }
 }
 
-/// What a metaserver is, as the leader sees it.
-pub fn role(metaserver: &MetaserverStatus) -> &'static str {
-    match (&metaserver.standing, metaserver.leads, metaserver.votes) {
-        (None, _, true) => "does not answer",
-        (None, _, false) => "invited, does not answer",
-        (Some(_), true, _) => "leads",
-        (Some(Standing { is_new: true, .. }), _, _) | (Some(_), _, false) => "catches up",
-        (Some(_), false, true) => "follows",
+/// A metaserver's role, as the leader sees it. The serialized names are part of the `--json` interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub enum Role {
+    #[serde(rename = "leads")]
+    Leader,
+    #[serde(rename = "follows")]
+    Follower,
+    #[serde(rename = "catches up")]
+    CatchingUp,
+    #[serde(rename = "does not answer")]
+    Unresponsive,
+    #[serde(rename = "invited, does not answer")]
+    InvitedUnresponsive,
+}
+
+impl Role {
+    /// Derives the role from the leader's report.
+    pub fn of(metaserver: &MetaserverStatus) -> Role {
+        match (&metaserver.standing, metaserver.leads, metaserver.votes) {
+            (None, _, true) => Role::Unresponsive,
+            (None, _, false) => Role::InvitedUnresponsive,
+            (Some(_), true, _) => Role::Leader,
+            (Some(Standing { is_new: true, .. }), _, _) | (Some(_), _, false) => Role::CatchingUp,
+            (Some(_), false, true) => Role::Follower,
+        }
+    }
+
+    /// The role in text output.
+    pub fn label(self) -> &'static str {
+        match self {
+            Role::Leader => "leader",
+            Role::Follower => "follower",
+            Role::CatchingUp => "catching up",
+            Role::Unresponsive => "not responding",
+            Role::InvitedUnresponsive => "invited, not responding",
+        }
     }
 }
 
@@ -188,14 +221,14 @@ fn metaserver(one: &MetaserverStatus) -> Metaserver {
     Metaserver {
         server: one.id,
         address: one.address.clone(),
-        role: role(one),
+        role: Role::of(one),
         votes: one.votes,
         answers: one.standing.is_some(),
     }
 }
 
 fn server(server: &ServerStatus) -> Server {
-    // What was not heard of is reported with nothing at all.
+    // A disk that has not reported yet has a capacity of zero.
     let known = server.disks.iter().any(|disk| disk.report.total > 0);
     let sum = |of: fn(&DiskStatus) -> u64| known.then(|| server.disks.iter().map(of).sum());
     let disk = |disk: &DiskStatus| Disk {
@@ -273,7 +306,7 @@ fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
     let rate = disks(report).map(|(_, disk)| disk.copies_per_second).sum();
     // A pool that is not in use has no chunks.
     let in_use = report.pools.iter().any(|(_, pool, _)| pool.in_use);
-    // Of some there is nothing to copy from now: nobody knows until when.
+    // No estimate is possible while some chunks have no replica to copy from.
     let is_whole = of(|counts| counts.copies[0]) == 0;
     let held_back = in_use && report.none_goes_out;
     let left = averages.bytes_of(groups).filter(|_| is_whole && !held_back);
@@ -289,7 +322,7 @@ fn rebuild(report: &Report, averages: &Averages) -> Rebuild {
     }
 }
 
-/// What is wrong, each with what to do; nothing if all is well.
+/// Lists the problems, each with its remedy.
 fn problems(cluster: &ClusterReport) -> Vec<String> {
     let ClusterReport {
         report,
@@ -301,15 +334,17 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
     for one in metaservers {
         if one.votes && one.standing.is_none() {
             found.push(format!(
-                "metaserver {} ({}) does not answer: start it, or look into its log",
+                "metaserver {} ({}) is not responding: start it, or check its log",
                 one.id, one.address
             ));
         }
     }
     found.extend(warnings.iter().cloned());
     if report.servers.is_empty() {
-        // What the groups lack is that.
-        found.push("no dataserver has registered: start them ('quarry dataserver run')".to_owned());
+        // This explains every PG problem, so omit those.
+        found.push(
+            "no dataserver has registered: start them with 'quarry dataserver run'".to_owned(),
+        );
         return found;
     }
     let pools = report.pools.iter();
@@ -318,34 +353,35 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
     for server in &report.servers {
         if server_state(server) == State::Down {
             found.push(format!(
-                "dataserver {} is down, {}: start it, or look into its log",
+                "dataserver {} is down, {}: start it, or check its log",
                 named(server),
                 heard(server)
             ));
         }
     }
-    // What is out was rebuilt elsewhere, or is being: that shows in the groups.
+    // Disks that are out are being, or have been, rebuilt. The PG counts cover them.
     for (server, disk) in disks(report).filter(|(_, disk)| !is_out(disk)) {
         let name = disk_named(server, disk);
         let is_up = disk.serves == Serves::Up;
         if let Some(why) = &disk.report.failed {
-            found.push(format!("{name} does not serve: {why}"));
+            found.push(format!("{name} has failed: {why}"));
         } else if let Some(ms) = disk.returns_in_ms {
             found.push(format!(
-                "{name} went down more than once lately and takes part again in {} s: look into the server's log",
+                "{name} is flapping (it went down repeatedly) and will rejoin in {} s: check the server's log",
                 ms.div_ceil(1000)
             ));
         } else if disk.serves == Serves::Down && server.serves == Serves::Up {
             found.push(format!(
-                "{name} is down although its server is up: look into the server's log"
+                "{name} is down although its server is up: check the server's log"
             ));
         } else if let Some(available) = is_up
             .then(|| available(disk))
             .filter(|available| *available < chunk_len)
         {
             found.push(format!(
-                "{name} is full: {} are free for files ({CLIENT_FREE_PERCENT} % of it are kept for repair), less than a chunk of {}: \
-                 add disks, or remove files that no snapshot shows, whose room is free within about {} minutes",
+                "{name} is full: {} available for files ({CLIENT_FREE_PERCENT}% is reserved for \
+                 repair), less than one {} chunk: add disks, or remove files that are in no \
+                 snapshot (their space is freed within about {} minutes)",
                 human(available),
                 human(chunk_len),
                 FREED_AFTER.as_secs() / 60
@@ -358,7 +394,8 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
         }
         if disk.report.lost > 0 {
             found.push(format!(
-                "{name} lacks {} chunks that no disk has: the log of its server names them; restore their files from a backup",
+                "{name} is missing {} chunks that no other disk has: its server's log lists them; \
+                 restore the affected files from a backup",
                 disk.report.lost
             ));
         }
@@ -367,7 +404,7 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
         let groups = |count: u32, what: &str| {
             let all = u64::from(pool.pg_count);
             format!(
-                "pool {id} '{}': {} of {} groups {what}",
+                "pool {id} '{}': {} of {} PGs {what}",
                 pool.name,
                 grouped(count.into()),
                 grouped(all)
@@ -376,48 +413,51 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
         if counts.unwritable > 0 {
             found.push(groups(
                 counts.unwritable,
-                "take no writes: too few of their disks are up",
+                "accept no writes: too few of their disks are up",
             ));
         }
         if pool.in_use && counts.copies[0] > 0 {
             found.push(groups(
                 counts.copies[0],
-                "have chunks of which no copy is on a disk that is up: start what is down",
+                "have chunks with no replica up: restart the servers that are down",
             ));
         }
         if pool.in_use && counts.copies[1] > 0 && pool.redundancy.members() > 1 {
-            found.push(groups(counts.copies[1], "have chunks with one copy left"));
+            found.push(groups(
+                counts.copies[1],
+                "have chunks with one replica left",
+            ));
         }
         let whole = pool.redundancy.members();
         let fewer: u32 = counts.copies.iter().take(whole).skip(2).sum();
-        // Those for which there are too few disks are told below.
+        // PGs for which there are too few disks are reported below.
         if pool.in_use && fewer > counts.degraded {
-            let what = format!("have chunks with fewer than {whole} copies up");
+            let what = format!("have chunks with fewer than {whole} replicas up");
             found.push(groups(fewer, &what));
         }
         if counts.degraded > 0 {
             found.push(groups(
                 counts.degraded,
-                "lack a copy: there are too few disks; start or add some",
+                "are missing a replica: there are too few disks; start or add some",
             ));
         }
     }
     found
 }
 
-/// Dataservers of which this leader knows nothing yet.
+/// Counts the dataservers whose state this leader does not know yet.
 fn not_heard_yet(report: &Report) -> usize {
     let states = report.servers.iter().map(server_state);
     states.filter(|state| *state == State::Unknown).count()
 }
 
-/// What is no danger, and worth knowing.
+/// Lists conditions that are worth knowing but put no data at risk.
 fn notices(report: &Report) -> Vec<String> {
     let mut found = Vec::new();
     let unknown = not_heard_yet(report);
     if unknown > 0 {
         found.push(format!(
-            "metaserver {} has led for {:.1} s: {unknown} of {} not heard yet",
+            "metaserver {} became leader {:.1} s ago: no heartbeat yet from {unknown} of {}",
             report.leader,
             report.leads_for_ms as f64 / 1000.0,
             counted(report.servers.len() as u64, "dataserver", "dataservers")
@@ -429,18 +469,18 @@ fn notices(report: &Report) -> Vec<String> {
         !pool.in_use || fewer.iter().all(|groups| *groups == 0)
     });
     let held = match is_whole {
-        true => "all copies of what it held are elsewhere",
-        false => "what it held is rebuilt elsewhere as far as there is room",
+        true => "its data is fully replicated elsewhere",
+        false => "its data is being rebuilt elsewhere, as far as space allows",
     };
     for server in &report.servers {
         if server_state(server) == State::Out {
             found.push(format!(
-                "dataserver {} is out: {held}; start it again, or replace it",
+                "dataserver {} is out: {held}; restart or replace it",
                 named(server)
             ));
             continue;
         }
-        // One that serves is about to come back.
+        // A disk that is up again is about to rejoin.
         let is_away = |disk: &DiskStatus| disk.serves != Serves::Up && disk.returns_in_ms.is_none();
         let gone = server.disks.iter().filter(|disk| is_out(disk));
         for disk in gone.filter(|disk| is_away(disk) && !is_replaced(server, disk)) {
@@ -470,16 +510,17 @@ fn disk_named(server: &ServerStatus, disk: &DiskStatus) -> String {
 
 fn heard(server: &ServerStatus) -> String {
     match server.heard_ms_ago {
-        None => "not heard since the metaserver began to lead".to_owned(),
-        Some(ms) => format!("last heard {:.1} s ago", ms as f64 / 1000.0),
+        None => "no heartbeat since the leader was elected".to_owned(),
+        Some(ms) => format!("last heartbeat {:.1} s ago", ms as f64 / 1000.0),
     }
 }
 
-/// Chunks, and bytes of copies, of which a metaserver knows only in which groups they are: a group has about the mean.
+/// Estimates chunks and bytes from PG counts. The metaserver has no per-PG totals, so every PG is
+/// assumed to be of average size.
 struct Averages {
     chunks: u64,
     bytes: u64,
-    /// Positions of groups on disks that are up.
+    /// The number of PG memberships on disks that are up.
     positions: u64,
 }
 
@@ -495,7 +536,7 @@ impl Averages {
         }
     }
 
-    /// `None` while no disk is up of which that could be known.
+    /// Returns `None` while no disk is up to base an estimate on.
     fn share(&self, groups: u64, all: u64) -> Option<u64> {
         let product = u128::from(groups) * u128::from(all);
         let share = product.checked_div(u128::from(self.positions))?;

@@ -1,4 +1,4 @@
-//! What the screen and `--json` say of clusters in trouble.
+//! Tests of the text and `--json` output of `quarry status` for healthy and degraded clusters.
 
 use super::summary::Rebuild;
 use super::*;
@@ -10,7 +10,7 @@ use quarry_common::wire::meta::admin::PgCounts;
 use quarry_common::wire::meta::{DiskStatus, ServerStatus, Serves, Standing};
 use std::collections::BTreeMap;
 
-/// One server with one disk, all well.
+/// A healthy cluster of one server with one disk.
 pub fn healthy() -> ClusterReport {
     let report = DiskReport {
         disk: Some(DiskId(1)),
@@ -98,7 +98,7 @@ fn metaserver(id: u32, answers: bool) -> MetaserverStatus {
     }
 }
 
-/// Of several servers, all well, with three copies of everything.
+/// A healthy cluster of several servers with three replicas.
 fn several(servers: u32) -> ClusterReport {
     let mut cluster = healthy();
     let report = &mut cluster.report;
@@ -127,8 +127,8 @@ fn json(cluster: &ClusterReport) -> Value {
     super::json(cluster).unwrap()
 }
 
-/// A server is down since so long ago.
-fn fall(server: &mut ServerStatus, heard_ms_ago: u64) {
+/// Marks a server as down, with its last heartbeat `heard_ms_ago`.
+fn mark_down(server: &mut ServerStatus, heard_ms_ago: u64) {
     server.heard_ms_ago = Some(heard_ms_ago);
     server.serves = Serves::Down;
     server.disks[0].serves = Serves::Down;
@@ -138,7 +138,7 @@ fn fall(server: &mut ServerStatus, heard_ms_ago: u64) {
 fn a_healthy_cluster_fits_one_screen_and_says_so() {
     let text = text(&healthy());
     assert!(
-        text.contains("all is well") && text.contains("leads"),
+        text.contains("health: ok") && text.contains(", leader"),
         "{text}"
     );
     assert!(text.contains("1 file and 2 directories"), "{text}");
@@ -149,10 +149,10 @@ fn a_healthy_cluster_fits_one_screen_and_says_so() {
 }
 
 #[test]
-fn what_is_wrong_is_said_with_what_to_do() {
+fn problems_include_remedies() {
     let mut cluster = healthy();
     let report = &mut cluster.report;
-    fall(&mut report.servers[0], 60_000);
+    mark_down(&mut report.servers[0], 60_000);
     report.servers[0].disks[0].report.failed = Some("an fsync failed".into());
     report.pools[0].2.unwritable = 64;
     report.pools[0].2.degraded = 64;
@@ -160,11 +160,11 @@ fn what_is_wrong_is_said_with_what_to_do() {
     let text = text(&cluster);
     for part in [
         "5 problems",
-        "metaserver 2 (127.0.0.1:3) does not answer: start it",
-        "metaserver 2 at 127.0.0.1:3, does not answer",
+        "metaserver 2 (127.0.0.1:3) is not responding: start it",
+        "metaserver 2 at 127.0.0.1:3, not responding",
         "60.0 s ago",
         "an fsync failed",
-        "take no writes",
+        "accept no writes",
         "start or add some",
     ] {
         assert!(text.contains(part), "{part} in {text}");
@@ -181,7 +181,7 @@ fn what_is_wrong_is_said_with_what_to_do() {
     let words = full(50, 48 << 20);
     for part in [
         "disk 1 (/d on dev-1) is full",
-        " 48M are free for files",
+        " 48M available for files",
         "64M",
         "add disks",
     ] {
@@ -190,16 +190,16 @@ fn what_is_wrong_is_said_with_what_to_do() {
 }
 
 #[test]
-fn before_there_are_chunks_none_is_told_to_be_in_danger() {
+fn unused_pool_has_no_chunks_at_risk() {
     let mut cluster = healthy();
     let (_, pool, counts) = &mut cluster.report.pools[0];
     pool.in_use = false;
     (counts.copies, counts.unwritable) = ([64, 0, 0, 0, 0, 0, 0, 0, 0], 64);
     let shown = text(&cluster);
     assert!(
-        shown.contains("take no writes")
-            && !shown.contains("no copy")
-            && !shown.contains("copies up"),
+        shown.contains("accept no writes")
+            && !shown.contains("no replica")
+            && !shown.contains("replicas up"),
         "{shown}"
     );
     cluster.report.servers.clear();
@@ -211,16 +211,16 @@ fn before_there_are_chunks_none_is_told_to_be_in_danger() {
 fn a_rebuild_shows_what_is_left() {
     let mut cluster = healthy();
     let words = |cluster: &ClusterReport| text(cluster);
-    assert!(!words(&cluster).contains("rebuil") && !words(&cluster).contains("copies up"));
+    assert!(!words(&cluster).contains("rebuil") && !words(&cluster).contains("replicas up"));
     let counts = &mut cluster.report.pools[0].2;
     (counts.filling, counts.rebuilding, counts.clean) = (16, 16, 48);
     counts.copies = [0; 9];
     (counts.copies[0], counts.copies[1]) = (8, 56);
-    let few = "pool 1: about 1 chunk with 0 of 1 copies up, in 8 groups";
+    let few = "pool 1: about 1 chunk with 0 of 1 replicas up, in 8 PGs";
     let shown = words(&cluster);
-    assert!(shown.contains("no copy is on a disk that is up"), "{shown}");
+    assert!(shown.contains("have chunks with no replica up"), "{shown}");
     assert!(shown.contains(few), "{shown}");
-    let begun = "rebuilding: 16 groups, about 3 chunks to check or copy\n";
+    let begun = "rebuilding: 16 PGs, about 3 chunks to check or copy\n";
     assert!(shown.contains(begun), "nothing is copied yet: {shown}");
     assert!(!shown.contains("at most"), "{shown}");
     cluster.report.servers[0].disks[0].copies_per_second = 1 << 20;
@@ -232,7 +232,7 @@ fn a_rebuild_shows_what_is_left() {
     // A quarter of a gibibyte.
     let shown = words(&cluster);
     assert!(
-        shown.contains("at 1.0M/s, at most 4 minutes more"),
+        shown.contains("at 1.0M/s, at most 4 minutes left"),
         "{shown}"
     );
     copies(&mut cluster, 8, 56);
@@ -246,16 +246,16 @@ fn a_rebuild_shows_what_is_left() {
 }
 
 #[test]
-fn what_is_down_is_rebuilt_only_when_it_is_out() {
+fn down_disk_is_rebuilt_only_once_out() {
     let mut cluster = several(5);
     let report = &mut cluster.report;
-    fall(&mut report.servers[4], 6_000);
+    mark_down(&mut report.servers[4], 6_000);
     report.servers[4].disks[0].out_in_ms = Some(13_400);
     let counts = &mut report.pools[0].2;
     (counts.clean, counts.filling) = (24, 40);
     let shown = text(&cluster);
     let later =
-        "what is down is rebuilt elsewhere in 14 s; 40 groups write to substitutes until then";
+        "down disks will be rebuilt elsewhere in 14 s; 40 PGs write to substitute disks until then";
     assert!(
         shown.contains(later) && !shown.contains("rebuilding:"),
         "{shown}"
@@ -282,7 +282,7 @@ fn groups_are_clean_or_unclean_and_it_is_said_that_other_columns_count_them_too(
 }
 
 #[test]
-fn who_was_not_heard_by_a_new_leader_is_unknown_and_no_problem() {
+fn server_unknown_to_a_new_leader_is_not_a_problem() {
     let mut cluster = several(5);
     let report = &mut cluster.report;
     report.leads_for_ms = 400;
@@ -295,11 +295,11 @@ fn who_was_not_heard_by_a_new_leader_is_unknown_and_no_problem() {
     assert_eq!(problems(&cluster), Vec::<String>::new());
     let shown = text(&cluster);
     for part in [
-        "metaserver 1 has led for 0.4 s: 4 of 5 dataservers not heard yet",
+        "metaserver 1 became leader 0.4 s ago: no heartbeat yet from 4 of 5 dataservers",
         "health: no problems, 1 notice",
         "unknown",
         "?/1",
-        "in the trash of the disks that were heard",
+        "in disk trash (reporting disks only)",
     ] {
         assert!(shown.contains(part), "{part} in {shown}");
     }
@@ -315,16 +315,16 @@ fn who_was_not_heard_by_a_new_leader_is_unknown_and_no_problem() {
 }
 
 #[test]
-fn who_is_out_is_shown_and_its_data_told_safe_only_when_it_is() {
+fn out_server_is_reported_safe_only_after_the_rebuild() {
     let mut cluster = several(5);
     let gone = &mut cluster.report.servers[3];
-    fall(gone, 60_000);
+    mark_down(gone, 60_000);
     gone.disks[0].state = DiskState::Out;
     assert_eq!(problems(&cluster), Vec::<String>::new());
     let shown = text(&cluster);
     for part in [
         "health: no problems, 1 notice",
-        "dataserver 4 (dev-4, 127.0.0.1:1) is out: all copies of what it held are elsewhere",
+        "dataserver 4 (dev-4, 127.0.0.1:1) is out: its data is fully replicated elsewhere",
         "replace it",
     ] {
         assert!(shown.contains(part), "{part} in {shown}");
@@ -340,7 +340,7 @@ fn who_is_out_is_shown_and_its_data_told_safe_only_when_it_is() {
             .unwrap()
             .contains("is out")
     );
-    // A leader that has not heard of it knows that it is out.
+    // A new leader knows that it is out, even without a heartbeat.
     let gone = &mut cluster.report.servers[3];
     (gone.heard_ms_ago, gone.serves) = (None, Serves::Unknown);
     assert_eq!(json(&cluster)["servers"][3]["state"], "out");
@@ -348,7 +348,7 @@ fn who_is_out_is_shown_and_its_data_told_safe_only_when_it_is() {
     (copies[2], copies[3]) = (30, 34);
     let shown = text(&cluster);
     assert!(
-        shown.contains("is rebuilt elsewhere") && !shown.contains("all copies"),
+        shown.contains("is being rebuilt elsewhere") && !shown.contains("fully replicated"),
         "{shown}"
     );
     // One disk of a server that is up.
@@ -377,7 +377,7 @@ fn a_cluster_that_lacks_copies_is_not_healthy() {
     let found = problems(&cluster);
     assert_eq!(
         found,
-        ["pool 1 'main': 30 of 64 groups have chunks with fewer than 3 copies up"]
+        ["pool 1 'main': 30 of 64 PGs have chunks with fewer than 3 replicas up"]
     );
     assert_eq!(json(&cluster)["healthy"], false);
     cluster.report.pools[0].2.degraded = 30;
@@ -389,7 +389,7 @@ fn a_cluster_that_lacks_copies_is_not_healthy() {
 }
 
 #[test]
-fn until_when_is_not_told_while_nobody_knows() {
+fn time_estimate_is_omitted_when_unknown() {
     let mut cluster = several(5);
     cluster.report.servers[0].disks[0].copies_per_second = 1 << 20;
     let counts = &mut cluster.report.pools[0].2;
@@ -407,7 +407,7 @@ fn until_when_is_not_told_while_nobody_knows() {
 }
 
 #[test]
-fn a_disk_that_was_replaced_or_is_coming_back_is_not_told_to_be_repaired() {
+fn replaced_or_rejoining_disk_needs_no_repair() {
     let mut cluster = several(5);
     let server = &mut cluster.report.servers[3];
     let mut old = server.disks[0].clone();
@@ -416,10 +416,10 @@ fn a_disk_that_was_replaced_or_is_coming_back_is_not_told_to_be_repaired() {
     server.disks[0].report.path = "/elsewhere".into();
     server.disks.push(old);
     let notices = |cluster: &ClusterReport| Summary::of(cluster).notices;
-    let told = notices(&cluster);
+    let notices_found = notices(&cluster);
     assert!(
-        told.len() == 1 && told[0].contains("repair or replace it"),
-        "{told:?}"
+        notices_found.len() == 1 && notices_found[0].contains("repair or replace it"),
+        "{notices_found:?}"
     );
     let returning = &mut cluster.report.servers[3].disks[1];
     returning.returns_in_ms = Some(9_000);
@@ -438,11 +438,13 @@ fn a_disk_that_was_replaced_or_is_coming_back_is_not_told_to_be_repaired() {
 #[test]
 fn the_disks_of_a_server_that_does_not_answer_are_not_blamed() {
     let mut cluster = several(5);
-    // Reported by a client, and it did not answer the leader either.
-    fall(&mut cluster.report.servers[1], 1_700);
+    // A client reported it, and it did not respond to the leader either.
+    mark_down(&mut cluster.report.servers[1], 1_700);
     let found = problems(&cluster);
     assert_eq!(found.len(), 1, "{found:?}");
-    assert!(found[0].contains("dataserver 2 (dev-2, 127.0.0.1:1) is down, last heard 1.7 s ago"));
+    assert!(
+        found[0].contains("dataserver 2 (dev-2, 127.0.0.1:1) is down, last heartbeat 1.7 s ago")
+    );
     assert_eq!(json(&cluster)["servers"][1]["state"], "down");
     cluster.report.servers[1].serves = Serves::Up;
     let found = problems(&cluster);
@@ -468,7 +470,7 @@ fn the_object_has_what_the_screen_has() {
     cluster.report.servers[0].disks[0].copies_per_second = 1 << 20;
     let object = json(&cluster);
     assert_eq!(object["metaservers"][1]["role"], "invited, does not answer");
-    assert!(text(&cluster).contains("metaserver 4 at 127.0.0.1:5, invited, does not answer"));
+    assert!(text(&cluster).contains("metaserver 4 at 127.0.0.1:5, invited, not responding"));
     let pool = &object["pools"][0];
     assert_eq!(pool["groups_by_copies"], json!([0, 0, 32, 32]));
     assert_eq!(pool["chunks_by_copies"], json!([0, 0, 6, 6]));
@@ -487,14 +489,14 @@ fn the_object_has_what_the_screen_has() {
 }
 
 #[test]
-fn what_waits_for_its_deletion_is_told_once() {
+fn pending_deletes_are_counted_once() {
     let shown = text(&healthy());
     assert!(
         shown.contains("3 unreferenced chunks to be deleted"),
         "{shown}"
     );
     assert!(
-        shown.contains("deleting: 2 more chunks, by the disks 5 minutes after that was decided"),
+        shown.contains("pending delete: 2 chunks (grace period 5 minutes)"),
         "{shown}"
     );
 }
