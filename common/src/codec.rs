@@ -23,15 +23,29 @@ pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
 
 /// Decodes a message that must fill `bytes` exactly; `what` names it in the error.
 pub fn decode<T: DeserializeOwned>(what: &str, bytes: &[u8]) -> Result<T> {
+    let (value, rest) = decode_prefix(what, bytes)?;
+    expect_end(what, rest)?;
+    Ok(value)
+}
+
+/// Decodes a value from the start of `bytes`, and returns it with the remaining bytes.
+pub(crate) fn decode_prefix<'a, T: DeserializeOwned>(
+    what: &str,
+    bytes: &'a [u8],
+) -> Result<(T, &'a [u8])> {
     let (value, len) = bincode::serde::decode_from_slice(bytes, configuration())
         .map_err(|error| Error::malformed(format!("{what} can not be decoded: {error}")))?;
-    if len != bytes.len() {
-        return Err(Error::malformed(format!(
-            "{what} has {} bytes too many",
-            bytes.len() - len
-        )));
+    Ok((value, &bytes[len..]))
+}
+
+/// Rejects bytes that remain after a complete message.
+pub(crate) fn expect_end(what: &str, rest: &[u8]) -> Result<()> {
+    match rest.len() {
+        0 => Ok(()),
+        extra => Err(Error::malformed(format!(
+            "{what} has {extra} bytes too many"
+        ))),
     }
-    Ok(value)
 }
 
 /// Encodes a record with its format version in the first byte.

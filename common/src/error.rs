@@ -4,6 +4,7 @@
 //! can do about it; the text is for people and names the thing and the remedy. Inside a crate,
 //! operations have small error enums of their own and become an [`Error`] at the border.
 
+use crate::ids::ServerAddress;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
@@ -206,6 +207,17 @@ pub struct Error {
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
+/// The payload of a `NotLeader` error.
+///
+/// It is stored in [`Error::source`], because callers build `Error` with struct literals and a new
+/// field would break them. It is not a cause: `clone` keeps it, and the cause chain omits it.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("leader redirect")]
+pub(crate) struct Redirect {
+    /// `None` if the metaserver knows of no leader.
+    pub(crate) leader: Option<ServerAddress>,
+}
+
 impl Error {
     /// An error without a source.
     pub fn new(code: Code, text: impl Into<String>) -> Error {
@@ -263,11 +275,18 @@ impl Error {
     pub fn malformed(text: impl Into<String>) -> Error {
         Error::new(Code::Malformed, text)
     }
+
+    pub(crate) fn redirect(&self) -> Option<&Redirect> {
+        self.source.as_ref()?.downcast_ref()
+    }
 }
 
 impl Clone for Error {
     /// Without the source, which can not be cloned; its text is kept, once.
     fn clone(&self) -> Error {
+        if let Some(redirect) = self.redirect() {
+            return Error::new(self.code, self.text.clone()).with_source(redirect.clone());
+        }
         let cause = self.source.as_ref().map(ToString::to_string);
         let text = match cause.filter(|cause| !self.text.contains(cause)) {
             Some(cause) => format!("{}: {cause}", self.text),
@@ -308,6 +327,7 @@ impl std::error::Error for Error {
     fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
         self.source
             .as_deref()
+            .filter(|source| !source.is::<Redirect>())
             .map(|source| source as &(dyn std::error::Error + 'static))
     }
 }

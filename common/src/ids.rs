@@ -205,6 +205,22 @@ impl InodeId {
     pub const ROOT: InodeId = InodeId(1);
 }
 
+/// A server and the address at which it can be reached.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerAddress {
+    /// The server's id within its role.
+    pub server: ServerId,
+    /// `host:port`.
+    pub address: String,
+}
+
+impl<A: Into<String>> From<(ServerId, A)> for ServerAddress {
+    fn from((server, address): (ServerId, A)) -> ServerAddress {
+        let address = address.into();
+        ServerAddress { server, address }
+    }
+}
+
 /// The cluster: 16 random bytes, written as 32 hexadecimal digits.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]

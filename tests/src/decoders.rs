@@ -11,18 +11,19 @@ use quarry_client::ClientFile;
 use quarry_common::codec;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{
-    ChunkId, ClusterId, DiskId, FileOffset, InodeId, KeyNumber, LockOwner, PgId, PoolId, ServerId,
-    SessionId, Slot, Version,
+    ChunkId, ClusterId, DiskId, Epoch, FileOffset, InodeId, KeyNumber, LockOwner, PgId, PoolId,
+    ServerId, SessionId, Slot, Version,
 };
 use quarry_common::limits::BLOCK_LEN;
 use quarry_common::locks::LockKind;
 use quarry_common::time::Nanos;
+use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, decode_crcs};
 use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
-use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply};
+use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply, not_leader};
 use quarry_dataserver::DataserverConfig;
 use quarry_metaserver::kv::Family;
 use quarry_metaserver::raft::entry::{Entry, decode_answers, encode_answers};
@@ -80,6 +81,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         // From the network.
         message::<MetaRequest>("MetaRequest"),
         message::<MetaAnswer>("MetaAnswer"),
+        redirects(),
         message::<Push>("Push"),
         message::<PushReply>("PushReply"),
         message::<DataRequest>("DataRequest"),
@@ -173,6 +175,36 @@ fn record<R: Record>(name: &'static str) -> Decoder {
         decode: Decode::Bytes(|bytes| {
             let decoded = R::from_bytes(bytes);
             decoded.map(|record| record.to_bytes()).is_ok()
+        }),
+    }
+}
+
+/// `NotLeader` replies in each protocol revision. Released peers parse the text, so it is pinned too.
+fn redirects() -> Decoder {
+    let (mut samples, mut pinned) = (Vec::new(), Vec::new());
+    for revision in [Revision::V1, Revision::V2] {
+        for (name, leader) in [("leader", Some((ServerId(3), "m:7410"))), ("none", None)] {
+            let answer = MetaAnswer {
+                version: Version(1),
+                epoch: Epoch(2),
+                result: Err(not_leader(leader)),
+                watched: None,
+            };
+            let bytes = answer.encode(revision);
+            pinned.push(format!("{revision:?} {name}: {}", hex(&bytes)));
+            samples.push(bytes);
+        }
+    }
+    Decoder {
+        name: "leader redirects",
+        samples,
+        pinned,
+        types: BTreeSet::new(),
+        decode: Decode::Bytes(|bytes| {
+            let decoded = MetaAnswer::decode(bytes);
+            decoded
+                .map(|answer| answer.encode(Revision::LATEST))
+                .is_ok()
         }),
     }
 }

@@ -5,6 +5,7 @@ use super::name::PeerName;
 use super::verify::{Refusal, verify};
 use crate::error::{Error, Result};
 use crate::ids::ClusterId;
+use crate::wire::Revision;
 use rustls::client::Resumption;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs};
@@ -18,8 +19,8 @@ use rustls_pki_types::{CertificateDer, ServerName, TrustAnchor, UnixTime};
 use std::sync::{Arc, OnceLock};
 use webpki::KeyUsage;
 
-/// The protocol that both ends must speak.
-pub const ALPN: &[u8] = b"quarry/1";
+/// The ALPN id that every release speaks. [`Revision`] has the newer ones.
+pub const ALPN: &[u8] = Revision::V1.alpn();
 
 /// What stands in the handshake where the name of a host would: names are checked by us, and this
 /// one tells a listener on the way nothing.
@@ -56,7 +57,7 @@ pub fn server(identity: &Identity) -> Result<ServerConfig> {
         .map_err(unusable)?
         .with_client_cert_verifier(Arc::new(Acceptor(Checker::new(identity)?)))
         .with_cert_resolver(Arc::new(SingleCertAndKey::from(identity.key())));
-    config.alpn_protocols = vec![ALPN.to_vec()];
+    config.alpn_protocols = Revision::LATEST.alpn_offer();
     // A resumed session would skip the checks, and with them the revocations.
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 0;

@@ -3,6 +3,8 @@
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, tls};
 use crate::ids::ProcessNumber;
+use crate::wire::Revision;
+use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use std::fmt;
 use std::net::SocketAddr;
@@ -101,6 +103,7 @@ struct Inner {
     peer: PeerName,
     peer_hash: [u8; 32],
     peer_process: Option<ProcessNumber>,
+    revision: Revision,
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
     /// waiting for the next stream, so that each stream goes to one of several callers.
     arriving: Mutex<JoinSet<Option<Arrived>>>,
@@ -117,6 +120,7 @@ impl Connection {
     ) -> Connection {
         Connection {
             inner: Arc::new(Inner {
+                revision: negotiated_revision(&quic).unwrap_or(Revision::V1),
                 quic,
                 peer,
                 peer_hash,
@@ -139,6 +143,11 @@ impl Connection {
     /// Which process of that name was dialled, if it said so; nobody knows it of who dialled us.
     pub fn peer_process(&self) -> Option<ProcessNumber> {
         self.inner.peer_process
+    }
+
+    /// The protocol revision that the two ends negotiated.
+    pub fn revision(&self) -> Revision {
+        self.inner.revision
     }
 
     /// Where the peer is.
@@ -254,6 +263,11 @@ impl fmt::Debug for Connection {
             self.remote_address()
         )
     }
+}
+
+fn negotiated_revision(quic: &quinn::Connection) -> Option<Revision> {
+    let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
+    Revision::from_alpn(handshake.protocol.as_deref()?)
 }
 
 /// An IPv4 address as such, however the socket writes it.

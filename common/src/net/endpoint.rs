@@ -14,6 +14,7 @@ use super::socket;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, PeerName, hash_of, name_in, tls};
 use crate::ids::ProcessNumber;
+use crate::wire::Revision;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, Incoming, TokioRuntime};
 use rustls_pki_types::CertificateDer;
@@ -52,6 +53,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub struct Endpoint {
     inner: Arc<Inner>,
+    /// The newest revision that outgoing connections offer.
+    offered: Revision,
 }
 
 struct Inner {
@@ -153,6 +156,7 @@ impl Endpoint {
             finished,
         ));
         Ok(Endpoint {
+            offered: Revision::V1,
             inner: Arc::new(Inner {
                 process,
                 settings,
@@ -173,6 +177,7 @@ impl Endpoint {
     /// `Configuration`: the identity can not be used.
     pub fn client(identity: Arc<Identity>) -> Result<Endpoint> {
         Ok(Endpoint {
+            offered: Revision::V1,
             inner: Arc::new(Inner {
                 process: ProcessNumber(rand::random()),
                 settings: Arc::new(RwLock::new(Settings::new(identity)?)),
@@ -180,6 +185,19 @@ impl Endpoint {
                 dialling: Mutex::default(),
             }),
         })
+    }
+
+    /// A handle to the same endpoint whose outgoing connections offer all revisions up to `newest`.
+    ///
+    /// The default is [`Revision::V1`], because only the caller knows which replies it can decode:
+    /// [`Revision::V2`] needs [`MetaAnswer::decode`](crate::wire::meta::MetaAnswer::decode). Incoming
+    /// connections may use any revision.
+    #[must_use]
+    pub fn offering(&self, newest: Revision) -> Endpoint {
+        Endpoint {
+            inner: Arc::clone(&self.inner),
+            offered: newest,
+        }
     }
 
     /// Who this endpoint is.
@@ -265,7 +283,8 @@ impl Endpoint {
 
     async fn handshake(&self, address: SocketAddr, peer: &PeerName) -> Result<Connection> {
         let settings = self.settings();
-        let (tls, refusal) = tls::dial(&settings.dial, &settings.identity, peer)?;
+        let (mut tls, refusal) = tls::dial(&settings.dial, &settings.identity, peer)?;
+        tls.alpn_protocols = self.offered.alpn_offer();
         let crypto = QuicClientConfig::try_from(tls)
             .map_err(|error| Error::bug("QUIC can not use our ciphers").with_source(error))?;
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));

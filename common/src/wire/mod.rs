@@ -4,3 +4,6 @@
 mod bounds;
 pub mod data;
 pub mod meta;
+mod revision;
+
+pub use revision::Revision;

@@ -5,6 +5,7 @@ mod bulk;
 mod hostile;
 mod peers;
 mod requests;
+mod revisions;
 mod trust;
 
 use super::*;
