@@ -19,6 +19,7 @@ pub mod map;
 pub mod net;
 pub mod read_buffers;
 pub mod retention;
+pub mod retry;
 pub mod size;
 pub mod task;
 pub mod telemetry;
