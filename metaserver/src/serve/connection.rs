@@ -1,4 +1,4 @@
-//! Connections: each is served by a task of its own until it closes.
+//! Accepts connections and dispatches their streams, with one task per connection and per stream.
 
 use super::Serving;
 use super::caller::Peer;
@@ -9,7 +9,7 @@ use quarry_common::task::Stop;
 use quarry_common::{Code, Error};
 use std::sync::Arc;
 
-/// Takes connections until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub async fn accept_loop(serving: Arc<Serving>, raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
     while let Some(connection) = endpoint.accept().await {
         let (serving, raft, streams) = (Arc::clone(&serving), Arc::clone(&raft), stop.clone());
@@ -23,12 +23,12 @@ async fn serve(serving: Arc<Serving>, raft: Arc<Raft>, connection: Connection, s
         let (kind, send, receive) = match connection.accept().await {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::debug!(peer = %peer.name, %error, "a connection ended");
+                tracing::debug!(peer = %peer.name, %error, "connection closed");
                 return;
             }
         };
         let (serving, raft, peer) = (Arc::clone(&serving), Arc::clone(&raft), Arc::clone(&peer));
-        // Cut off at a stop: its client asks the next leader, or again.
+        // Cancelled on shutdown. The client retries, here or at the next leader.
         stop.spawn_cancellable("stream", async move {
             let served = match kind {
                 StreamType::MetaRequests => {
@@ -43,16 +43,16 @@ async fn serve(serving: Arc<Serving>, raft: Arc<Raft>, connection: Connection, s
                 StreamType::Push => serving.push(&peer, send, receive).await,
                 StreamType::DataRequests | StreamType::WriteChunk | StreamType::ReadChunk => {
                     net::refuse_stream(send, receive);
-                    Err(Error::malformed("a metaserver does not serve such streams"))
+                    Err(Error::malformed("a metaserver does not serve data streams"))
                 }
             };
             match served {
                 Ok(()) => {}
-                // Whoever has what it wanted leaves.
+                // Peers normally disconnect once they have their reply.
                 Err(error) if matches!(error.code, Code::Disconnected | Code::NotLeader) => {
-                    tracing::debug!(peer = %peer.name, %error, "a stream ended");
+                    tracing::debug!(peer = %peer.name, %error, "stream closed");
                 }
-                Err(error) => tracing::warn!("a stream of {} was closed: {error}", peer.name),
+                Err(error) => tracing::warn!("closed a stream from {}: {error}", peer.name),
             }
         });
     }
