@@ -6,7 +6,7 @@
 pub mod values;
 
 use crate::error::{Code, Error, Result};
-use crate::given_file;
+use crate::input_file;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -42,7 +42,7 @@ impl ConfigFile {
                 format!("configuration {}: {what}", path.display()),
             )
         };
-        let text = given_file::read(path)
+        let text = input_file::read(path)
             .map_err(|error| wrong(format!("can not be read: {error}")))?
             .text;
         let table: Table = text

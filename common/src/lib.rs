@@ -2,17 +2,18 @@
 //! wire, the cluster map and placement, capabilities and receipts, identity, QUIC transport.
 //!
 //! Modules build on each other in this order: `ids, limits, error` ← `locks, codec, checksum, acl` ←
-//! `wire, map, token` ← `given_file` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
+//! `wire, map, token` ← `input_file` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
 
 pub mod acl;
 pub mod checksum;
 pub mod codec;
 pub mod config;
+mod deprecated;
 pub mod durable;
 pub mod error;
-pub mod given_file;
 pub mod identity;
 pub mod ids;
+pub mod input_file;
 pub mod limits;
 pub mod locks;
 pub mod map;
@@ -27,4 +28,6 @@ pub mod time;
 pub mod token;
 pub mod wire;
 
+#[allow(deprecated)]
+pub use deprecated::given_file;
 pub use error::{Code, Error, Kind, Result};

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+pub use crate::deprecated::limits::*;
+
 /// A checksum covers this many bytes (the last one of a chunk may cover fewer): small enough
 /// that a small read verifies little, large enough that checksums are 1/16,384 of the data.
 pub const BLOCK_LEN: usize = 64 << 10;
@@ -101,7 +103,7 @@ pub const REPLICAS_MAX: usize = 8;
 pub const PG_COUNT_MAX: u32 = 1 << 20;
 
 /// Chunks in one request, reply or command of collection: some milliseconds of looking each up.
-pub const COLLECT_CHUNKS_MAX: usize = 1_000;
+pub const GC_CHUNKS_MAX: usize = 1_000;
 
 /// A stream that writes a chunk and on which nothing arrives for so long is given up: it holds a thread and buffers.
 pub const STREAM_SILENCE_MAX: Duration = Duration::from_secs(300);
@@ -139,14 +141,14 @@ pub const SESSION_RENEW_EVERY: Duration = Duration::from_secs(10);
 
 /// How often a client asks whether its watch lives: a new leader serves half a second after the death of the last one at the
 /// earliest.
-pub const WATCH_PING_EVERY: Duration = Duration::from_millis(200);
+pub const INVALIDATION_PING_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A client believes what it has cached for so long after it has asked that and was answered; then it has dropped all.
-pub const WATCH_LEASE: Duration = Duration::from_millis(800);
+pub const INVALIDATION_LEASE: Duration = Duration::from_millis(800);
 
 /// A watch that says nothing, or does not say that it was told, ends after this: so long a change waits for a client that
 /// died, once. What is between this and the lease is for dropping.
-pub const WATCH_PATIENCE: Duration = Duration::from_millis(1_200);
+pub const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
 /// Inodes and names of which one watch is to be told: as many as a machine with much memory has cached. The leader takes
 /// some 25 bytes for each.
@@ -178,19 +180,19 @@ pub const WRITE_LEASE: Duration = Duration::from_secs(4);
 
 /// Disks delete a doomed chunk this long after it was doomed: whoever found its extents before is done
 /// with it, or finds out that the file is gone (DESIGN §5.4).
-pub const DOOM_GRACE: Duration = Duration::from_secs(300);
+pub const DELETE_GRACE: Duration = Duration::from_secs(300);
 
 /// The room of a removed file is free within about this time, unless the metaservers are told another grace.
-pub const FREED_AFTER: Duration = SESSION_LEASE.saturating_add(DOOM_GRACE);
+pub const FREED_AFTER: Duration = SESSION_LEASE.saturating_add(DELETE_GRACE);
 
 /// A capability for an id range lives this long; ranges are renewed before.
 pub const CAPABILITY_LIFE: Duration = Duration::from_secs(24 * 3600);
 
 /// An opening of a file is good for this long; clients get another one as long as the file is open.
-pub const OPENING_LIFE: Duration = Duration::from_secs(24 * 3600);
+pub const OPEN_FILE_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// Openings that one request may name: it reads one file and writes another.
-pub const OPENINGS_MAX: usize = 4;
+pub const OPEN_FILE_TOKENS_MAX: usize = 4;
 
 /// Files in one message about what was read: each is looked up when it is applied.
 pub const ACCESSED_MAX: usize = 512;
@@ -230,15 +232,15 @@ const _: () = {
     );
     assert!(PAGE_ENTRIES_MAX * (NAME_LEN_MAX + 256) < MESSAGE_LEN_MAX);
     assert!(SESSION_RENEW_EVERY.as_secs() * 3 < SESSION_LEASE.as_secs());
-    assert!(WATCH_PING_EVERY.as_millis() * 3 < WATCH_LEASE.as_millis());
-    assert!(WATCH_LEASE.as_millis() * 5 / 4 < WATCH_PATIENCE.as_millis());
+    assert!(INVALIDATION_PING_INTERVAL.as_millis() * 3 < INVALIDATION_LEASE.as_millis());
+    assert!(INVALIDATION_LEASE.as_millis() * 5 / 4 < INVALIDATION_TIMEOUT.as_millis());
     assert!(PUSHED_AT_ONCE_MAX * (NAME_LEN_MAX + 16) + 32 < u16::MAX as usize);
     assert!(
         WRITE_LEASE.as_secs() < DOWN_AFTER.as_secs(),
         "the lease ends before the substitute starts"
     );
     assert!(
-        DOOM_GRACE.as_secs() > 2 * SESSION_LEASE.as_secs(),
+        DELETE_GRACE.as_secs() > 2 * SESSION_LEASE.as_secs(),
         "longer than any lease"
     );
     assert!(HEARTBEAT_EVERY.as_secs() * 2 < WRITE_LEASE.as_secs());

@@ -3,8 +3,8 @@
 use super::certificate::Identity;
 use super::name::{PeerName, Role};
 use crate::error::{Code, Error, Result};
-use crate::given_file;
 use crate::ids::ClusterId;
+use crate::input_file;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
@@ -119,14 +119,15 @@ impl Authority {
     pub fn load(path: &Path) -> Result<Authority> {
         let shown = path.display();
         let refuse = |text: String| Error::new(Code::Configuration, text);
-        let file = given_file::read(path).map_err(|error| {
+        let file = input_file::read(path).map_err(|error| {
             refuse(format!(
                 "the cluster's authority {shown} can not be read ({error}): 'quarry cluster init' makes it"
             ))
             .with_source(error)
         })?;
         // Whoever has this key is every user and every server.
-        if let Some(open) = file.key_is_open(format_args!("the cluster's authority {shown}"), path)
+        if let Some(open) =
+            file.key_permission_error(format_args!("the cluster's authority {shown}"), path)
         {
             return Err(refuse(open));
         }

@@ -4,7 +4,7 @@ use super::name::PeerName;
 use super::verify::{Refusal, hash_of, name_in, text_of, verify};
 use crate::durable;
 use crate::error::{Code, Error, Result};
-use crate::given_file;
+use crate::input_file;
 use rustls::sign::CertifiedKey;
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
@@ -80,8 +80,8 @@ impl Identity {
             )
             .with_source(error)
         };
-        let file = given_file::read(path).map_err(io)?;
-        if let Some(open) = file.key_is_open(format_args!("the identity {shown}"), path) {
+        let file = input_file::read(path).map_err(io)?;
+        if let Some(open) = file.key_permission_error(format_args!("the identity {shown}"), path) {
             return Err(Error::new(Code::Configuration, open));
         }
         Identity::from_pem(&file.text).map_err(|error| {

@@ -2,12 +2,13 @@
 //!
 //! Small, versioned by [`Epoch`], kept in the metaserver's Raft log, cached by everybody else.
 
-pub mod fill;
+pub mod backfill;
 pub mod fixed_log;
 pub mod placement;
 pub mod row;
 pub mod topology;
 
+pub use crate::deprecated::map::*;
 pub use row::{EpochRange, Holder, Member, MemberState, Row};
 pub use topology::{Disk, DiskState, FailureDomain, Pool, Redundancy, Server, Topology};
 

@@ -1,8 +1,8 @@
 //! Connections to the peers of a process, made when first needed and kept.
 
-use super::alive::Asking;
 use super::connection::{Connection, StreamType};
 use super::endpoint::Endpoint;
+use super::liveness::Asking;
 use super::request::Requests;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
@@ -17,10 +17,10 @@ use tokio::time::Instant;
 /// After a failure the peer is not dialled again for this long: all who ask get the same answer.
 const BACK_OFF: Duration = Duration::from_millis(200);
 
-/// Whoever asks for a peer waits for a handshake for so long at most. The handshake goes on without it: who asks later
-/// finds it done. (A server that was unplugged or paused costs a writer a second then, not the five of a handshake;
-/// where a third of all packets is lost some handshakes take three.)
-const PATIENCE: Duration = Duration::from_secs(1);
+/// How long a caller waits for a handshake. The handshake continues in the background for later callers. An
+/// unplugged or paused server therefore costs a writer one second rather than the full five, while handshakes
+/// that take three seconds under 33 % packet loss still complete.
+const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
 
 /// A peer that is connected. Cheap to clone.
 #[derive(Clone, Debug)]
@@ -161,13 +161,13 @@ impl Peers {
         }
         let (inner, peer) = (self.inner.clone(), name.clone());
         let attempt = tokio::spawn(async move { slot.dial(&inner, &peer, address).await });
-        match tokio::time::timeout(PATIENCE, attempt).await {
+        match tokio::time::timeout(HANDSHAKE_WAIT, attempt).await {
             Ok(Ok(dialled)) => dialled,
             Ok(Err(error)) => Err(Error::bug(format!("dialling {name} failed: {error}"))),
             Err(_) => {
                 let text = format!(
                     "{name} at {address} has not answered within {} ms",
-                    PATIENCE.as_millis()
+                    HANDSHAKE_WAIT.as_millis()
                 );
                 Err(Error::new(Code::Unreachable, text))
             }

@@ -1,11 +1,12 @@
 //! Tokens that say who may do what with a chunk or has a file open, and who has a chunk: MACs of keyed BLAKE3 (DESIGN §7).
 
 pub mod capability;
-pub mod opening;
+pub mod open_file;
 pub mod receipt;
 
+pub use crate::deprecated::token::*;
 pub use capability::{Access, Capability};
-pub use opening::Opening;
+pub use open_file::OpenFileToken;
 pub use receipt::{MemberMac, Receipt};
 
 use crate::ids::KeyNumber;

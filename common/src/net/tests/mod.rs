@@ -1,8 +1,8 @@
 //! Endpoints over loopback.
 
-mod alive;
 mod bulk;
 mod hostile;
+mod liveness;
 mod peers;
 mod requests;
 mod revisions;

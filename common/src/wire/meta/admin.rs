@@ -6,6 +6,8 @@ use crate::map::{DiskState, Holder, MapUpdate, MemberState, Pool};
 use crate::token::Key;
 use serde::{Deserialize, Serialize};
 
+pub use crate::deprecated::admin::*;
+
 /// An admin's request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AdminOp {
@@ -123,12 +125,12 @@ pub struct MetaserverStatus {
     /// Whether it leads.
     pub leads: bool,
     /// What it says; `None` if it does not answer.
-    pub standing: Option<Standing>,
+    pub standing: Option<RaftProgress>,
 }
 
 /// How far a metaserver is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct RaftProgress {
     /// Its term.
     pub term: u64,
     /// Index of the last entry of its log.
@@ -292,7 +294,7 @@ pub struct PgCounts {
 
 /// Whether a server or a disk serves, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Serves {
+pub enum Liveness {
     /// This leader has not heard of it yet, and has not led for long enough to conclude anything: whoever is a member
     /// stays.
     Unknown,
@@ -312,7 +314,7 @@ pub struct ServerStatus {
     /// Its failure domains.
     pub host: String,
     /// Whether it answers: it may while its disks do not serve.
-    pub serves: Serves,
+    pub serves: Liveness,
     /// Milliseconds since its last heartbeat, if the leader has seen one.
     pub heard_ms_ago: Option<u64>,
     /// Its disks.
@@ -325,7 +327,7 @@ pub struct DiskStatus {
     /// The disk.
     pub disk: DiskId,
     /// Whether it serves: it was reported healthy by a server that is up.
-    pub serves: Serves,
+    pub serves: Liveness,
     /// The placement groups it is a member of.
     pub groups: u32,
     /// The last report.

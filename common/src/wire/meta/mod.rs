@@ -11,10 +11,11 @@ mod removed;
 mod schedule;
 pub mod snapshot;
 
+pub use crate::deprecated::admin::*;
 pub use admin::{
-    AdminOp, DiskReport, DiskStatus, Heartbeat, HeartbeatReply, Members, MetaserverStatus,
-    NewMetaserver, PgStatus, Registered, Registration, ServerStatus, Serves, Settings, Standing,
-    Status, User,
+    AdminOp, DiskReport, DiskStatus, Heartbeat, HeartbeatReply, Liveness, Members,
+    MetaserverStatus, NewMetaserver, PgStatus, RaftProgress, Registered, Registration,
+    ServerStatus, Settings, Status, User,
 };
 pub use attr::{Attr, FileKind, NewMode, SetAttr, SetTime};
 pub use leader::{leader_named, not_leader};
@@ -46,7 +47,7 @@ pub struct MetaRequest {
     /// Whom an admin acts for; everybody else leaves it out.
     pub act_as: Option<Caller>,
     /// Files that the caller has open, as far as the request is about them: at most 4 count.
-    pub opened: Vec<crate::token::Opening>,
+    pub opened: Vec<crate::token::OpenFileToken>,
     /// What is asked.
     #[serde(deserialize_with = "bounds::of_message")]
     pub body: MetaBody,

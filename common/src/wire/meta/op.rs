@@ -13,7 +13,7 @@ use crate::ids::{ChunkId, FileOffset, Gid, InodeId, LockOwner, PoolId, Uid, Vers
 use crate::limits::{EXTENTS_PER_COMMAND_MAX, LIST_NAMES_MAX, XATTRS_MAX};
 use crate::locks::LockKind;
 use crate::time::Nanos;
-use crate::token::{Capability, Opening, Receipt};
+use crate::token::{Capability, OpenFileToken, Receipt};
 use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ pub struct Caller {
     /// Passes every permission check, as root does on a local disk.
     pub superuser: bool,
     /// Files that it has open, and what for: bits of a class of a mode. The metaserver puts them here, after it has checked the
-    /// [openings](crate::token::Opening) that came with the request.
+    /// [openings](crate::token::OpenFileToken) that came with the request.
     pub opened: Vec<(InodeId, u8)>,
 }
 
@@ -362,7 +362,7 @@ pub enum OpReply {
     /// One reply an operation of a list.
     List(#[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")] Vec<OpReply>),
     /// A file that was made, and is open for who made it, whatever its mode. The leader signs the opening.
-    Made { attr: Attr, opening: Opening },
+    Made { attr: Attr, opening: OpenFileToken },
     /// A snapshot that was taken.
     Snapshot(Snapshot),
     /// A schedule that was made.

@@ -12,7 +12,7 @@ use super::schedule::Schedule;
 use super::snapshot::{Settled, Snapshot, SnapshotUsage, Touched};
 use crate::checksum::Crc;
 use crate::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId, SessionId, Version};
-use crate::token::{Capability, Opening};
+use crate::token::{Capability, OpenFileToken};
 use serde::{Deserialize, Serialize};
 
 /// What a read reads from.
@@ -195,7 +195,7 @@ pub enum ReadReply {
         /// What it is.
         attr: Attr,
         /// Lets a file be read and written from now on; missing for who may in any case.
-        opening: Option<Opening>,
+        opening: Option<OpenFileToken>,
     },
     /// One answer an inode asked for.
     Paths(Vec<Result<Vec<u8>, crate::Error>>),

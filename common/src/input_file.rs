@@ -15,7 +15,7 @@ pub const FILE_LEN_MAX: u64 = 1 << 20;
 
 /// What such a file holds, and who may read it.
 #[derive(Debug)]
-pub struct GivenFile {
+pub struct InputFile {
     /// The text.
     pub text: String,
     /// The permissions, as of `chmod`.
@@ -27,7 +27,7 @@ pub struct GivenFile {
 /// # Errors
 /// Those of the system. For what is no such file the text says what it is instead; it names no path,
 /// that is the caller's, who knows what the file is for.
-pub fn read(path: &Path) -> Result<GivenFile> {
+pub fn read(path: &Path) -> Result<InputFile> {
     // Before it is opened: opening a device may do something, and a socket can not be opened.
     check_type(std::fs::metadata(path)?.file_type())?;
     // What became a pipe since then must not hang either.
@@ -37,7 +37,7 @@ pub fn read(path: &Path) -> Result<GivenFile> {
         .open(path)?;
     let found = file.metadata()?;
     check_type(found.file_type())?;
-    Ok(GivenFile {
+    Ok(InputFile {
         text: text_of(file)?,
         mode: found.permissions().mode() & 0o7777,
     })
@@ -78,10 +78,10 @@ fn text_of(file: File) -> Result<String> {
     })
 }
 
-impl GivenFile {
+impl InputFile {
     /// What is wrong with a file that holds a private key and that others than its owner may read;
     /// `shown` is what it is, with its path.
-    pub fn key_is_open(&self, shown: impl Display, path: &Path) -> Option<String> {
+    pub fn key_permission_error(&self, shown: impl Display, path: &Path) -> Option<String> {
         (self.mode & 0o077 != 0).then(|| {
             format!(
                 "{shown} holds a private key and others may read it (mode {:04o}): chmod 600 {}",
@@ -141,7 +141,7 @@ mod tests {
         let open = |mode| {
             let mode = std::fs::Permissions::from_mode(mode);
             std::fs::set_permissions(&path, mode).unwrap();
-            read(&path).unwrap().key_is_open("this", &path)
+            read(&path).unwrap().key_permission_error("this", &path)
         };
         assert_eq!((open(0o600), open(0o400)), (None, None));
         for mode in [0o640, 0o604, 0o620] {

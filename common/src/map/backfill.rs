@@ -13,7 +13,7 @@ pub const NOW: Epoch = Epoch(u64::MAX);
 /// that is only down takes part in new writes and fetches nothing, since that disk usually comes back within
 /// minutes and then lacks little. But it does at once where one complete member is left, or none: another loss
 /// would be one too many (DESIGN §4.1, mass failures).
-pub fn may_fill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> bool {
+pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> bool {
     let row = map.rows.get(&pool).and_then(|rows| rows.get(pg.0 as usize));
     let (Ok(in_pool), Some(row)) = (map.pool(pool), row) else {
         return false;
@@ -163,24 +163,27 @@ mod tests {
             }],
         };
         map.rows.insert(POOL, vec![row]);
-        assert!(!may_fill(&map, POOL, PG, d), "b will be back");
+        assert!(!may_backfill(&map, POOL, PG, d), "b will be back");
         let mut out = map.clone();
         out.topology.disks.get_mut(&b).unwrap().state = DiskState::Out;
-        assert!(may_fill(&out, POOL, PG, d), "b is out");
+        assert!(may_backfill(&out, POOL, PG, d), "b is out");
         assert!(
-            !may_fill(&out, POOL, PG, a),
+            !may_backfill(&out, POOL, PG, a),
             "complete members lack nothing"
         );
-        assert!(!may_fill(&out, POOL, PG, b), "no member");
+        assert!(!may_backfill(&out, POOL, PG, b), "no member");
         let mut low = map.clone();
         low.rows.get_mut(&POOL).unwrap()[0].members[2] = member(c, Filling, 6);
-        assert!(may_fill(&low, POOL, PG, d), "one complete member is left");
+        assert!(
+            may_backfill(&low, POOL, PG, d),
+            "one complete member is left"
+        );
         // `b` is back in its position.
         let mut back = map.clone();
         back.rows.get_mut(&POOL).unwrap()[0].members[1] = member(b, Filling, 7);
-        assert!(may_fill(&back, POOL, PG, b));
-        assert!(!may_fill(&back, PoolId(2), PG, b), "no such pool");
-        assert!(!may_fill(&back, POOL, PgId(9), b), "no such group");
+        assert!(may_backfill(&back, POOL, PG, b));
+        assert!(!may_backfill(&back, PoolId(2), PG, b), "no such pool");
+        assert!(!may_backfill(&back, POOL, PgId(9), b), "no such group");
     }
 
     #[test]

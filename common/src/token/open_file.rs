@@ -7,10 +7,10 @@ use serde::{Deserialize, Serialize};
 
 /// Lets one client read or write one file until a time. Metaservers make and check it, and know nothing of it otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Opening {
+pub struct OpenFileToken {
     /// The file.
     pub inode: InodeId,
-    /// What it may: [`Opening::READ`] and [`Opening::WRITE`].
+    /// What it may: [`OpenFileToken::READ`] and [`OpenFileToken::WRITE`].
     pub may: u8,
     /// Seconds since 1970.
     pub expires_at: u64,
@@ -18,15 +18,15 @@ pub struct Opening {
     pub mac: Mac,
 }
 
-impl Opening {
+impl OpenFileToken {
     /// Reading, as in a class of a mode.
     pub const READ: u8 = 4;
     /// Writing.
     pub const WRITE: u8 = 2;
 
     /// One that lets nobody do anything until it is signed.
-    pub fn unsigned(inode: InodeId, may: u8) -> Opening {
-        Opening {
+    pub fn unsigned(inode: InodeId, may: u8) -> OpenFileToken {
+        OpenFileToken {
             inode,
             may,
             expires_at: 0,
@@ -36,8 +36,8 @@ impl Opening {
 
     /// The same for a client, until a time.
     #[must_use]
-    pub fn signed(self, key: &Key, client: &CertificateHash, expires_at: u64) -> Opening {
-        let mut opening = Opening { expires_at, ..self };
+    pub fn signed(self, key: &Key, client: &CertificateHash, expires_at: u64) -> OpenFileToken {
+        let mut opening = OpenFileToken { expires_at, ..self };
         opening.mac = opening.compute(key, client);
         opening
     }
@@ -69,7 +69,7 @@ mod tests {
             number: KeyNumber(0),
             secret: [7; 32],
         };
-        let opening = Opening::unsigned(InodeId(0x0807_0605_0403_0201), 6);
+        let opening = OpenFileToken::unsigned(InodeId(0x0807_0605_0403_0201), 6);
         let opening = opening.signed(&key, &[9; 32], 0x2827_2625_2423_2221);
         #[rustfmt::skip]
         let over = [
@@ -91,26 +91,27 @@ mod tests {
             secret: [byte; 32],
         };
         let (key, other_key, client) = (key(7), key(8), [9; 32]);
-        let good = Opening::unsigned(InodeId(5), Opening::READ).signed(&key, &client, 1000);
+        let good =
+            OpenFileToken::unsigned(InodeId(5), OpenFileToken::READ).signed(&key, &client, 1000);
         assert!(good.is_good(&key, &client, 999));
         assert!(!good.is_good(&key, &client, 1000), "it has expired");
         assert!(!good.is_good(&key, &[8; 32], 999), "another client's");
         assert!(!good.is_good(&other_key, &client, 999));
-        let unsigned = Opening::unsigned(InodeId(5), Opening::READ);
+        let unsigned = OpenFileToken::unsigned(InodeId(5), OpenFileToken::READ);
         let forged = [
-            Opening {
+            OpenFileToken {
                 inode: InodeId(6),
                 ..good.clone()
             },
-            Opening {
-                may: Opening::READ | Opening::WRITE,
+            OpenFileToken {
+                may: OpenFileToken::READ | OpenFileToken::WRITE,
                 ..good.clone()
             },
-            Opening {
+            OpenFileToken {
                 expires_at: 9999,
                 ..good.clone()
             },
-            Opening {
+            OpenFileToken {
                 expires_at: 9999,
                 ..unsigned
             },
