@@ -1,6 +1,6 @@
-//! How fast the transport is here: one bulk stream, and requests over one long stream, client and
-//! server in one process over loopback. Compare within one run, and carry CPU seconds per GB and
-//! microseconds per operation to other machines.
+//! Benchmarks the transport over loopback, with client and server in one process: one bulk stream, and
+//! requests over one long-lived stream. Compare throughput only within a run. CPU seconds per GB and
+//! microseconds per operation carry over to other machines.
 //!
 //! `cargo run --release -p quarry-common --example net_speed [WORKERS [SECONDS]]`
 

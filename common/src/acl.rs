@@ -1,9 +1,8 @@
-//! POSIX access control lists as Linux has them (acl(5)): their entries, and the bytes of the extended attributes that they
-//! are set and read as.
+//! POSIX access control lists as in Linux (acl(5)), and their encoding as extended attributes.
 //!
-//! What a list says of the owner, of others, and of its mask (where it has none, of the group), the mode of the file says as
-//! well. The mode counts: a list that is kept is read [as the mode has it by now](Acl::with_mode), so that chmod(2) changes the
-//! mode alone.
+//! The owner, other and mask entries (the group entry if there is no mask) duplicate the file's mode. The
+//! mode wins: a stored ACL is read [with the current mode applied](Acl::with_mode), so chmod(2) only has to
+//! change the mode.
 
 use crate::error::{Code, Error, Result};
 use crate::ids::{Gid, Uid};
@@ -103,7 +102,7 @@ impl Acl {
     /// `NotSupported` for another layout; `Invalid` for entries that make no sense, as Linux has it.
     pub fn parse(value: &[u8]) -> Result<Option<Acl>> {
         let refuse = |why: &str| {
-            let text = format!("this is no access control list: {why}");
+            let text = format!("invalid access control list: {why}");
             Err(Error::new(Code::Invalid, text))
         };
         if value.is_empty() {
@@ -114,11 +113,11 @@ impl Acl {
         };
         let layout = u32::from_le_bytes(*head);
         if layout != LAYOUT {
-            let text = format!("access control lists have layout {LAYOUT} here, not {layout}");
+            let text = format!("expected version {LAYOUT}, found {layout}");
             return Err(Error::new(Code::NotSupported, text));
         }
         let (entries, []) = rest.as_chunks::<ENTRY_LEN>() else {
-            return refuse("its last entry is cut off");
+            return refuse("the last entry is truncated");
         };
         if entries.is_empty() {
             return Ok(None);
@@ -128,16 +127,16 @@ impl Acl {
             let tag = u16::from_le_bytes([*tag0, *tag1]);
             let may = u16::from_le_bytes([*may0, *may1]);
             let Some(whose) = Whose::of(tag, u32::from_le_bytes(*id)) else {
-                return refuse("an entry is about nobody that is known");
+                return refuse("an entry has an unknown tag");
             };
             if may > 7 {
-                return refuse("an entry allows more than reading, writing and executing");
+                return refuse("an entry has permissions other than read, write and execute");
             }
             if matches!(
                 whose,
                 Whose::User(Uid(NO_ID)) | Whose::NamedGroup(Gid(NO_ID))
             ) {
-                return refuse("an entry names nobody");
+                return refuse("a named entry has no valid user or group id");
             }
             list.push(Entry { whose, may });
         }
@@ -146,17 +145,17 @@ impl Acl {
             one.rank() < next.rank() || one.rank() == next.rank() && one.is_named()
         };
         if !list.windows(2).all(in_order) {
-            return refuse("its entries are not in order, or there twice");
+            return refuse("entries are out of order or duplicated");
         }
         let has = |whose| list.iter().any(|entry| entry.whose == whose);
         if ![Whose::Owner, Whose::Group, Whose::Other]
             .into_iter()
             .all(has)
         {
-            return refuse("owner, group and others must be in it");
+            return refuse("the owner, group and other entries are required");
         }
         if list.iter().any(|entry| entry.whose.is_named()) && !has(Whose::Mask) {
-            return refuse("it names somebody and has no mask");
+            return refuse("named users and groups require a mask entry");
         }
         Ok(Some(Acl(list)))
     }

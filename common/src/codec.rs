@@ -1,8 +1,8 @@
-//! How messages and records become bytes.
+//! Encoding of wire messages and on-disk records.
 //!
-//! Messages on the wire are bincode (variable-length integers, little-endian) of the types in
-//! [`crate::wire`]. Records on disk have a format version byte before the same encoding: none of
-//! bincode's kind evolves schemas, so a changed record is a new version.
+//! Messages are the types in [`crate::wire`], encoded with bincode (variable-length integers, little-endian).
+//! Records use the same encoding after a format version byte. bincode does not evolve schemas, so a changed
+//! record needs a new version.
 
 use crate::error::{Code, Error, Result};
 use crate::limits::MESSAGE_LEN_MAX;
@@ -34,7 +34,7 @@ pub(crate) fn decode_prefix<'a, T: DeserializeOwned>(
     bytes: &'a [u8],
 ) -> Result<(T, &'a [u8])> {
     let (value, len) = bincode::serde::decode_from_slice(bytes, configuration())
-        .map_err(|error| Error::malformed(format!("{what} can not be decoded: {error}")))?;
+        .map_err(|error| Error::malformed(format!("cannot decode {what}: {error}")))?;
     Ok((value, &bytes[len..]))
 }
 
@@ -70,20 +70,20 @@ pub fn decode_record<T: DeserializeOwned>(
             return Err(Error::new(
                 Code::TooNew,
                 format!(
-                    "{what} has format {found}, this program knows {version}: use a newer quarry"
+                    "{what} has format {found}, but this program supports format {version}: use a newer quarry"
                 ),
             ));
         }
         Some(found) => {
             return Err(Error::malformed(format!(
-                "{what} has format {found}, this program knows {version}: an older quarry wrote it; read the files with that one \
-                 and put them into a new cluster"
+                "{what} has format {found}, but this program supports format {version}: an older quarry wrote it; read the files with that release \
+                 and copy them into a new cluster"
             )));
         }
         None => return Err(Error::malformed(format!("{what} is empty"))),
     }
     let (value, len) = bincode::serde::decode_from_slice(&bytes[1..], configuration())
-        .map_err(|error| Error::malformed(format!("{what} can not be decoded: {error}")))?;
+        .map_err(|error| Error::malformed(format!("cannot decode {what}: {error}")))?;
     Ok((value, 1 + len))
 }
 

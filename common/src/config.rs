@@ -1,7 +1,7 @@
-//! A server's settings: one TOML file, each key also a flag and an environment variable.
+//! Server configuration: one TOML file, in which every key is also a flag and an environment variable.
 //!
-//! [`ConfigFile`] reads the file and refuses keys that nobody knows; the command line puts its
-//! flags over it ([`ConfigFile::set`]) and then turns the whole into the role's own type.
+//! [`ConfigFile`] reads the file and rejects unknown keys. The command line overrides keys with its flags
+//! ([`ConfigFile::set`]) and then decodes the result into the role's configuration type.
 
 pub mod values;
 
@@ -26,7 +26,7 @@ impl ConfigFile {
     /// Reads a file; without one, starts with no keys at all.
     ///
     /// # Errors
-    /// `Configuration`, naming the file: it can not be read, is no TOML, or has a key that is not
+    /// `Configuration`, naming the file: it cannot be read, is no TOML, or has a key that is not
     /// in `known` (the text lists them).
     pub fn read(path: Option<&Path>, known: &[&str]) -> Result<ConfigFile> {
         let Some(path) = path else {
@@ -43,7 +43,7 @@ impl ConfigFile {
             )
         };
         let text = input_file::read(path)
-            .map_err(|error| wrong(format!("can not be read: {error}")))?
+            .map_err(|error| wrong(format!("cannot read the file: {error}")))?
             .text;
         let table: Table = text
             .parse()
@@ -92,7 +92,7 @@ impl ConfigFile {
             None => Ok(None),
             Some(Value::String(path)) => Ok(Some(self.resolve(Path::new(&path)))),
             Some(other) => Err(self.wrong(&format!(
-                "the key '{key}' is a path in quotes, not {}",
+                "invalid value for key '{key}': expected a path in quotes, found {}",
                 other.type_str()
             ))),
         }
@@ -133,7 +133,7 @@ impl ConfigFile {
             ),
             Some(path) => format!("configuration {}: {what}", path.display()),
             None => {
-                format!("configuration from flags and environment: {what} (or give --config FILE)")
+                format!("configuration from flags and environment: {what} (or pass --config FILE)")
             }
         };
         Error::new(Code::Configuration, text)

@@ -1,4 +1,4 @@
-//! Durable changes of small files and of names.
+//! Crash-safe updates of small files and directory entries.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

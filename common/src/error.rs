@@ -1,39 +1,39 @@
-//! One error for every border between crates and for the wire.
+//! The error type that is shared between crates and sent over the wire.
 //!
-//! A [`Code`] says what happened and is stable on the wire; its [`Kind`] says what the caller
-//! can do about it; the text is for people and names the thing and the remedy. Inside a crate,
-//! operations have small error enums of their own and become an [`Error`] at the border.
+//! A [`Code`] identifies the failure and is stable on the wire. Its [`Kind`] tells the caller how to react.
+//! The text is for people and names the object and the remedy. Inside a crate, operations use small error
+//! enums and convert them to [`Error`] at the crate boundary.
 
 use crate::ids::ServerAddress;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// What a caller can do about an error.
+/// How a caller should react to an error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Kind {
-    /// Tell the user: an errno of Linux.
+    /// Report this Linux errno to the user.
     Posix(i32),
-    /// The same request, later or elsewhere.
+    /// Retry the same request later or at another server.
     Retry,
     /// Fetch the cluster map and try again.
     Refresh,
-    /// You lost your lease, your epoch or your session: stop, start afresh.
+    /// The caller lost its lease, epoch or session, and must start over.
     Fenced,
-    /// Never this replica again; report it.
+    /// The replica is corrupt: report it and do not use it again.
     Corrupt,
-    /// No space on this disk; others may have some.
+    /// This disk is full. Other disks may have space.
     NoSpace,
-    /// Nobody can serve this now.
+    /// No server can serve the request at the moment.
     Unavailable,
-    /// The peer speaks nonsense: the stream is closed.
+    /// The peer violated the protocol, and the stream is closed.
     Malformed,
-    /// A defect of ours.
+    /// An internal error in Quarry.
     Bug,
 }
 
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $number:literal => $kind:expr,)*) => {
-        /// What happened: a number that never changes its meaning.
+        /// Identifies a failure. A code's number never changes its meaning.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
         #[serde(into = "u16", from = "u16")]
         #[repr(u16)]
@@ -43,14 +43,14 @@ macro_rules! codes {
             /// Every code, for tests and documents.
             pub const ALL: &'static [Code] = &[$(Code::$name,)*];
 
-            /// What a caller can do about it.
+            /// How a caller should react.
             pub fn kind(self) -> Kind {
                 match self { $(Code::$name => $kind,)* }
             }
         }
 
         impl From<u16> for Code {
-            /// A code of a newer version is `Unknown`: shown with its text, never retried.
+            /// Codes from a newer release become `Unknown`, which is shown with its text and never retried.
             fn from(number: u16) -> Code {
                 match number { $($number => Code::$name,)* _ => Code::Unknown }
             }
@@ -69,7 +69,7 @@ codes! {
     NotPermitted = 1 => Kind::Posix(1),
     /// ENOENT.
     NotFound = 2 => Kind::Posix(2),
-    /// EIO: what was stored can not be read anywhere.
+    /// EIO: no replica of the data can be read.
     Io = 5 => Kind::Posix(5),
     /// E2BIG.
     TooBig = 7 => Kind::Posix(7),
@@ -97,7 +97,7 @@ codes! {
     TooManyLinks = 31 => Kind::Posix(31),
     /// ERANGE.
     OutOfRange = 34 => Kind::Posix(34),
-    /// EDEADLK: whoever has the lock waits for whoever wants it.
+    /// EDEADLK: waiting for the lock would deadlock.
     Deadlock = 35 => Kind::Posix(35),
     /// ENAMETOOLONG.
     NameTooLong = 36 => Kind::Posix(36),
@@ -114,52 +114,54 @@ codes! {
     /// ESTALE: the inode is gone.
     Stale = 116 => Kind::Posix(116),
 
-    /// Too much at once, or not ready yet.
+    /// The server is overloaded or not ready yet. It did not execute the request.
     Overloaded = 1000 => Kind::Retry,
-    /// This metaserver does not lead; the text names the leader if it is known.
+    /// This metaserver is not the leader. [`leader_named`](crate::wire::meta::leader_named) returns the
+    /// redirect.
     NotLeader = 1001 => Kind::Retry,
-    /// A member that is filling does not have the chunk yet, or members have not confirmed one yet.
+    /// A backfilling member does not have the chunk yet, or the members have not confirmed it yet.
     NotYet = 1002 => Kind::Retry,
     /// A pool has too few disks for a write.
     TooFewDisks = 1003 => Kind::Retry,
-    /// The connection broke or timed out before an answer: it may have happened.
+    /// The connection broke or timed out before the reply. The request may have been executed.
     Disconnected = 1004 => Kind::Retry,
     /// An expectation of an atomic list did not hold.
     Changed = 1005 => Kind::Retry,
-    /// A chunk has had all the flushes it can take; seal it and go on in another.
+    /// The chunk has reached its flush limit. Seal it and continue in a new chunk.
     FlushesUsedUp = 1006 => Kind::Retry,
-    /// A metaserver does not reach a dataserver at the address that it advertises.
+    /// The metaserver cannot reach a dataserver at its advertised address.
     NotReached = 1007 => Kind::Retry,
-    /// Somebody else has a lock that excludes the one that is wanted.
+    /// Another owner holds a conflicting lock.
     Locked = 1008 => Kind::Retry,
 
-    /// The map of the caller is older than this server's.
+    /// The caller's cluster map is older than the server's.
     OldMap = 2000 => Kind::Refresh,
-    /// This disk is no member or holder of the placement group.
+    /// The disk is neither a member nor a holder of the placement group.
     NotMember = 2001 => Kind::Refresh,
-    /// A receipt of an epoch that is not its placement group's current one.
+    /// The receipt is not from the placement group's current epoch.
     OldReceipt = 2002 => Kind::Refresh,
 
-    /// The session is unknown or has ended; what it had not committed is to be written again.
+    /// The session is unknown or has ended. Uncommitted data must be written again.
     SessionLost = 3000 => Kind::Fenced,
-    /// A dataserver without a lease from the metaservers.
+    /// The dataserver has no write lease from the metaservers.
     NoLease = 3001 => Kind::Fenced,
-    /// A chunk id that this disk has seen before, or below the mark of its session.
+    /// The disk has seen this chunk id before, or the id is below its session's low-water mark.
     ChunkUsed = 3002 => Kind::Fenced,
-    /// A capability that does not allow this, or has expired.
+    /// The capability does not allow the operation, or has expired.
     BadCapability = 3003 => Kind::Fenced,
-    /// A receipt that no key confirms, or of a chunk outside the session's ranges.
+    /// No key verifies the receipt, or its chunk is outside the session's ranges.
     BadReceipt = 3004 => Kind::Fenced,
-    /// A request number used again with another body.
+    /// The request number was already used for a different request.
     NumberReused = 3005 => Kind::Fenced,
-    /// A certificate that is revoked, or whose role may not do this.
+    /// The certificate is revoked, or its role may not perform the operation.
     WrongRole = 3006 => Kind::Fenced,
-    /// The outcome of a request is not known: its session was lost before it was answered.
+    /// A mutation may or may not have been applied: its session was lost or its deadline passed before a
+    /// reply arrived.
     UnknownOutcome = 3007 => Kind::Fenced,
 
     /// Stored bytes do not match their checksum.
     ChecksumMismatch = 4000 => Kind::Corrupt,
-    /// A chunk that should be here is not.
+    /// A chunk that should be on this disk is missing.
     ChunkMissing = 4001 => Kind::Corrupt,
     /// A disk failed an operation and was taken out of service.
     DiskFailed = 4002 => Kind::Corrupt,
@@ -171,38 +173,38 @@ codes! {
     Unreachable = 6000 => Kind::Unavailable,
     /// The server is stopping.
     Stopping = 6001 => Kind::Unavailable,
-    /// Somebody else answers at the address of a server: another server of the cluster, or no server of ours.
+    /// A different server, or something that is not a Quarry server, responds at the address.
     OtherServer = 6002 => Kind::Unavailable,
 
-    /// A message that can not be decoded, is too long, or breaks the protocol.
+    /// A message cannot be decoded, is too long, or violates the protocol.
     Malformed = 7000 => Kind::Malformed,
     /// Data arrived with a wrong checksum.
     DamagedOnTheWay = 7001 => Kind::Malformed,
-    /// A format or protocol newer than known.
+    /// The format or protocol is newer than this program supports.
     TooNew = 7002 => Kind::Malformed,
 
-    /// Configuration or identity that can not work; the text says what to change.
+    /// The configuration or identity is invalid. The text says what to change.
     Configuration = 8000 => Kind::Posix(22),
 
-    /// A defect of ours.
+    /// An internal error in Quarry.
     Bug = 9000 => Kind::Bug,
-    /// A code of a newer version.
+    /// A code from a newer release.
     Unknown = 9001 => Kind::Bug,
 }
 
-/// The result of anything that crosses a border.
+/// The result type used across crates.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// An error with its code, a text for people, and what caused it.
+/// An error code, a message for people, and an optional cause.
 ///
 /// The source is for logs; it does not travel over the wire.
 #[derive(Serialize, Deserialize)]
 pub struct Error {
-    /// What happened.
+    /// Identifies the failure. Programs should match on this, not on the text.
     pub code: Code,
-    /// What went wrong, with what, and what to try next; no trailing full stop.
+    /// The object, the cause and the next step, without a trailing full stop.
     pub text: String,
-    /// What caused it, on this machine.
+    /// The local cause. Read it through [`std::error::Error::source`].
     #[serde(skip)]
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
@@ -228,7 +230,7 @@ impl Error {
         }
     }
 
-    /// The same error with its cause.
+    /// Attaches a cause.
     pub fn with_source(
         mut self,
         source: impl Into<Box<dyn std::error::Error + Send + Sync>>,
@@ -237,8 +239,8 @@ impl Error {
         self
     }
 
-    /// The same error, its text preceded by what was being done, unless it is already: `"put a to /b: disk is full"`.
-    /// One that was quoted there is not any more.
+    /// Prefixes the text with the operation or path, as in `put a to /b: disk is full`. A prefix that is
+    /// already present is not repeated, and a quoted one loses its quotes.
     pub fn context(mut self, doing: impl fmt::Display) -> Error {
         let quoted = format!("'{doing}': ");
         if self.text.starts_with(&quoted) {
@@ -251,12 +253,12 @@ impl Error {
         self
     }
 
-    /// What a caller can do about it.
+    /// How a caller should react.
     pub fn kind(&self) -> Kind {
         self.code.kind()
     }
 
-    /// The errno of Linux that a mount or a program would report: `EIO` where POSIX has no word.
+    /// The Linux errno that a mount or a program should report; `EIO` if POSIX has no equivalent.
     pub fn errno(&self) -> i32 {
         match self.kind() {
             Kind::Posix(errno) => errno,
@@ -266,12 +268,12 @@ impl Error {
         }
     }
 
-    /// A defect of ours; says so.
+    /// An error with [`Code::Bug`].
     pub fn bug(text: impl Into<String>) -> Error {
         Error::new(Code::Bug, text)
     }
 
-    /// A message that breaks the protocol.
+    /// An error with [`Code::Malformed`].
     pub fn malformed(text: impl Into<String>) -> Error {
         Error::new(Code::Malformed, text)
     }
@@ -282,7 +284,8 @@ impl Error {
 }
 
 impl Clone for Error {
-    /// Without the source, which can not be cloned; its text is kept, once.
+    /// The source cannot be cloned, so its message is appended to the text unless the text already contains
+    /// it.
     fn clone(&self) -> Error {
         if let Some(redirect) = self.redirect() {
             return Error::new(self.code, self.text.clone()).with_source(redirect.clone());
@@ -301,7 +304,7 @@ impl Clone for Error {
 }
 
 impl PartialEq for Error {
-    /// Same code, same text.
+    /// Compares code and text.
     fn eq(&self, other: &Error) -> bool {
         self.code == other.code && self.text == other.text
     }
@@ -351,9 +354,9 @@ mod tests {
         assert_eq!(error.context("put a").text, "put a: /b: disk is full");
         let error = Error::new(Code::NotFound, "'/b': not there").context("/b");
         assert_eq!(error.text, "/b: not there");
-        for text in ["can not be read", "can not be read: denied"] {
+        for text in ["cannot be read", "cannot be read: denied"] {
             let error = Error::new(Code::Io, text).with_source("denied");
-            assert_eq!(error.clone().text, "can not be read: denied");
+            assert_eq!(error.clone().text, "cannot be read: denied");
         }
     }
 
@@ -365,7 +368,7 @@ mod tests {
         assert_eq!(Code::from(65_535).kind(), Kind::Bug);
     }
 
-    /// Number, code, what a caller can do: new ones come in between, none changes.
+    /// Number, name and kind of each code. Codes may be added, but never changed.
     const PINNED: &str = "
         1 NotPermitted Posix(1)
         2 NotFound Posix(2)

@@ -1,6 +1,6 @@
-//! Every number that names something is a type of its own.
+//! A distinct type for every kind of identifier.
 //!
-//! Ids are encoded as plain integers; their order is the order of their keys.
+//! Ids are encoded as plain integers and sort in the same order as their keys.
 
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
@@ -35,11 +35,11 @@ macro_rules! id {
 }
 
 id!(
-    /// One Raft group and the slots it serves. Today there is [`ShardId::FIRST`] alone.
+    /// A Raft group and the slots that it serves. Only [`ShardId::FIRST`] exists.
     ShardId(u32)
 );
 id!(
-    /// One of 65,536 parts of the namespace (DESIGN §5.3).
+    /// One of 65,536 parts of the namespace.
     Slot(u16)
 );
 id!(
@@ -47,7 +47,7 @@ id!(
     ServerId(u32)
 );
 id!(
-    /// One data directory of a dataserver. Given out by the metaserver, never reused.
+    /// A data directory of a dataserver. The metaserver assigns the id and never reuses it.
     DiskId(u32)
 );
 id!(
@@ -59,7 +59,7 @@ id!(
     PgId(u32)
 );
 id!(
-    /// A client's lease with the metaserver. The top 16 bits are the incarnation. 0 is nobody.
+    /// A client's session with the metaservers. The top 16 bits are the incarnation. 0 means no session.
     SessionId(u64)
 );
 id!(
@@ -67,8 +67,8 @@ id!(
     RequestNumber(u64)
 );
 id!(
-    /// The version of one operation: orders everything in a shard; microseconds since 1970
-    /// or one more than its predecessor, whichever is greater (DESIGN §5.1).
+    /// The version of an operation, which orders all operations in a shard: microseconds since 1970, or the
+    /// previous version plus one if that is greater.
     Version(u64)
 );
 id!(
@@ -84,15 +84,15 @@ id!(
     KeyNumber(u32)
 );
 id!(
-    /// A start of a disk: each start writes and registers a new one (DESIGN §4.4).
+    /// Identifies one start of a disk. Each start stores and registers a new number.
     OpenNumber(u64)
 );
 id!(
-    /// One run of a process, drawn when it starts: two with one certificate differ.
+    /// A random number that a process picks at startup, to distinguish processes that share a certificate.
     ProcessNumber(u64)
 );
 id!(
-    /// Who holds locks within a client: a process, or an open file, by a number of the client's choice.
+    /// The owner of locks within a client, such as a process or an open file. The client chooses the number.
     LockOwner(u64)
 );
 id!(
@@ -120,7 +120,8 @@ impl Epoch {
         Epoch(self.0 + 1)
     }
 
-    /// Which life of the metaservers made this epoch; a restore from an older copy starts a new one.
+    /// The metaserver incarnation that created this epoch. Restoring from an older copy starts a new
+    /// incarnation.
     pub fn incarnation(self) -> u16 {
         (self.0 >> 48) as u16
     }
@@ -133,14 +134,14 @@ impl fmt::Display for Epoch {
 }
 
 impl Version {
-    /// About when the operation was.
+    /// The approximate time of the operation.
     pub fn time(self) -> Nanos {
         Nanos(i64::try_from(self.0).map_or(i64::MAX, |micros| micros.saturating_mul(1_000)))
     }
 }
 
 impl ShardId {
-    /// The only shard of today's clusters.
+    /// The only shard of a cluster.
     pub const FIRST: ShardId = ShardId(0);
 }
 
@@ -157,7 +158,7 @@ macro_rules! slotted {
         pub struct $name(pub u64);
 
         impl $name {
-            /// Puts a home slot and a 48-bit sequence number together.
+            /// Combines a home slot and a 48-bit sequence number.
             ///
             /// # Panics
             /// If `sequence` needs more than 48 bits: after 2^48 ids of one slot.
@@ -166,7 +167,7 @@ macro_rules! slotted {
                 Self(u64::from(slot.0) << 48 | sequence)
             }
 
-            /// The slot whose shard knows this id.
+            /// The home slot, which determines the shard that owns this id.
             pub fn slot(self) -> Slot {
                 Slot((self.0 >> 48) as u16)
             }
@@ -241,7 +242,7 @@ impl fmt::Debug for ClusterId {
 impl std::str::FromStr for ClusterId {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let refuse = || format!("'{text}' is not a cluster id: 32 hexadecimal digits are");
+        let refuse = || format!("invalid cluster id '{text}': expected 32 hexadecimal digits");
         if text.len() != 32 || !text.is_ascii() {
             return Err(refuse());
         }

@@ -1,7 +1,7 @@
-//! Files that people give to programs: configurations, identities, authorities, seeds, client files.
+//! Reads files that the user names: configurations, identities, CA files, seeds and client files.
 //!
-//! A name that was mistyped may lead to a device without an end or to a pipe that nobody writes to:
-//! only regular files of bounded length are read.
+//! A mistyped path may lead to an endless device or to a pipe without a writer, so only regular files of
+//! bounded size are read.
 
 use rustix::fs::OFlags;
 use std::fmt::Display;
@@ -13,7 +13,7 @@ use std::path::Path;
 /// The longest file that is read, in bytes: a real one has a few thousand.
 pub const FILE_LEN_MAX: u64 = 1 << 20;
 
-/// What such a file holds, and who may read it.
+/// The contents and permissions of an input file.
 #[derive(Debug)]
 pub struct InputFile {
     /// The text.
@@ -28,7 +28,7 @@ pub struct InputFile {
 /// Those of the system. For what is no such file the text says what it is instead; it names no path,
 /// that is the caller's, who knows what the file is for.
 pub fn read(path: &Path) -> Result<InputFile> {
-    // Before it is opened: opening a device may do something, and a socket can not be opened.
+    // Before it is opened: opening a device may do something, and a socket cannot be opened.
     check_type(std::fs::metadata(path)?.file_type())?;
     // What became a pipe since then must not hang either.
     let file = OpenOptions::new()
@@ -57,34 +57,32 @@ fn check_type(found: FileType) -> Result<()> {
     };
     Err(Error::new(
         kind,
-        format!("it is {what}, and a file is wanted"),
+        format!("it is {what}, not a regular file"),
     ))
 }
 
-/// The length that a file has may be no promise: what is read counts.
+/// Limits the bytes actually read, because the reported size of a file may be wrong.
 fn text_of(file: File) -> Result<String> {
     let mut bytes = Vec::new();
     file.take(FILE_LEN_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_LEN_MAX {
-        let text = format!(
-            "it is longer than {FILE_LEN_MAX} bytes, the most that is read: is it the right file?"
-        );
+        let text = format!("it exceeds the limit of {FILE_LEN_MAX} bytes: is it the right file?");
         return Err(Error::new(ErrorKind::FileTooLarge, text));
     }
     String::from_utf8(bytes).map_err(|error| {
         let at = error.utf8_error().valid_up_to();
-        let text = format!("byte {at} is no text (UTF-8): is it the right file?");
+        let text = format!("invalid UTF-8 at byte {at}: is it the right file?");
         Error::new(ErrorKind::InvalidData, text)
     })
 }
 
 impl InputFile {
-    /// What is wrong with a file that holds a private key and that others than its owner may read;
-    /// `shown` is what it is, with its path.
+    /// An error message if users other than the owner have access to this private key file. `shown` describes
+    /// the file, including its path.
     pub fn key_permission_error(&self, shown: impl Display, path: &Path) -> Option<String> {
         (self.mode & 0o077 != 0).then(|| {
             format!(
-                "{shown} holds a private key and others may read it (mode {:04o}): chmod 600 {}",
+                "{shown} contains a private key but is accessible to other users (mode {:04o}): chmod 600 {}",
                 self.mode,
                 path.display()
             )
@@ -108,14 +106,14 @@ mod tests {
         let mode = rustix::fs::Mode::from_raw_mode(0o600);
         rustix::fs::mknodat(rustix::fs::CWD, at("pipe"), pipe, mode, 0).unwrap();
         let _listens = std::os::unix::net::UnixListener::bind(at("socket")).unwrap();
-        assert!(said(&at("pipe")).contains("a pipe, and a file is wanted"));
+        assert!(said(&at("pipe")).contains("a pipe, not a regular file"));
         assert!(said(&at("socket")).contains("a socket"));
         assert!(said(dir.path()).contains("a directory"));
         assert!(said(Path::new("/dev/zero")).contains("a device"));
         assert_eq!(
             read(&at("none")).unwrap_err().kind(),
             ErrorKind::NotFound,
-            "what is not there is told from what can not be read"
+            "what is not there is told from what cannot be read"
         );
     }
 

@@ -1,8 +1,8 @@
-//! What the roles of Quarry share: ids, limits, errors, the codec and the messages on the
-//! wire, the cluster map and placement, capabilities and receipts, identity, QUIC transport.
+//! Code shared by all of Quarry's roles: ids, limits, errors, the codec and wire messages, the cluster map
+//! and placement, capabilities and receipts, identities, retries and the QUIC transport.
 //!
-//! Modules build on each other in this order: `ids, limits, error` ← `locks, codec, checksum, acl` ←
-//! `wire, map, token` ← `input_file` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
+//! The modules are layered: `ids, limits, error` ← `locks, codec, checksum, acl` ← `wire, map, token` ←
+//! `input_file, retry` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
 
 pub mod acl;
 pub mod checksum;

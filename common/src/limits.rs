@@ -1,4 +1,4 @@
-//! Limits, each with its reason, and the relations between them checked by the compiler.
+//! Limits and timeouts, each with its reason. The relations between them are checked at compile time.
 
 use std::time::Duration;
 
@@ -14,13 +14,13 @@ pub const FRAME_LEN_MAX: usize = 1 << 20;
 /// A chunk is at most this long, and no extent crosses a multiple of it in its file.
 pub const CHUNK_LEN_MAX: u32 = 64 << 20;
 
-/// A chunk up to this long goes in one message and is packed into a segment (DESIGN §4.2.5).
+/// A chunk up to this long goes in one message and is packed into a segment.
 pub const SMALL_CHUNK_LEN_MAX: usize = BLOCK_LEN;
 
 /// A chunk may be flushed this often before it is sealed; each flush record is a sector of its own.
 pub const FLUSHES_MAX: u32 = 15;
 
-/// Pieces in which a chunk may stand in its file: a flush can end one.
+/// Contiguous runs that a chunk can occupy in its file. Each flush can end one.
 pub const FILE_RUNS_MAX: usize = FLUSHES_MAX as usize + 1;
 
 /// A file up to this long lives inline in the metadata.
@@ -35,8 +35,8 @@ pub const NAME_LEN_MAX: usize = 255;
 /// A path, in bytes, as in POSIX (PATH_MAX counts a NUL that we do not send).
 pub const PATH_LEN_MAX: usize = 4096;
 
-/// Directories one in the other: more than any path names, since each takes two bytes of it. Each change is counted in all
-/// of them.
+/// Directory nesting depth. It exceeds what a path can name, since each level takes two bytes. Every mutation
+/// updates the counters of all ancestors.
 pub const DIRECTORY_DEPTH_MAX: usize = 4_096;
 
 /// Symbolic links followed in one resolution, as in Linux.
@@ -45,7 +45,7 @@ pub const SYMLINKS_MAX: u32 = 40;
 /// The value of an extended attribute, and the list of all names of an inode, as in Linux.
 pub const XATTR_LEN_MAX: usize = 64 << 10;
 
-/// Extended attributes that come with a new file: the list of their names, each with a NUL, has room for no more.
+/// Extended attributes set together with a new file: the most whose NUL-terminated names fit in a name list.
 pub const XATTRS_MAX: usize = XATTR_LEN_MAX / 2;
 
 /// Hard links of one inode, as in ext4.
@@ -54,22 +54,23 @@ pub const LINKS_MAX: u32 = 65_000;
 /// Schedules of one directory.
 pub const SCHEDULES_PER_DIRECTORY_MAX: usize = 16;
 
-/// Directories with settings of their own, and those above them, that one answer names: a megabyte.
+/// Directories in one `Settled` reply (those with their own settings, and their ancestors): about a megabyte.
 pub const SETTLED_MAX: usize = 100_000;
 
-/// Operations in one atomic list (DESIGN §5.2).
+/// Operations in one atomic list.
 pub const LIST_OPS_MAX: usize = 1_000;
 
-/// Operations in one atomic list if each moves or removes a name: so that a large directory comes back from a snapshot in one step.
+/// Operations in an atomic list that only moves or removes names, so that a large directory can be restored
+/// from a snapshot in one step.
 pub const LIST_NAMES_MAX: usize = 10_000;
 
 /// Extents in one command: about half a megabyte with three receipts each.
 pub const EXTENTS_PER_COMMAND_MAX: usize = 1_000;
 
-/// Open request numbers of a session (DESIGN §5.2).
+/// Open request numbers of a session.
 pub const OPEN_REQUESTS_MAX: u64 = 1_024;
 
-/// Chunks that a renewal of a session names as open below its marks: each is a key of the state.
+/// Chunks that a session renewal may list as open below its marks. Each takes one key in the state.
 pub const OPEN_CHUNKS_MAX: usize = 1_024;
 
 /// Chunk ids in one range of a session.
@@ -84,7 +85,7 @@ pub const RAFT_ENTRY_LEN_MAX: usize = 4 << 20;
 /// One message on a request stream, either way: an entry of the Raft log with its head fits.
 pub const MESSAGE_LEN_MAX: usize = RAFT_ENTRY_LEN_MAX + (64 << 10);
 
-/// A mutating request: fits a Raft entry with room for what the leader adds.
+/// A mutation request. It fits in a Raft entry with space for what the leader adds.
 pub const MUTATION_LEN_MAX: usize = 2 << 20;
 
 /// Requests of one connection that a server works on at a time; more wait on the stream.
@@ -102,108 +103,113 @@ pub const REPLICAS_MAX: usize = 8;
 /// Placement groups of one pool: rows are fetched whole by a new client (1 M × 40 B).
 pub const PG_COUNT_MAX: u32 = 1 << 20;
 
-/// Chunks in one request, reply or command of collection: some milliseconds of looking each up.
+/// Chunks in one garbage collection request, reply or command. Looking them all up takes a few milliseconds.
 pub const GC_CHUNKS_MAX: usize = 1_000;
 
-/// A stream that writes a chunk and on which nothing arrives for so long is given up: it holds a thread and buffers.
+/// A chunk write stream that is idle for this long is aborted, because it holds a thread and buffers.
 pub const STREAM_SILENCE_MAX: Duration = Duration::from_secs(300);
 
 /// A session that was not renewed for this long is ended by the leader.
 pub const SESSION_LEASE: Duration = Duration::from_secs(60);
 
-/// Open sessions of one certificate, which each client process with it has one of: each is keys of the state, and is renewed.
+/// Open sessions per certificate; each client process has one. Every session takes keys in the state and must
+/// be renewed.
 pub const SESSIONS_PER_CERTIFICATE_MAX: usize = 4_096;
 
-/// Inodes that a session has open: as many as some thousand programs. The leader remembers each.
+/// Inodes that one session may have open: enough for a few thousand processes. The leader tracks each.
 pub const OPEN_INODES_MAX: usize = 65_536;
 
-/// A request that waits for a lock is answered after this long, and sent again: well within the time that a client gives an
-/// attempt.
+/// The leader answers a lock wait after this long, and the client repeats it. It is well below the client's
+/// timeout per attempt.
 pub const LOCK_WAIT: Duration = Duration::from_secs(1);
 
-/// Locks of one kind in one file: each that is set or given back looks at all of them.
+/// Locks of one kind on one file. Every lock and unlock scans them all.
 pub const LOCKS_PER_FILE_MAX: usize = 4_096;
 
-/// Locks of one session, all of which one command takes away when it ends.
+/// Locks per session. A single command releases them all when the session ends.
 pub const LOCKS_PER_SESSION_MAX: u64 = 16_384;
 
-/// Snapshots of one directory: each change after a new one may write a list of them.
+/// Snapshots per directory. Any mutation after a new snapshot may write the list of them.
 pub const SNAPSHOTS_PER_DIRECTORY_MAX: usize = 4_096;
 
-/// Those who need a snapshot, and the bytes of a word for one of them.
+/// Holds per snapshot, and the length of a hold's name in bytes.
 pub const SNAPSHOT_HOLDS_MAX: usize = 64;
 
-/// A snapshot is locked for so many days from now at most by whoever is no admin: nobody can free the room that it takes before.
+/// Days ahead that a non-admin user may lock a snapshot. Its space cannot be freed before then.
 pub const SNAPSHOT_LOCK_DAYS_MAX: u64 = 30;
 
 /// How often a client renews: several losses in a row do not end a session.
 pub const SESSION_RENEW_EVERY: Duration = Duration::from_secs(10);
 
-/// How often a client asks whether its watch lives: a new leader serves half a second after the death of the last one at the
-/// earliest.
+/// How often a client pings on its invalidation stream. After a leader dies, its successor needs at least
+/// half a second before it serves.
 pub const INVALIDATION_PING_INTERVAL: Duration = Duration::from_millis(200);
 
-/// A client believes what it has cached for so long after it has asked that and was answered; then it has dropped all.
+/// A client trusts its cache for this long after sending a ping that was answered. By then it must have
+/// dropped the whole cache.
 pub const INVALIDATION_LEASE: Duration = Duration::from_millis(800);
 
-/// A watch that says nothing, or does not say that it was told, ends after this: so long a change waits for a client that
-/// died, once. What is between this and the lease is for dropping.
+/// The leader closes an invalidation stream that is silent, or does not acknowledge an invalidation, for this
+/// long. A dead client therefore delays one mutation by at most this much. The margin over the lease gives
+/// the client time to drop its cache.
 pub const INVALIDATION_TIMEOUT: Duration = Duration::from_millis(1_200);
 
-/// Inodes and names of which one watch is to be told: as many as a machine with much memory has cached. The leader takes
-/// some 25 bytes for each.
+/// Inodes and names tracked per invalidation stream: as many as a machine with a lot of memory caches. Each
+/// costs the leader about 25 bytes.
 pub const WATCHED_MAX: usize = 4 << 20;
 
-/// The same of all watches together: 200 MB.
+/// Inodes and names tracked for all invalidation streams together: 200 MB.
 pub const WATCHED_IN_ALL_MAX: usize = 8 << 20;
 
-/// Inodes and names in one message to a watch.
+/// Inodes and names in one invalidation message.
 pub const PUSHED_AT_ONCE_MAX: usize = 200;
 
 /// How often a dataserver sends a heartbeat.
 pub const HEARTBEAT_EVERY: Duration = Duration::from_secs(1);
 
-/// Clients stop writing to a disk when less than this many percent are free: what is left is for repair (down to
-/// 2 %) and for compaction and deletion (down to 0.5 %), without which a full disk stays full (DESIGN §4.4).
+/// Clients stop writing to a disk with less than this percentage free. The rest is reserved for repair (down
+/// to 2 %) and for compaction and deletion (down to 0.5 %), without which a full disk would stay full.
 pub const CLIENT_FREE_PERCENT: u8 = 5;
 
-/// The same in bytes, of a disk of so many. A chunk is begun only where all of it fits beside that.
+/// The reserve in bytes on a disk of `total` bytes. A chunk is started only if all of it fits outside the
+/// reserve.
 pub const fn kept_from_clients(total: u64) -> u64 {
     total / 1_000 * (CLIENT_FREE_PERCENT as u64 * 10)
 }
 
-/// A dataserver is down after this long without a heartbeat (DESIGN §4.1).
+/// A dataserver is down after this long without a heartbeat.
 pub const DOWN_AFTER: Duration = Duration::from_secs(5);
 
-/// A dataserver that has not reached the metaservers for this long refuses writes (DESIGN §4.2.7).
+/// A dataserver that has not reached the metaservers for this long refuses writes.
 pub const WRITE_LEASE: Duration = Duration::from_secs(4);
 
-/// Disks delete a doomed chunk this long after it was doomed: whoever found its extents before is done
-/// with it, or finds out that the file is gone (DESIGN §5.4).
+/// The delay between marking a chunk for deletion and deleting it. By then, a reader that fetched its extents
+/// earlier has finished or has learned that the file is gone.
 pub const DELETE_GRACE: Duration = Duration::from_secs(300);
 
-/// The room of a removed file is free within about this time, unless the metaservers are told another grace.
+/// The space of a deleted file is freed within about this time, unless the metaservers are configured with
+/// another grace period.
 pub const FREED_AFTER: Duration = SESSION_LEASE.saturating_add(DELETE_GRACE);
 
 /// A capability for an id range lives this long; ranges are renewed before.
 pub const CAPABILITY_LIFE: Duration = Duration::from_secs(24 * 3600);
 
-/// An opening of a file is good for this long; clients get another one as long as the file is open.
+/// The lifetime of an open-file token. Clients renew it while the file is open.
 pub const OPEN_FILE_TOKEN_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
-/// Openings that one request may name: it reads one file and writes another.
+/// Open-file tokens per request, which may read one file and write another.
 pub const OPEN_FILE_TOKENS_MAX: usize = 4;
 
-/// Files in one message about what was read: each is looked up when it is applied.
+/// Files in one access time update. Each is looked up when the update is applied.
 pub const ACCESSED_MAX: usize = 512;
 
-/// A ticket for the file of a chunk is good for this long: it is redeemed at once (DESIGN §4.3).
+/// The lifetime of a file ticket. Clients redeem it immediately.
 pub const TICKET_LIFE: Duration = Duration::from_secs(5);
 
-/// Tickets that a dataserver has given out and nobody has redeemed; beyond, reads go over the network.
+/// Unredeemed tickets per dataserver. Beyond this, reads go over the network.
 pub const TICKETS_MAX: usize = 1_024;
 
-/// Tickets that a dataserver redeems at a time; more callers wait before they are listened to.
+/// Tickets that a dataserver redeems concurrently. Further callers wait to be accepted.
 pub const REDEEMED_AT_ONCE_MAX: usize = 64;
 
 /// A ticket is redeemed within this, or the socket is closed.

@@ -1,56 +1,57 @@
-//! Advisory locks: when two exclude each other, and the ranges that one owner has locked in a file. Pure: metaservers decide
-//! with it, and clients remember with it what they hold.
+//! Advisory locks: the conflict rule, and the set of ranges that one owner holds in a file. Metaservers use
+//! this pure logic to grant locks, and clients use it to track the locks they hold.
 
 use serde::{Deserialize, Serialize};
 
 /// The byte after the last one that a file can have: the end of a lock of the whole file.
 pub const END: u64 = 1 << 63;
 
-/// The two kinds of locks, which know nothing of each other.
+/// The kind of a lock. Locks of different kinds never conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum LockKind {
-    /// flock(2): the whole file, owned by what open(2) made.
+    /// flock(2): covers the whole file and is owned by an open file description.
     Whole,
     /// fcntl(2): ranges, owned by a process.
     Ranges,
 }
 
-/// Whom a lock excludes.
+/// Whether a lock is shared or exclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum LockMode {
-    /// Those who want it alone: a read lock.
+    /// A read lock, which conflicts only with exclusive locks.
     Shared,
-    /// Everybody else: a write lock.
+    /// A write lock, which conflicts with all other locks.
     Exclusive,
 }
 
-/// A range that is locked, or is to be.
+/// A locked or requested byte range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
     /// Its first byte.
     pub start: u64,
     /// The byte after its last one.
     pub end: u64,
-    /// Whom it excludes.
+    /// Shared or exclusive.
     pub mode: LockMode,
     /// The process that asked for it.
     pub pid: u32,
 }
 
 impl Held {
-    /// Whether two owners can not have both.
+    /// Whether the two ranges conflict if they have different owners.
     pub fn excludes(&self, other: &Held) -> bool {
         let is_one_alone = self.mode == LockMode::Exclusive || other.mode == LockMode::Exclusive;
         is_one_alone && self.start < other.end && other.start < self.end
     }
 }
 
-/// What one owner has locked in a file: in order, none overlapping another, and of neighbours of one mode one is made.
+/// The ranges that one owner has locked in a file: sorted, disjoint, and merged where adjacent ranges have
+/// the same mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Ranges(Vec<Held>);
 
 impl FromIterator<Held> for Ranges {
-    /// Of what was taken from ranges before.
+    /// Rebuilds the set from ranges that were taken from one.
     fn from_iter<T: IntoIterator<Item = Held>>(held: T) -> Ranges {
         let mut ranges = Ranges::default();
         held.into_iter().for_each(|held| ranges.lock(held));
@@ -74,7 +75,7 @@ impl Ranges {
         self.0.len()
     }
 
-    /// Locks a range; what was locked within it takes its mode.
+    /// Locks a range, replacing the mode of any part that was already locked.
     pub fn lock(&mut self, mut new: Held) {
         self.unlock(new.start, new.end);
         self.0.retain(|held| {
@@ -88,7 +89,7 @@ impl Ranges {
         self.0.insert(at, new);
     }
 
-    /// Unlocks a range; what goes beyond it on either side stays.
+    /// Unlocks a range. Parts of locks that extend beyond it remain.
     pub fn unlock(&mut self, start: u64, end: u64) {
         let mut left = Vec::with_capacity(self.0.len() + 1);
         for held in self.0.drain(..) {

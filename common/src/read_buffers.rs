@@ -1,5 +1,5 @@
-//! Buffers for reads of files, used again: the first touch of fresh memory is three times slower
-//! than the page cache.
+//! A pool of buffers for file reads. Faulting in fresh memory is three times slower than reading from the
+//! page cache.
 
 use crate::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,12 +1,12 @@
-//! Which snapshots or backups are kept: `24h,7d,4w,12m,3y` keeps the newest of each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years
-//! that have one.
+//! Retention rules for snapshots and backups. `24h,7d,4w,12m,3y` keeps the newest one in each of the last 24
+//! hours, 7 days, 4 weeks, 12 months and 3 years that have any.
 
 use crate::error::{Code, Error, Result};
 use crate::time::Nanos;
 use std::collections::BTreeSet;
 use std::str::FromStr;
 
-/// A stretch of the calendar, in UTC.
+/// A calendar period, in UTC.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Period {
     Hour,
@@ -17,7 +17,7 @@ enum Period {
 }
 
 impl Period {
-    /// A number that all times of one stretch have, and no others.
+    /// A number that identifies the period containing `time`.
     fn of(self, time: Nanos) -> i64 {
         let (seconds, _) = time.parts();
         // Weeks begin on Mondays, and 1970 on a Thursday.
@@ -35,7 +35,7 @@ impl Period {
     }
 }
 
-/// Which are kept.
+/// A retention rule.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Retention(Vec<(usize, Period)>);
 
@@ -59,7 +59,7 @@ impl FromStr for Retention {
         let parts: Option<Vec<_>> = text.split(',').map(part).collect();
         parts.map(Retention).ok_or_else(|| {
             let text = format!(
-                "'{text}' does not say what to keep: '24h,7d,4w,12m,3y' keeps the last of 24 hours, 7 days, 4 weeks, 12 months \
+                "invalid retention rule '{text}': expected counts with units, such as '24h,7d,4w,12m,3y', which keeps the newest in each of the last 24 hours, 7 days, 4 weeks, 12 months \
                  and 3 years"
             );
             Error::new(Code::Invalid, text)
@@ -68,13 +68,14 @@ impl FromStr for Retention {
 }
 
 impl Retention {
-    /// How many it keeps at most.
+    /// The most snapshots or backups that the rule keeps.
     pub fn count_max(&self) -> usize {
         let counts = self.0.iter().map(|(count, _)| *count);
         counts.fold(0, usize::saturating_add)
     }
 
-    /// Those that are kept of all snapshots or backups of one directory, each with its time. The newest always is.
+    /// Selects the snapshots or backups of one directory to keep, given their times. The newest is always
+    /// kept.
     pub fn kept<T: Clone + Ord>(&self, all: &[(T, Nanos)]) -> BTreeSet<T> {
         let mut newest_first: Vec<_> = all.iter().collect();
         newest_first.sort_by_key(|(id, at)| std::cmp::Reverse((*at, id)));

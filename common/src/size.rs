@@ -1,4 +1,4 @@
-//! Sizes as people type them.
+//! Parses sizes with units, such as `64K`.
 
 /// Parses `4096`, `64K`, `1M`, `2G`, `1T` (powers of 1,024; `KiB` and `KB` mean the same) into bytes.
 ///
@@ -6,7 +6,11 @@
 /// What is wrong, for whoever typed it.
 pub fn parse_size(text: &str) -> Result<u64, String> {
     let digits = text.trim_end_matches(|letter: char| letter.is_ascii_alphabetic());
-    let wrong = || format!("'{text}' is no size: 4096, 64K, 1M and 2G are");
+    let wrong = || {
+        format!(
+            "invalid size '{text}': expected a whole number with an optional unit, such as 4096, 64K, 1M or 2G"
+        )
+    };
     let unit = text[digits.len()..].to_ascii_uppercase();
     let shift = match unit.as_str() {
         "" | "B" => 0,
@@ -20,7 +24,7 @@ pub fn parse_size(text: &str) -> Result<u64, String> {
     let number: u64 = digits.parse().map_err(|_| wrong())?;
     number
         .checked_mul(1 << shift)
-        .ok_or_else(|| format!("{text} is more than 2^64 bytes"))
+        .ok_or_else(|| format!("invalid size '{text}': must be less than 2^64 bytes"))
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Tasks of a server: started under a name, stopped together; and what a panic does.
+//! Named background tasks that stop together, and the panic handler.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -98,9 +98,9 @@ pub fn abort_on_panic() {
         let backtrace = std::backtrace::Backtrace::force_capture();
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("?");
-        tracing::error!("a defect: thread {name}: {panic}\n{backtrace}");
+        tracing::error!("internal error: thread {name}: {panic}\n{backtrace}");
         // Once more without the logger, which may be what panicked or not be there.
-        eprintln!("quarry: a defect, the process ends: thread {name}: {panic}");
+        eprintln!("quarry: internal error, aborting: thread {name}: {panic}");
         std::process::abort();
     }));
 }

@@ -1,4 +1,4 @@
-//! Logs, to stderr.
+//! Sets up logging to standard error.
 
 use std::io::IsTerminal;
 use tracing_subscriber::EnvFilter;
@@ -43,7 +43,7 @@ pub fn init_from(json: bool, usual: LevelFilter) {
         return;
     }
     if let Some(error) = problem {
-        tracing::warn!("{LOG_VARIABLE} is not understood ({error}): logging {usual} and above");
+        tracing::warn!("invalid {LOG_VARIABLE} ({error}): logging at level {usual} and above");
     }
 }
 

@@ -1,9 +1,9 @@
-//! Points in time as they are stored and sent.
+//! Timestamps as they are stored and sent.
 
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-/// A file time: nanoseconds since 1970-01-01 UTC, before it negative; good until 2262.
+/// A timestamp: nanoseconds since 1970-01-01 UTC, negative for earlier times. The range ends in 2262.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 pub struct Nanos(pub i64);
 
 impl Nanos {
-    /// The wall clock. For the edges only: the cores take times as parameters.
+    /// The current wall-clock time. Only IO code calls this; pure code takes the time as a parameter.
     pub fn now() -> Nanos {
         Nanos::from(SystemTime::now())
     }
@@ -49,7 +49,7 @@ impl From<SystemTime> for Nanos {
     }
 }
 
-/// As long as that a file may be read before its access time is written anew though nothing changed.
+/// A read updates the access time of an unchanged file only if the stored one is this old.
 const ACCESS_TIME_GOOD_FOR: i64 = 24 * 3600 * 1_000_000_000;
 
 /// Whether reading a file at a time changes its access time (relatime, mount(8)): not if that is newer than the last change, and

@@ -1,5 +1,5 @@
-//! What values of settings must be: addresses, metaservers, labels. Pure: whether somebody is there
-//! is found out by dialling. Who has settings calls it when they are read. A refusal begins with the key.
+//! Syntax checks for addresses, metaserver lists and labels, run when a configuration is read. They do no IO,
+//! so they do not show that a server is reachable. Error messages begin with the key.
 
 use crate::error::{Code, Error, Result};
 use crate::ids::ServerId;
@@ -17,7 +17,7 @@ pub fn listen<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error
     let text = String::deserialize(from)?;
     text.parse().map_err(|_| {
         de::Error::custom(format!(
-            "'{}' is not where a server can listen: IP:PORT is wanted, as '[::]:7420' or '192.0.2.7:7420'",
+            "invalid listen address '{}': expected IP:PORT, such as '[::]:7420' or '192.0.2.7:7420'",
             text.escape_debug()
         ))
     })
@@ -36,7 +36,7 @@ pub fn check_address(what: &str, text: &str) -> Result<()> {
     let can_be_dialled = match text.parse::<SocketAddr>() {
         Ok(address) if address.ip().is_unspecified() => {
             return refuse(
-                "stands for every address of a machine and can not be dialled: give the one at which others reach it",
+                "is a wildcard address: use the address at which other machines reach the server",
             );
         }
         Ok(address) => address.port() != 0,
@@ -47,7 +47,7 @@ pub fn check_address(what: &str, text: &str) -> Result<()> {
     match can_be_dialled {
         true => Ok(()),
         false => refuse(
-            "can not be dialled: HOST:PORT is wanted, PORT from 1 to 65535, as 'store-1.example.org:7420' or '[2001:db8::7]:7420'",
+            "is invalid: expected HOST:PORT with a port from 1 to 65535, such as 'store-1.example.org:7420' or '[2001:db8::7]:7420'",
         ),
     }
 }
@@ -73,13 +73,13 @@ pub fn check_metaservers<'a>(
     for (id, address) in metaservers {
         if id.0 == 0 {
             return refuse(format!(
-                "metaservers: there is no metaserver 0 (at '{}'): they are numbered from 1, as in their certificates",
+                "metaservers: there is no metaserver 0 (at '{}'): ids start at 1 and must match the certificates",
                 address.escape_debug()
             ));
         }
         if seen.contains(&id) {
             return refuse(format!(
-                "metaservers: metaserver {id} is named twice: each has one number and one address"
+                "metaservers: metaserver {id} is named twice: each metaserver has one id and one address"
             ));
         }
         seen.push(id);
@@ -100,7 +100,7 @@ pub fn check_label(key: &str, text: &str) -> Result<()> {
     let wrong = |letter: char| letter.is_whitespace() || letter.is_control() || letter == '/';
     if text.is_empty() || text.contains(wrong) {
         return refuse(format!(
-            "{key} = '{}' can not be a label: at least one letter, no white space and no '/', or leave '{key}' out",
+            "{key} = '{}' is not a valid label: use at least one character, without white space or '/', or omit '{key}'",
             text.escape_debug()
         ));
     }
@@ -163,7 +163,7 @@ mod tests {
         assert_eq!(read("'[::]:7420'").unwrap().listen.port(), 7420);
         let text = read("'junk'").unwrap_err().to_string();
         assert!(
-            text.contains("'junk' is not where a server can listen: IP:PORT"),
+            text.contains("invalid listen address 'junk': expected IP:PORT"),
             "{text}"
         );
         assert!(read("7420").is_err());

@@ -1,4 +1,4 @@
-//! The cluster's certificate authority. Its key lives on the metaservers (DESIGN §7).
+//! The cluster's certificate authority (CA). Its private key is stored on the metaservers.
 
 use super::certificate::Identity;
 use super::name::{PeerName, Role};
@@ -79,11 +79,11 @@ impl Authority {
         let refuse = |what: String| {
             Error::new(
                 Code::Configuration,
-                format!("this is not the file of a cluster's certificate authority: {what}"),
+                format!("invalid certificate authority file: {what}"),
             )
         };
         let certificate = CertificateDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| refuse("it has no certificate that can be read".to_owned()))?;
+            .map_err(|_| refuse("it has no readable certificate".to_owned()))?;
         let begin = pem.find(CERTIFICATE_BEGIN);
         let end = pem.find(CERTIFICATE_END);
         let (Some(begin), Some(end)) = (begin, end) else {
@@ -92,9 +92,9 @@ impl Authority {
         let certificate_pem = format!("{}\n", &pem[begin..end + CERTIFICATE_END.len()]);
         let cluster = cluster_in(&certificate).map_err(refuse)?;
         let key = rustls_pki_types::PrivateKeyDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| refuse("it has no private key that can be read".to_owned()))?;
+            .map_err(|_| refuse("it has no readable private key".to_owned()))?;
         let key = KeyPair::try_from(&key)
-            .map_err(|error| refuse(format!("its private key can not be read ({error})")))?;
+            .map_err(|error| refuse(format!("its private key cannot be read ({error})")))?;
         let authority = Authority {
             cluster,
             certificate_pem,
@@ -108,26 +108,31 @@ impl Authority {
                 SystemTime::now(),
             )
             .and_then(|identity| identity.check_signature())
-            .map_err(|error| refuse(format!("its key and certificate differ ({})", error.text)))?;
+            .map_err(|error| {
+                refuse(format!(
+                    "its key does not match its certificate ({})",
+                    error.text
+                ))
+            })?;
         Ok(authority)
     }
 
     /// Reads the authority's file.
     ///
     /// # Errors
-    /// `Configuration`: the file can not be read, is readable by others, or is no authority's.
+    /// `Configuration`: the file cannot be read, is readable by others, or is no authority's.
     pub fn load(path: &Path) -> Result<Authority> {
         let shown = path.display();
         let refuse = |text: String| Error::new(Code::Configuration, text);
         let file = input_file::read(path).map_err(|error| {
             refuse(format!(
-                "the cluster's authority {shown} can not be read ({error}): 'quarry cluster init' makes it"
+                "cannot read the certificate authority file {shown} ({error}): 'quarry cluster init' creates it"
             ))
             .with_source(error)
         })?;
         // Whoever has this key is every user and every server.
         if let Some(open) =
-            file.key_permission_error(format_args!("the cluster's authority {shown}"), path)
+            file.key_permission_error(format_args!("the certificate authority file {shown}"), path)
         {
             return Err(refuse(open));
         }
@@ -142,7 +147,7 @@ impl Authority {
         if name.cluster != self.cluster {
             return Err(Error::new(
                 Code::Configuration,
-                format!("{name} is not of cluster {}", self.cluster),
+                format!("{name} does not belong to cluster {}", self.cluster),
             ));
         }
         let key = KeyPair::generate().map_err(can_not_make)?;
@@ -189,7 +194,7 @@ fn authority_params(cluster: ClusterId) -> Result<CertificateParams> {
 
 fn cluster_in(certificate: &CertificateDer<'_>) -> Result<ClusterId, String> {
     let parsed = webpki::EndEntityCert::try_from(certificate)
-        .map_err(|_| "its certificate is damaged, or none".to_owned())?;
+        .map_err(|_| "its certificate is damaged or invalid".to_owned())?;
     let mut names = parsed.valid_uri_names();
     let name = names.next().unwrap_or_default();
     name.strip_prefix("quarry://")
@@ -201,7 +206,7 @@ fn set_validity(params: &mut CertificateParams, valid: Duration, now: SystemTime
     let beyond = || {
         Error::new(
             Code::Configuration,
-            "a certificate can not be valid that long",
+            "the certificate's validity period is too long",
         )
     };
     let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -218,5 +223,5 @@ fn set_validity(params: &mut CertificateParams, valid: Duration, now: SystemTime
 }
 
 fn can_not_make(error: rcgen::Error) -> Error {
-    Error::bug("a certificate could not be made").with_source(error)
+    Error::bug("cannot create a certificate").with_source(error)
 }

@@ -1,4 +1,4 @@
-//! A certificate with its private key and the authority that signed it, in memory and in a file.
+//! An identity: a certificate, its private key and the CA's certificate, in memory and as a PEM file.
 
 use super::name::PeerName;
 use super::verify::{Refusal, hash_of, name_in, text_of, verify};
@@ -27,31 +27,31 @@ impl Identity {
     /// Reads what [`Identity::to_pem`] wrote.
     ///
     /// # Errors
-    /// `Configuration`: a section is missing or can not be read, or certificate and key do not
+    /// `Configuration`: a section is missing or cannot be read, or certificate and key do not
     /// belong together. Validity and signature are for the peers to judge.
     pub fn from_pem(pem: &str) -> Result<Identity> {
         let refuse = |what: String| Error::new(Code::Configuration, what);
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<Vec<_>, _>>()
-            .map_err(|_| refuse("the certificates can not be read: they are damaged".to_owned()))?;
+            .map_err(|_| refuse("cannot parse the certificates: they are damaged".to_owned()))?;
         let [certificate, authority] = <[_; 2]>::try_from(certificates).map_err(|found| {
             refuse(format!(
-                "an identity has two certificates, its own and the authority's; this has {}",
+                "expected two certificates (the identity's and the CA's), found {}",
                 found.len()
             ))
         })?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
-            .map_err(|_| refuse("there is no private key that can be read".to_owned()))?;
+            .map_err(|_| refuse("no readable private key found".to_owned()))?;
         let name = name_in(&certificate)
-            .map_err(|refusal| refuse(format!("this is no identity: {refusal}")))?;
-        let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key)
-            .map_err(|_| refuse("the private key is damaged, or none of quarry".to_owned()))?;
-        let key = CertifiedKey::new(vec![certificate], key);
-        key.keys_match().map_err(|_| {
-            refuse("the certificate and the private key do not belong together".to_owned())
+            .map_err(|refusal| refuse(format!("invalid identity: {refusal}")))?;
+        let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key).map_err(|_| {
+            refuse("the private key is damaged or of an unsupported type".to_owned())
         })?;
+        let key = CertifiedKey::new(vec![certificate], key);
+        key.keys_match()
+            .map_err(|_| refuse("the private key does not match the certificate".to_owned()))?;
         webpki::anchor_from_trusted_cert(&authority)
-            .map_err(|_| refuse("the authority's certificate is damaged, or none".to_owned()))?;
+            .map_err(|_| refuse("the CA certificate is damaged or invalid".to_owned()))?;
         Ok(Identity {
             name,
             key: Arc::new(key),
@@ -68,14 +68,14 @@ impl Identity {
     /// Reads an identity file.
     ///
     /// # Errors
-    /// `Configuration`: the file can not be read, is readable by others, or is no identity.
+    /// `Configuration`: the file cannot be read, is readable by others, or is no identity.
     pub fn load(path: &Path) -> Result<Identity> {
         let shown = path.display();
         let io = |error: std::io::Error| {
             Error::new(
                 Code::Configuration,
                 format!(
-                    "the identity {shown} can not be read ({error}): name another file, or have one issued"
+                    "cannot read the identity {shown} ({error}): specify another file, or have one issued"
                 ),
             )
             .with_source(error)
@@ -86,7 +86,7 @@ impl Identity {
         }
         Identity::from_pem(&file.text).map_err(|error| {
             error.context(format!(
-                "the identity {shown} can not be used, have a new one issued"
+                "cannot use the identity {shown} (have a new one issued)"
             ))
         })
     }
@@ -99,10 +99,7 @@ impl Identity {
         durable::replace_private(path, self.pem.as_bytes()).map_err(|error| {
             Error::new(
                 Code::Io,
-                format!(
-                    "the identity {} can not be written ({error})",
-                    path.display()
-                ),
+                format!("cannot write the identity {} ({error})", path.display()),
             )
             .with_source(error)
         })
@@ -138,7 +135,7 @@ impl Identity {
         webpki::anchor_from_trusted_cert(&self.authority)
             .map(|anchor| anchor.to_owned())
             .map_err(|_| {
-                let text = "the authority's certificate is damaged, or none";
+                let text = "the CA certificate is damaged or invalid";
                 Error::new(Code::Configuration, text)
             })
     }
@@ -175,10 +172,10 @@ impl Identity {
         ) {
             Ok(_) | Err(Refusal::NotYetValid(_)) => return Ok(()),
             Err(Refusal::Expired(ago)) => format!(
-                "expired {} ago: have a new one issued, or set the clock of this machine right",
+                "expired {} ago: have a new one issued, or correct this machine's clock",
                 text_of(ago)
             ),
-            Err(refusal) => format!("can not be used ({refusal}): have a new one issued"),
+            Err(refusal) => format!("cannot be used ({refusal}): have a new one issued"),
         };
         let text = format!("the certificate of {} {why}", self.name);
         Err(Error::new(Code::Configuration, text))
@@ -194,7 +191,7 @@ impl Identity {
 
     fn not_signed(&self) -> Error {
         let text = format!(
-            "the certificate of {} was not signed by the authority whose certificate is with it",
+            "the certificate of {} was not signed by the CA certificate that accompanies it",
             self.name
         );
         Error::new(Code::Configuration, text)
@@ -203,7 +200,7 @@ impl Identity {
     fn verify_at(&self, time: UnixTime) -> Result<Result<(), webpki::Error>> {
         let anchor = self.anchor()?;
         let parsed = webpki::EndEntityCert::try_from(self.certificate()).map_err(|error| {
-            Error::bug(format!("a checked certificate is unreadable ({error})"))
+            Error::bug(format!("cannot parse a verified certificate ({error})"))
         })?;
         Ok(parsed
             .verify_for_usage(

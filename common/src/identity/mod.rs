@@ -1,5 +1,5 @@
-//! Who a peer is (DESIGN §7): names in certificates, the cluster's certificate authority, and the
-//! checks of both ends of a handshake.
+//! Peer authentication: names in certificates, the cluster's certificate authority, and the checks that both
+//! ends of a handshake make.
 
 mod authority;
 mod certificate;

@@ -1,4 +1,4 @@
-//! The one name in a certificate: `quarry://CLUSTER/ROLE/ID`.
+//! The peer name in a certificate: `quarry://CLUSTER/ROLE/ID`.
 
 use crate::error::{Code, Error, Result};
 use crate::ids::{ClusterId, ServerId};
@@ -66,7 +66,7 @@ impl PeerName {
             return Err(Error::new(
                 Code::Configuration,
                 format!(
-                    "'{}' can not be the id of a {role}: use 1 to {ID_LEN_MAX} of A-Z a-z 0-9 . _ -",
+                    "invalid {role} id '{}': use 1 to {ID_LEN_MAX} characters from A-Z a-z 0-9 . _ -",
                     id.escape_debug()
                 ),
             ));
@@ -78,7 +78,7 @@ impl PeerName {
             if server.to_string() != name.id {
                 return Err(Error::new(
                     Code::Configuration,
-                    format!("'{}' is not how server {server} is written", name.id),
+                    format!("invalid server id '{}': write it as {server}", name.id),
                 ));
             }
         }
@@ -126,7 +126,7 @@ impl PeerName {
                 Error::new(
                     Code::Configuration,
                     format!(
-                        "the id of a {} is a decimal number, not '{}'",
+                        "invalid {} id '{}': expected a decimal number",
                         self.role, self.id
                     ),
                 )
@@ -161,7 +161,7 @@ impl FromStr for PeerName {
             Error::new(
                 Code::Configuration,
                 format!(
-                    "'{}' is not a peer's name: quarry://CLUSTER/ROLE/ID is",
+                    "invalid peer name '{}': expected quarry://CLUSTER/ROLE/ID",
                     shown.escape_debug()
                 ),
             )

@@ -1,4 +1,4 @@
-//! The authority, identities in files, and every refusal of the pure check.
+//! Tests of the CA, of identity files, and of every reason for rejecting a certificate.
 
 use super::*;
 use crate::error::{Code, Result};
@@ -95,7 +95,7 @@ fn a_key_that_others_may_read_is_refused_with_the_command() {
         Identity::load(&directory).unwrap_err(),
         Authority::load(&directory).err().unwrap(),
     ] {
-        for part in ["folder", "a directory", "a file is wanted"] {
+        for part in ["folder", "a directory", "not a regular file"] {
             assert!(error.text.contains(part), "{error}");
         }
         assert!(!error.text.contains("chmod"), "{error}");
@@ -136,7 +136,7 @@ fn identity_files_that_were_cut_or_mixed_are_refused() {
     let key_of_two = two.to_pem().find("-----BEGIN PRIVATE KEY").unwrap();
     let mixed = format!("{}{}", &pem[..key_at], &two.to_pem()[key_of_two..]);
     let error = Identity::from_pem(&mixed).unwrap_err();
-    assert!(error.text.contains("do not belong together"), "{error}");
+    assert!(error.text.contains("private key does not match"), "{error}");
 
     let other = Authority::create(OURS, at(0)).unwrap().to_pem();
     let ours = authority.to_pem();
@@ -146,7 +146,10 @@ fn identity_files_that_were_cut_or_mixed_are_refused() {
     );
     let mixed = format!("{}{}", &ours[..key_at], &other[other_at..]);
     let error = Authority::from_pem(&mixed).err().unwrap();
-    assert!(error.text.contains("differ"), "{error}");
+    assert!(
+        error.text.contains("key does not match its certificate"),
+        "{error}"
+    );
     assert!(
         Authority::from_pem(pem).is_err(),
         "an identity is no authority"

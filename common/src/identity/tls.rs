@@ -1,4 +1,5 @@
-//! TLS 1.3 with our checks in it: both ends show certificates, names are ours, nothing is resumed.
+//! TLS 1.3 configuration: mutual authentication, Quarry's peer names instead of host names, and no session
+//! resumption.
 
 use super::certificate::Identity;
 use super::name::PeerName;
@@ -44,13 +45,13 @@ fn provider() -> Arc<CryptoProvider> {
 }
 
 fn unusable(error: impl std::error::Error + Send + Sync + 'static) -> Error {
-    Error::bug(format!("TLS can not be set up ({error})")).with_source(error)
+    Error::bug(format!("cannot set up TLS ({error})")).with_source(error)
 }
 
 /// The server's side: every peer shows a certificate of this cluster.
 ///
 /// # Errors
-/// `Configuration`, `Bug`: the identity can not be used.
+/// `Configuration`, `Bug`: the identity cannot be used.
 pub fn server(identity: &Identity) -> Result<ServerConfig> {
     let mut config = ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -68,7 +69,7 @@ pub fn server(identity: &Identity) -> Result<ServerConfig> {
 /// The client's side, for any peer: [`dial`] makes it one peer's.
 ///
 /// # Errors
-/// `Configuration`, `Bug`: the identity can not be used.
+/// `Configuration`, `Bug`: the identity cannot be used.
 pub fn client(identity: &Identity) -> Result<ClientConfig> {
     let mut config = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -92,7 +93,7 @@ pub type RefusalSlot = Arc<OnceLock<Refusal>>;
 /// The client's side for one connection to `expected`; the slot tells afterwards why it was refused.
 ///
 /// # Errors
-/// `Configuration`: the identity can not be used.
+/// `Configuration`: the identity cannot be used.
 pub fn dial(
     config: &ClientConfig,
     identity: &Identity,
@@ -152,7 +153,7 @@ pub fn refusal_text(text: &str) -> &str {
 }
 
 fn no_tls12() -> rustls::Error {
-    rustls::Error::General("TLS 1.2 is not spoken here".to_owned())
+    rustls::Error::General("TLS 1.2 is not supported".to_owned())
 }
 
 /// Checks who dials us.

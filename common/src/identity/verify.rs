@@ -1,5 +1,6 @@
-//! What a certificate must be: signed by this cluster's authority, valid now, with exactly one URI
-//! name, of this cluster. Pure; [`super::tls`] calls it from within the handshake.
+//! Certificate verification. A certificate must be signed by the cluster's CA, be valid now, and carry
+//! exactly one URI name, which belongs to this cluster. [`super::tls`] calls these pure checks during the
+//! handshake.
 
 use super::name::PeerName;
 use crate::ids::ClusterId;
@@ -11,16 +12,16 @@ use webpki::{EndEntityCert, KeyUsage};
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// Not DER, not X.509, or cut.
-    #[error("the certificate can not be read: it is damaged, or none")]
+    #[error("the certificate cannot be parsed: it is damaged or not a certificate")]
     Unreadable,
     /// Signed by something else than the cluster's authority.
     #[error(
-        "the certificate was not signed by the authority of cluster {0}: check the address and whose identity is used"
+        "the certificate was not signed by the authority of cluster {0}: check the address and which identity is in use"
     )]
     NotSigned(ClusterId),
     /// Another cluster's.
     #[error(
-        "the certificate belongs to cluster {found}, this is cluster {expected}: check the address and whose identity is used"
+        "the certificate belongs to cluster {found}, but this is cluster {expected}: check the address and which identity is in use"
     )]
     ForeignCluster {
         /// This cluster.
@@ -38,7 +39,7 @@ pub enum Refusal {
     #[error("the certificate must carry exactly one name quarry://CLUSTER/ROLE/ID: {0}")]
     NoName(String),
     /// Somebody else of this cluster.
-    #[error("{expected} was expected there, and the certificate is of {found}{}: check the number and the address", role_hint(.expected, .found))]
+    #[error("expected {expected}, but the certificate belongs to {found}{}: check the server id and the address", role_hint(.expected, .found))]
     OtherPeer {
         /// Who was dialled.
         expected: PeerName,
@@ -46,7 +47,7 @@ pub enum Refusal {
         found: PeerName,
     },
     /// A certificate of this cluster's authority that may not be used like this.
-    #[error("the certificate is none of a server or user of quarry")]
+    #[error("the certificate is not a Quarry server or user certificate")]
     Unusable,
 }
 

@@ -1,18 +1,18 @@
-//! What a disk has of a group, and when a member that lacks something is to fetch it (DESIGN §4.5).
+//! Which epochs of a placement group a disk has in full, and when an incomplete member may backfill.
 
 use super::placement::target;
 use super::{ClusterMap, EpochRange, MemberState, Row};
 use crate::ids::{DiskId, Epoch, PgId, PoolId};
 
-/// The end of an epoch that still goes on.
+/// The end of an epoch range that is still open.
 pub const NOW: Epoch = Epoch(u64::MAX);
 
-/// Whether a filling member is to fetch what it lacks, as the map stands.
+/// Whether an incomplete member should backfill, according to the current map.
 ///
-/// It is when it is in the group's target among the disks that are *in*: it is meant to stay. A substitute of a disk
-/// that is only down takes part in new writes and fetches nothing, since that disk usually comes back within
-/// minutes and then lacks little. But it does at once where one complete member is left, or none: another loss
-/// would be one too many (DESIGN §4.1, mass failures).
+/// It should if it is in the group's target among the disks that are *in*, since it is then meant to stay. A
+/// substitute for a disk that is merely down accepts new writes but does not backfill, because that disk usually
+/// returns within minutes and has missed little. If at most one complete member is left, the substitute backfills
+/// at once, because one more failure would lose data.
 pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> bool {
     let row = map.rows.get(&pool).and_then(|rows| rows.get(pg.0 as usize));
     let (Ok(in_pool), Some(row)) = (map.pool(pool), row) else {
@@ -27,8 +27,8 @@ pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> b
             || target(&map.topology, pool, in_pool, pg).contains(&Some(disk)))
 }
 
-/// The epochs of a group of which a disk has every chunk that was sealed in them: those in which it is or was a
-/// member, and once it is complete all earlier ones. Ascending; empty if it is neither member nor holder.
+/// The epochs for which a disk has every sealed chunk of a group: those in which it was a member and, once it
+/// is complete, all earlier ones. Ascending; empty if the disk is neither a member nor a holder.
 pub fn covers(row: &Row, disk: DiskId) -> Vec<EpochRange> {
     let held = row.holders.iter().filter(|holder| holder.disk == disk);
     let held = held.flat_map(|holder| holder.covers.iter().copied());

@@ -1,4 +1,4 @@
-//! A logarithm in integers, so that every machine and every compiler places alike.
+//! A fixed-point logarithm, so that placement is identical on every machine and with every compiler.
 
 /// `-log2(x / 2^64)` of `x` (0 counts as 1), in units of 2^-32: from 0 (for the largest) to 64 · 2^32.
 pub fn neg_log2(x: u64) -> u64 {

@@ -1,6 +1,7 @@
-//! The cluster map: which disks exist, and which of them hold each placement group (DESIGN §4.1).
+//! The cluster map: the disks, and which of them hold each placement group.
 //!
-//! Small, versioned by [`Epoch`], kept in the metaserver's Raft log, cached by everybody else.
+//! The map is small and versioned by [`Epoch`]. The metaservers replicate it through Raft, and dataservers
+//! and clients cache it.
 
 pub mod backfill;
 pub mod fixed_log;
@@ -101,7 +102,7 @@ impl ClusterMap {
             let pg_count = self.topology.pools.get(&pool).map(|pool| pool.pg_count);
             let Some(pg_count) = pg_count.filter(|count| pg.0 < *count) else {
                 return Err(Error::malformed(format!(
-                    "the map has no group {pool}.{pg}"
+                    "placement group {pool}.{pg} is not in the cluster map"
                 )));
             };
             let table = self.rows.entry(pool).or_default();
@@ -122,7 +123,10 @@ impl ClusterMap {
         let unknown = || {
             Error::new(
                 Code::OldMap,
-                format!("pool {pool} is not in the map of epoch {}", self.epoch),
+                format!(
+                    "pool {pool} is not in the cluster map at epoch {}",
+                    self.epoch
+                ),
             )
         };
         self.topology.pools.get(&pool).ok_or_else(unknown)
@@ -161,7 +165,10 @@ impl ClusterMap {
         found.ok_or_else(|| {
             Error::new(
                 Code::OldMap,
-                format!("disk {disk} is not in the map of epoch {}", self.epoch),
+                format!(
+                    "disk {disk} is not in the cluster map at epoch {}",
+                    self.epoch
+                ),
             )
         })
     }

@@ -1,5 +1,5 @@
-//! Target members of a placement group: weighted rendezvous hashing (Thaler and Ravishankar 1998;
-//! weights as Schindelhauer and Schomaker 2005) with failure domains (DESIGN §4.1).
+//! Computes the target members of a placement group by weighted rendezvous hashing (Thaler and Ravishankar
+//! 1998; weights as in Schindelhauer and Schomaker 2005) across failure domains.
 
 use super::fixed_log::neg_log2;
 use super::topology::{DiskState, Pool, Topology};

@@ -1,4 +1,4 @@
-//! One placement group's row in the table of actual members.
+//! The actual members of one placement group.
 
 use crate::ids::{DiskId, Epoch};
 use serde::{Deserialize, Serialize};
@@ -12,7 +12,7 @@ pub struct Row {
     pub changed_at: Epoch,
     /// One position per replica, the first is the head; `None` where disks ran out.
     pub members: Vec<Option<Member>>,
-    /// Disks beside the members that cover epochs of this group (DESIGN §4.5).
+    /// Disks beside the members that cover epochs of this group.
     pub holders: Vec<Holder>,
 }
 

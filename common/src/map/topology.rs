@@ -1,4 +1,4 @@
-//! Servers, disks and pools: the part of the map that is sent whole.
+//! Servers, disks and pools: the part of the cluster map that is always sent in full.
 
 use crate::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId, ServerId};
 use serde::{Deserialize, Serialize};

@@ -1,5 +1,5 @@
-//! Streams of bulk data: heads are small and read whole, data is handed on in the pieces in which it
-//! arrived, never copied (copying costs a third of the throughput).
+//! Bulk data streams. Headers are small and read whole. Data is passed on in the buffers in which it arrived,
+//! because copying it costs a third of the throughput.
 
 use super::connection::{EndCode, refuse};
 use crate::error::{Code, Error, Result};
@@ -47,7 +47,9 @@ impl BulkReader {
     /// As [`BulkReader::read_small`].
     pub async fn read_small_or_end(&mut self, len: usize) -> Result<Option<Bytes>> {
         if len > SMALL_LEN_MAX {
-            return Err(Error::bug(format!("{len} bytes are not a small read")));
+            return Err(Error::bug(format!(
+                "{len} bytes exceed the limit for a small read"
+            )));
         }
         if len == 0 {
             return Ok(Some(Bytes::new()));
@@ -97,7 +99,9 @@ impl BulkReader {
     pub async fn read_end(&mut self) -> Result<()> {
         match self.held.is_empty() && !self.refill().await? {
             true => Ok(()),
-            false => Err(Error::malformed("the stream goes on beyond its end")),
+            false => Err(Error::malformed(
+                "unexpected data after the end of the stream",
+            )),
         }
     }
 
@@ -121,7 +125,7 @@ impl BulkReader {
                 Err(error) => {
                     return Err(Error::new(
                         Code::Disconnected,
-                        format!("the data stream broke ({error})"),
+                        format!("the data stream failed ({error})"),
                     )
                     .with_source(error));
                 }
@@ -190,7 +194,7 @@ impl BulkWriter {
         match self.send.stopped().await {
             Ok(None) => Ok(()),
             Ok(Some(code)) if code == EndCode::Done.into() => Ok(()),
-            Ok(Some(code)) => Err(broke(&format!("the peer stopped it, code {code}"))),
+            Ok(Some(code)) => Err(broke(&format!("stopped by the peer with code {code}"))),
             Err(error) => Err(broke(&error).with_source(error)),
         }
     }
@@ -205,7 +209,7 @@ impl BulkWriter {
 fn broke(error: &dyn std::fmt::Display) -> Error {
     Error::new(
         Code::Disconnected,
-        format!("the data stream broke ({error})"),
+        format!("the data stream failed ({error})"),
     )
 }
 

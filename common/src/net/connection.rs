@@ -1,4 +1,4 @@
-//! A connection to one peer whose name is known, and the kinds of its streams.
+//! An authenticated connection to one peer, and the types of its streams.
 
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, tls};
@@ -167,14 +167,20 @@ impl Connection {
             .map_err(|_| {
                 Error::new(
                     Code::Overloaded,
-                    format!("{} has too many streams of ours open", self.peer()),
+                    format!(
+                        "cannot open a stream to {}: too many streams are open",
+                        self.peer()
+                    ),
                 )
             })?
             .map_err(|error| self.lost(error))?;
         let lost = |error: &dyn fmt::Display| {
             Error::new(
                 Code::Disconnected,
-                format!("a stream to {} ended at once ({error})", self.peer()),
+                format!(
+                    "a new stream to {} was closed immediately ({error})",
+                    self.peer()
+                ),
             )
         };
         send.set_priority(kind.priority())
@@ -282,11 +288,11 @@ pub(super) fn why(error: &ConnectionError) -> String {
             format!("the peer closed it: {}", told(&close.reason))
         }
         ConnectionError::ConnectionClosed(close) if !close.reason.is_empty() => {
-            format!("the peer refused us: {}", told(&close.reason))
+            format!("the peer refused the connection: {}", told(&close.reason))
         }
-        ConnectionError::LocallyClosed => "closed by us".to_owned(),
-        ConnectionError::TimedOut => "nothing was heard from the peer".to_owned(),
-        ConnectionError::Reset => "the peer was started again".to_owned(),
+        ConnectionError::LocallyClosed => "closed locally".to_owned(),
+        ConnectionError::TimedOut => "the peer timed out".to_owned(),
+        ConnectionError::Reset => "the peer restarted".to_owned(),
         other => other.to_string(),
     }
 }
@@ -312,8 +318,10 @@ async fn first_byte(peer: PeerName, mut send: SendStream, mut recv: RecvStream) 
     };
     let Some(kind) = byte.and_then(StreamType::from_byte) else {
         match byte {
-            Some(byte) => tracing::warn!("a stream of {peer} was refused: kind {byte} is unknown"),
-            None => tracing::warn!("a stream of {peer} was refused: it did not say its kind"),
+            Some(byte) => {
+                tracing::warn!("refused a stream from {peer}: unknown stream type {byte}")
+            }
+            None => tracing::warn!("refused a stream from {peer}: no stream type received"),
         }
         refuse(&mut send, &mut recv, EndCode::UnknownStream);
         return None;

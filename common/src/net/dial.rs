@@ -1,4 +1,4 @@
-//! Peers by name and `host:port`.
+//! Connects to peers by name and `host:port`, and caches DNS results.
 
 use super::connection::Connection;
 use super::endpoint::Endpoint;
@@ -46,7 +46,7 @@ impl Dial {
             }
             return peer;
         }
-        let mut last = unresolved(name, address, "has no entry");
+        let mut last = unresolved(name, address, "has no DNS record");
         for found in resolve(name, address).await? {
             match self.peers.get(name, found).await {
                 Ok(peer) => {
@@ -67,7 +67,7 @@ impl Dial {
     /// # Errors
     /// As [`Dial::get`].
     pub async fn anew(&self, name: &PeerName, address: &str) -> Result<Connection> {
-        let mut last = unresolved(name, address, "has no entry");
+        let mut last = unresolved(name, address, "has no DNS record");
         // All addresses of the host at the same time: some may lead nowhere.
         let mut dialling = JoinSet::new();
         for found in resolve(name, address).await? {
@@ -78,7 +78,7 @@ impl Dial {
             match dialled {
                 Ok(Ok(connection)) => return Ok(connection),
                 Ok(Err(error)) => last = error,
-                Err(error) => last = Error::bug(format!("dialling {name} failed: {error}")),
+                Err(error) => last = Error::bug(format!("cannot connect to {name}: {error}")),
             }
         }
         Err(last)
@@ -91,7 +91,7 @@ impl Dial {
 
 async fn resolve(name: &PeerName, address: &str) -> Result<impl Iterator<Item = SocketAddr>> {
     let failed =
-        |error: std::io::Error| unresolved(name, address, &format!("can not be resolved: {error}"));
+        |error: std::io::Error| unresolved(name, address, &format!("cannot be resolved: {error}"));
     tokio::net::lookup_host(address).await.map_err(failed)
 }
 

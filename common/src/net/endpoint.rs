@@ -1,10 +1,10 @@
-//! Sockets, handshakes, and who may come in.
+//! QUIC endpoints: sockets, handshakes and admission of peers.
 //!
-//! A handshake is over when the acceptor has said so: in TLS 1.3 the dialler is done before its own
-//! certificate was looked at. So the acceptor, once it has checked name and revocation, opens a
-//! one-way stream and sends its protocol version; the dialler waits for that byte, and gets the
-//! reason of a refusal as an error of [`Endpoint::connect`]. The number of the acceptor's process follows: a certificate may
-//! have been copied.
+//! In TLS 1.3 the client finishes its handshake before the server has verified the client's certificate. So
+//! the server, after checking name and revocation, opens a unidirectional stream and sends its protocol
+//! version. The client waits for that byte, and [`Endpoint::connect`] returns a rejection as an error with
+//! its reason. The server's process number follows the version, to tell apart processes that share a copied
+//! certificate.
 
 use super::connection::{Connection, EndCode, canonical, why};
 use super::probe::{ASK_EVERY, Listener, who_listens};
@@ -86,8 +86,9 @@ struct Settings {
 impl Settings {
     fn new(identity: Arc<Identity>) -> Result<Settings> {
         let tls = tls::server(&identity)?;
-        let crypto = QuicServerConfig::try_from(tls)
-            .map_err(|error| Error::bug("QUIC can not use our ciphers").with_source(error))?;
+        let crypto = QuicServerConfig::try_from(tls).map_err(|error| {
+            Error::bug("QUIC does not support the configured cipher suites").with_source(error)
+        })?;
         let crypto = Arc::new(crypto);
         let config = |profile: LinkProfile| {
             let mut config = quinn::ServerConfig::with_crypto(crypto.clone());
@@ -123,7 +124,7 @@ impl Endpoint {
     /// tokio runtime. Port 0 takes a free one: see [`Endpoint::local_addr`].
     ///
     /// # Errors
-    /// `Configuration`: the address can not be listened on, or the identity not be used.
+    /// `Configuration`: the address cannot be listened on, or the identity not be used.
     pub fn server(
         identity: Arc<Identity>,
         listen: SocketAddr,
@@ -136,7 +137,7 @@ impl Endpoint {
         let mut config = EndpointConfig::new(Arc::new(key));
         config
             .max_udp_payload_size(DATAGRAM_LEN_MAX)
-            .map_err(|error| Error::bug("a datagram's length is refused").with_source(error))?
+            .map_err(|error| Error::bug("invalid maximum datagram size").with_source(error))?
             .cid_generator(|| Box::new(RandomIds));
         let quic = quinn::Endpoint::new(
             config,
@@ -174,7 +175,7 @@ impl Endpoint {
     /// Only dials.
     ///
     /// # Errors
-    /// `Configuration`: the identity can not be used.
+    /// `Configuration`: the identity cannot be used.
     pub fn client(identity: Arc<Identity>) -> Result<Endpoint> {
         Ok(Endpoint {
             offered: Revision::V1,
@@ -213,7 +214,7 @@ impl Endpoint {
     /// Takes a renewed identity for all connections from now on.
     ///
     /// # Errors
-    /// `Configuration`: it can not be used; the old one stays.
+    /// `Configuration`: it cannot be used; the old one stays.
     pub fn set_identity(&self, identity: Arc<Identity>) -> Result<()> {
         let settings = Settings::new(identity)?;
         if let Some(listening) = &self.inner.listening {
@@ -274,7 +275,7 @@ impl Endpoint {
             Err(_) => Err(failed(Error::new(
                 Code::Unreachable,
                 format!(
-                    "no answer within {} s: is it running, and is UDP let through?",
+                    "no answer within {} s: check that the server is running and that no firewall blocks UDP",
                     CONNECT_TIMEOUT.as_secs()
                 ),
             ))),
@@ -285,16 +286,20 @@ impl Endpoint {
         let settings = self.settings();
         let (mut tls, refusal) = tls::dial(&settings.dial, &settings.identity, peer)?;
         tls.alpn_protocols = self.offered.alpn_offer();
-        let crypto = QuicClientConfig::try_from(tls)
-            .map_err(|error| Error::bug("QUIC can not use our ciphers").with_source(error))?;
+        let crypto = QuicClientConfig::try_from(tls).map_err(|error| {
+            Error::bug("QUIC does not support the configured cipher suites").with_source(error)
+        })?;
         let mut config = quinn::ClientConfig::new(Arc::new(crypto));
         config.transport_config(LinkProfile::of(address).transport());
         let connecting = self
             .endpoint_for(address)?
             .connect_with(config, address, tls::SERVER_NAME)
             .map_err(|error| {
-                Error::new(Code::Unreachable, format!("can not be dialled ({error})"))
-                    .with_source(error)
+                Error::new(
+                    Code::Unreachable,
+                    format!("cannot start the connection ({error})"),
+                )
+                .with_source(error)
             })?;
         let failed = |error: quinn::ConnectionError| match refusal.get() {
             Some(refusal) => refused_by_us(refusal),
@@ -307,7 +312,10 @@ impl Endpoint {
         if let Err(error) = welcome.read_exact(&mut version).await {
             return Err(match quic.close_reason() {
                 Some(reason) => refused_by_peer(reason),
-                None => Error::new(Code::Unreachable, format!("it did not let us in ({error})")),
+                None => Error::new(
+                    Code::Unreachable,
+                    format!("the server did not accept the connection ({error})"),
+                ),
             });
         }
         if version != [WELCOME] {
@@ -315,7 +323,7 @@ impl Endpoint {
             return Err(Error::new(
                 Code::TooNew,
                 format!(
-                    "it speaks version {} of the protocol, this program {WELCOME}: use the same quarry on both",
+                    "the server uses protocol version {}, but this program uses version {WELCOME}: run the same quarry release on both",
                     version[0]
                 ),
             ));
@@ -359,7 +367,7 @@ impl Endpoint {
         let mut config = EndpointConfig::default();
         config
             .max_udp_payload_size(DATAGRAM_LEN_MAX)
-            .map_err(|error| Error::bug("a datagram's length is refused").with_source(error))?;
+            .map_err(|error| Error::bug("invalid maximum datagram size").with_source(error))?;
         let socket = socket::bind(SocketAddr::new(any, 0))?;
         let quic = quinn::Endpoint::new(config, None, socket, Arc::new(TokioRuntime))
             .map_err(socket_failed)?;
@@ -391,7 +399,7 @@ impl Endpoint {
             }
         };
         if tokio::time::timeout(CLOSE_TIMEOUT, idle).await.is_err() {
-            tracing::debug!("some peers have not confirmed the end of their connections");
+            tracing::debug!("some peers did not acknowledge the connection close");
         }
     }
 
@@ -422,7 +430,7 @@ fn settings_of(settings: &RwLock<Settings>) -> Settings {
 fn socket_failed(error: std::io::Error) -> Error {
     Error::new(
         Code::Configuration,
-        format!("a UDP socket can not be used ({error})"),
+        format!("cannot use the UDP socket ({error})"),
     )
     .with_source(error)
 }
@@ -454,7 +462,7 @@ fn refused_by_us(refusal: &crate::identity::Refusal) -> Error {
         | Refusal::NoName(_)
         | Refusal::Unusable => Code::Configuration,
     };
-    Error::new(code, format!("the server was refused: {refusal}"))
+    Error::new(code, format!("cannot verify the server: {refusal}"))
 }
 
 fn refused_by_peer(error: quinn::ConnectionError) -> Error {
@@ -490,7 +498,7 @@ async fn not_ours(address: SocketAddr) -> Error {
         match who_listens(address, ASK_EVERY).await {
             Listener::Nobody(error) => return error,
             Listener::Other => {
-                let text = "what answers there is no quarry server: check the address";
+                let text = "the service at this address is not a quarry server: check the address";
                 return Error::new(Code::OtherServer, text);
             }
             // The handshake decides, unless it ends first.
@@ -539,8 +547,8 @@ async fn accept_all(
                     // Closed: nobody accepts any more, and dropping it tells the peer.
                     let _closed = finished.send(connection).await;
                 }
-                Ok(Err(error)) => tracing::info!(%remote, %error, "a peer was refused"),
-                Err(_) => tracing::debug!(%remote, "a handshake was not finished in time"),
+                Ok(Err(error)) => tracing::info!(%remote, %error, "refused a peer"),
+                Err(_) => tracing::debug!(%remote, "handshake timed out"),
             }
         });
         handshakes.push_back(task.abort_handle());
@@ -569,7 +577,10 @@ async fn welcome(
     }
     let mut welcome = quic.open_uni().await.map_err(refused_by_peer)?;
     let greet = |error: &dyn fmt::Display| {
-        Error::new(Code::Disconnected, format!("{name} left at once ({error})"))
+        Error::new(
+            Code::Disconnected,
+            format!("{name} disconnected during the handshake ({error})"),
+        )
     };
     let mut said = vec![WELCOME];
     said.extend_from_slice(&process.0.to_le_bytes());

@@ -4,7 +4,7 @@
 //! len u32 = 8 + length of the payload | request id u64 | payload of at most MESSAGE_LEN_MAX bytes
 //! ```
 //!
-//! No IO: [`FrameReader`] takes pieces as they arrive, [`FrameWriter`] gathers what waits.
+//! No IO: [`FrameReader`] parses buffers as they arrive, and [`FrameWriter`] batches queued frames.
 
 use crate::error::{Error, Result};
 use crate::limits::MESSAGE_LEN_MAX;
@@ -96,7 +96,7 @@ fn frame_len(bytes: &[u8]) -> Result<Option<usize>> {
     let len = u32::from_le_bytes(*head) as usize;
     if !(ID_LEN..=ID_LEN + MESSAGE_LEN_MAX).contains(&len) {
         return Err(Error::malformed(format!(
-            "a frame of {len} bytes: {ID_LEN} to {} are allowed",
+            "invalid frame length {len}: expected {ID_LEN} to {} bytes",
             ID_LEN + MESSAGE_LEN_MAX
         )));
     }

@@ -1,17 +1,17 @@
-//! Whether a peer still lives while it is waited for.
+//! Detects a dead peer while a request to it is outstanding.
 //!
-//! A disk may take seconds for what is asked of it, and QUIC waits ten for a peer that has gone. A process that
-//! lives answers a ping at once, whatever its disks do, so that the death of a peer is known within a second.
+//! A disk operation may take seconds, and QUIC's idle timeout is ten. A live process answers a ping
+//! immediately, whatever its disks are doing, so pings detect a dead peer within a second.
 //!
-//! A peer that we do not reach may still reach us: it repeats what it has said until its own time for us is over. So not
-//! every datagram is a sign of life, but an acknowledgement is, which answers ours. (Or many datagrams: where they wait in
-//! line on a slow link the answer does so too.)
+//! A peer that we cannot reach may still reach us, and retransmits until its own timeout. An arbitrary
+//! datagram therefore does not prove liveness. An acknowledgement does, and so does a high rate of datagrams,
+//! because on a slow link the ping's reply queues behind them.
 //!
-//! Where many packets are lost QUIC waits twice as long each time before it says something again, so that a connection may
-//! be silent for seconds between two processes that live. So it is also asked without the connection, often, whether one
-//! listens there. And after an outage it may wait longer and longer: an acknowledgement that was lost and said again
-//! seconds later is taken for a round trip of seconds (RFC 9002 §5.3 puts no more than 25 ms of it down to the peer). A
-//! connection that stays silent while its peer answers far sooner than it believes is closed, to be dialled anew.
+//! Under heavy loss QUIC doubles its retransmission timer, so a connection between live processes may be
+//! silent for seconds. The peer's address is therefore also probed frequently outside the connection. After
+//! an outage the timer can keep growing: a lost acknowledgement that is repeated seconds later is measured as
+//! a round trip of seconds (RFC 9002 §5.3 attributes at most 25 ms of it to the peer). If a connection stays
+//! silent while probes return much faster than its RTT estimate, it is closed so that the caller reconnects.
 
 use super::connection::Connection;
 use super::peers::Peer;
@@ -89,14 +89,13 @@ pub(super) struct Asking {
 
 impl Asking {
     fn answered_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.answered_at
-            .lock()
-            .expect("nobody panics with this lock")
+        self.answered_at.lock().expect("the lock is not poisoned")
     }
 }
 
 impl Peer {
-    /// Waits for what the peer does, as long as it lives. `ping` is a request that it answers at once.
+    /// Awaits `work` for as long as the peer is alive. `ping` must be a request that the peer answers
+    /// immediately.
     ///
     /// # Errors
     /// Those of `work`; `Disconnected` if the peer gave no sign of life for 800 ms, its connection none for 3 s, or the
@@ -182,7 +181,7 @@ impl Peer {
 
     fn gave_no_sign(&self, after: Duration) -> Error {
         let text = format!(
-            "{} at {} has given no sign of life for {} ms",
+            "{} at {} has not responded for {} ms",
             self.connection.peer(),
             self.connection.remote_address(),
             after.as_millis()
@@ -205,13 +204,13 @@ impl Peer {
                 continue;
             }
             let text = format!(
-                "{} at {} answers at once, but the connection to it waits for {} ms each time after the packets \
-                 that it lost",
+                "{} at {} responds to probes, but packet loss raised the connection's round-trip \
+                 estimate to {} ms",
                 self.connection.peer(),
                 self.connection.remote_address(),
                 believed.as_millis()
             );
-            self.connection.close("it waits for too long");
+            self.connection.close("the round-trip estimate is too high");
             return Error::new(Code::Disconnected, text);
         }
     }

@@ -15,7 +15,7 @@ impl BulkWriter {
         let body = codec::encode(message);
         let len = u16::try_from(body.len()).map_err(|_| {
             Error::bug(format!(
-                "a message of {} bytes on a bulk stream",
+                "a message of {} bytes is too long for a bulk stream",
                 body.len()
             ))
         })?;

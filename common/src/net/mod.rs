@@ -1,9 +1,9 @@
-//! QUIC between the roles: links, endpoints, connections, requests over one long stream, bulk
-//! streams, and a cache of peers.
+//! The QUIC transport: link profiles, endpoints, connections, request streams, bulk streams and a connection
+//! cache.
 //!
-//! A connection carries streams of seven kinds ([`StreamType`]), named by their first byte. Small
-//! requests share one long stream ([`Requests`], [`serve`]): that is 2.5 times as fast as a stream
-//! for each (measured). A chunk has a stream of its own ([`BulkReader`], [`BulkWriter`]).
+//! A connection carries seven types of stream ([`StreamType`]), identified by their first byte. Small
+//! requests share one long-lived stream ([`Requests`], [`serve`]), which measured 2.5 times as fast as one
+//! stream per request. Each chunk transfer has its own stream ([`BulkReader`], [`BulkWriter`]).
 
 mod bulk;
 mod connection;

@@ -1,4 +1,4 @@
-//! Connections to the peers of a process, made when first needed and kept.
+//! A cache of connections to peers, established on first use.
 
 use super::connection::{Connection, StreamType};
 use super::endpoint::Endpoint;
@@ -163,7 +163,7 @@ impl Peers {
         let attempt = tokio::spawn(async move { slot.dial(&inner, &peer, address).await });
         match tokio::time::timeout(HANDSHAKE_WAIT, attempt).await {
             Ok(Ok(dialled)) => dialled,
-            Ok(Err(error)) => Err(Error::bug(format!("dialling {name} failed: {error}"))),
+            Ok(Err(error)) => Err(Error::bug(format!("cannot connect to {name}: {error}"))),
             Err(_) => {
                 let text = format!(
                     "{name} at {address} has not answered within {} ms",

@@ -1,8 +1,9 @@
-//! Who listens at an address, asked without a connection.
+//! Finds out what listens at an address, without a connection.
 //!
-//! A datagram of a version of QUIC that does not exist is answered by each server at once, whatever has become of our
-//! connection to it: with the versions that it speaks (RFC 9000 §6.1). A machine on which nothing listens says so itself
-//! (ICMP port unreachable), which QUIC leaves to its timeouts. And an answer of another kind is that of something else.
+//! A QUIC server answers a datagram of an unknown QUIC version immediately with a version negotiation packet
+//! (RFC 9000 §6.1), whatever the state of our connection to it. If nothing listens, the host returns ICMP
+//! port unreachable, which QUIC itself ignores until it times out. Any other reply comes from some other
+//! service.
 
 use crate::error::{Code, Error};
 use std::io::{self, ErrorKind};
@@ -44,7 +45,7 @@ pub(super) async fn who_listens(address: SocketAddr, every: Duration) -> Listene
     match ask(address, every).await {
         Ok(listener) => listener,
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            let text = "nothing listens there: is the server running?";
+            let text = "nothing is listening at this address: is the server running?";
             Listener::Nobody(Error::new(Code::Unreachable, text).with_source(error))
         }
         // A probe that fails otherwise says nothing.

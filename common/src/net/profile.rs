@@ -1,5 +1,5 @@
-//! Settings of a connection for the link that it runs over. All figures are measured: the wrong
-//! ones cost up to a factor of four, or stop the connection altogether.
+//! QUIC transport parameters for each kind of link. All values come from measurements: wrong ones cost up to
+//! a factor of four, or stall the connection.
 
 use crate::limits::BULK_STREAMS_MAX;
 use quinn::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};

@@ -1,4 +1,4 @@
-//! The asking side of a request stream: many calls at a time, answers in any order.
+//! The client side of a request stream: many concurrent calls, with replies in any order.
 
 use super::connection::{Connection, EndCode, StreamType, refuse};
 use super::frames::{Frame, FrameReader, FrameWriter, check_len};
@@ -193,7 +193,7 @@ async fn run(
         // The last handle was dropped, and with it every call.
         Ok(()) => {
             refuse(&mut send, &mut recv, EndCode::Done);
-            stream_ended(connection, &"nobody uses it")
+            stream_ended(connection, &"it is no longer in use")
         }
         Err(error) => {
             let code = match error.code {
@@ -243,7 +243,7 @@ async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result
             .read_chunk(PIECE_LEN_MAX, true)
             .await
             .map_err(|error| lost(error.to_string()))?
-            .ok_or_else(|| lost("the peer ended it".to_owned()))?;
+            .ok_or_else(|| lost("the peer closed it".to_owned()))?;
         reader.push(piece.bytes);
         while let Some(frame) = reader.take()? {
             answers.push(frame);

@@ -1,6 +1,6 @@
-//! A server that was killed and started again tells its old peers so: the stateless resets of
-//! RFC 9000 §10.3, with a key that follows from the server's private key and so outlives the
-//! process. Without them its peers would wait for the idle timeout.
+//! Stateless resets (RFC 9000 §10.3), with which a restarted server tells its former peers that their
+//! connections are gone. Without them the peers would wait for the idle timeout. The reset key is derived
+//! from the server's private key, so it survives a restart.
 
 use quinn::crypto::{CryptoError, HmacKey};
 use quinn::{ConnectionId, ConnectionIdGenerator};
@@ -42,7 +42,7 @@ impl HmacKey for ResetKey {
 }
 
 /// Connection ids of eight random bytes, every one of which this endpoint takes for its own: so it
-/// answers packets of its former life, which it can not know, with a reset.
+/// answers packets of its former life, which it cannot know, with a reset.
 pub struct RandomIds;
 
 const ID_LEN: usize = 8;

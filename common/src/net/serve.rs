@@ -1,4 +1,4 @@
-//! The answering side of a request stream.
+//! The server side of a request stream.
 
 use super::connection::{EndCode, refuse};
 use super::frames::{Frame, FrameReader, FrameWriter};
@@ -93,7 +93,9 @@ where
         let Some(piece) = piece else {
             return match reader.is_between_frames() {
                 true => Ok(()),
-                false => Err(Error::malformed("the stream ended within a request")),
+                false => Err(Error::malformed(
+                    "the stream ended in the middle of a request",
+                )),
             };
         };
         reader.push(piece.bytes);
@@ -102,7 +104,7 @@ where
                 .clone()
                 .acquire_owned()
                 .await
-                .map_err(|_| Error::bug("the places of a request stream were closed"))?;
+                .map_err(|_| Error::bug("the semaphore of a request stream was closed"))?;
             let mut future = Box::pin(handler(payload));
             match poll_once(future.as_mut()) {
                 Poll::Ready(payload) => {

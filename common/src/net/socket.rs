@@ -16,20 +16,20 @@ pub fn bind(address: SocketAddr) -> Result<UdpSocket> {
     open(address).map_err(|error| {
         let remedy = match error.kind() {
             io::ErrorKind::AddrInUse => format!(
-                "another process has it: `ss -ulpn 'sport = :{}'` names it; stop it, or configure another port",
+                "another process is using the port: `ss -ulpn 'sport = :{}'` shows which; stop it, or configure another port",
                 address.port()
             ),
             io::ErrorKind::AddrNotAvailable => {
-                "it is no address of this machine: `ip address` lists them".to_owned()
+                "the address does not belong to this machine: `ip address` lists the local addresses".to_owned()
             }
             io::ErrorKind::PermissionDenied => {
-                "ports below 1024 are for root: configure a higher one".to_owned()
+                "ports below 1024 require root: configure a higher one".to_owned()
             }
             _ => format!("{error}"),
         };
         Error::new(
             Code::Configuration,
-            format!("can not listen on {address}/udp: {remedy}"),
+            format!("cannot listen on {address}/udp: {remedy}"),
         )
         .with_source(error)
     })
@@ -70,8 +70,8 @@ fn grow_buffers(socket: &Socket) -> io::Result<()> {
             tracing::warn!(
                 received,
                 sent,
-                "socket buffers are smaller than {BUFFER_LEN} bytes, transfers will lose packets and be slow: \
-                 as root, sysctl -w net.core.rmem_max={BUFFER_LEN} net.core.wmem_max={BUFFER_LEN}"
+                "socket buffers are smaller than {BUFFER_LEN} bytes, so transfers will lose packets and be slow: \
+                 as root, run sysctl -w net.core.rmem_max={BUFFER_LEN} net.core.wmem_max={BUFFER_LEN}"
             );
         });
     }

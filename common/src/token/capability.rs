@@ -1,4 +1,4 @@
-//! A capability lets its holder read or write chunks on dataservers.
+//! Capabilities, which authorize a client to read or write chunks on dataservers.
 
 use super::{CertificateHash, Key, Mac, mac, same};
 use crate::error::{Code, Error, Result};
@@ -104,13 +104,13 @@ impl Capability {
             ))
         };
         let Some(key) = keys(self.key) else {
-            return refuse("is under a key that this server does not know");
+            return refuse("is signed with a key that this server does not know");
         };
         if !same(&self.compute(&key, client), &self.mac) {
-            return refuse("is forged, or is another client's");
+            return refuse("is forged or belongs to another client");
         }
         if self.access != access {
-            return refuse("allows another operation");
+            return refuse("does not allow this operation");
         }
         if self.pool != pool || chunk < self.first || chunk > self.last {
             return refuse("is for other chunks");

@@ -1,4 +1,5 @@
-//! Tokens that say who may do what with a chunk or has a file open, and who has a chunk: MACs of keyed BLAKE3 (DESIGN §7).
+//! Tokens authenticated with keyed BLAKE3: capabilities for chunk access, open-file tokens, and receipts for
+//! stored chunks.
 
 pub mod capability;
 pub mod open_file;

@@ -1,30 +1,31 @@
-//! An opening says that a client has a file open: whether it may read or write it was checked then, as POSIX has it, and is so
-//! whatever becomes of the file's mode and of the directories above.
+//! Open-file tokens, which prove that a client has a file open. As in POSIX, permissions are checked at open,
+//! and later changes to the mode of the file or of its ancestors do not revoke access.
 
 use super::{CertificateHash, Key, Mac, mac, same};
 use crate::ids::InodeId;
 use serde::{Deserialize, Serialize};
 
-/// Lets one client read or write one file until a time. Metaservers make and check it, and know nothing of it otherwise.
+/// Lets one client read or write one file until it expires. Metaservers sign and verify tokens, but do not
+/// store them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenFileToken {
     /// The file.
     pub inode: InodeId,
-    /// What it may: [`OpenFileToken::READ`] and [`OpenFileToken::WRITE`].
+    /// The permitted access: [`OpenFileToken::READ`] and [`OpenFileToken::WRITE`].
     pub may: u8,
     /// Seconds since 1970.
     pub expires_at: u64,
-    /// Over everything above and the client's certificate.
+    /// Covers the fields above and the client's certificate.
     pub mac: Mac,
 }
 
 impl OpenFileToken {
-    /// Reading, as in a class of a mode.
+    /// Read access; the same bit as in a file mode.
     pub const READ: u8 = 4;
-    /// Writing.
+    /// Write access.
     pub const WRITE: u8 = 2;
 
-    /// One that lets nobody do anything until it is signed.
+    /// A token that grants nothing until it is signed.
     pub fn unsigned(inode: InodeId, may: u8) -> OpenFileToken {
         OpenFileToken {
             inode,
@@ -34,7 +35,7 @@ impl OpenFileToken {
         }
     }
 
-    /// The same for a client, until a time.
+    /// Signs the token for a client, valid until `expires_at`.
     #[must_use]
     pub fn signed(self, key: &Key, client: &CertificateHash, expires_at: u64) -> OpenFileToken {
         let mut opening = OpenFileToken { expires_at, ..self };
@@ -51,7 +52,7 @@ impl OpenFileToken {
         mac(key, "quarry opening 1", &bytes)
     }
 
-    /// Whether it is this client's, and good now (seconds since 1970).
+    /// Whether the token belongs to this client and is valid at `now` (seconds since 1970).
     pub fn is_good(&self, key: &Key, client: &CertificateHash, now: u64) -> bool {
         same(&self.compute(key, client), &self.mac) && now < self.expires_at
     }

@@ -1,4 +1,4 @@
-//! A receipt is the word of every member that a chunk is durable.
+//! Receipts: a MAC from every member of a placement group, attesting that a chunk is durable.
 
 use super::{Key, Mac, mac, same};
 use crate::checksum::Crc;
@@ -127,12 +127,12 @@ impl Receipt {
         }
         for disk in members {
             let Some(word) = self.macs.iter().find(|word| word.disk == disk) else {
-                return refuse(format!("lacks disk {disk}'s word"));
+                return refuse(format!("lacks a MAC from disk {disk}"));
             };
             let key = key_of(disk, word.key);
             let good = key.is_some_and(|key| same(&self.durable().compute(&key, disk), &word.mac));
             if !good {
-                return refuse(format!("has a MAC that disk {disk} did not make"));
+                return refuse(format!("has an invalid MAC for disk {disk}"));
             }
         }
         Ok(())
@@ -230,7 +230,7 @@ mod tests {
                 macs: macs[..1].to_vec(),
                 ..good.clone()
             },
-            // One server can not speak for another.
+            // One server cannot speak for another.
             Receipt {
                 macs: vec![
                     macs[0].clone(),

@@ -1,7 +1,9 @@
-//! How much the bytes of a request may become: lists of so many elements, and no list of operations within another.
+//! Limits that apply while a request is decoded: lists have a maximum length, and operation lists cannot
+//! nest.
 //!
-//! A few bytes a level would else nest lists until the stack is used up, and two bytes an element become fifty in memory,
-//! before anybody has looked at the request. What is in the log was let through, and is read as it is.
+//! Without them, a few bytes per level could nest lists until the stack overflows, and two bytes per element
+//! could become fifty in memory, before the request is validated. Entries in the Raft log were already
+//! admitted and are decoded without these limits.
 
 use serde::de::{DeserializeOwned, Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -70,7 +72,7 @@ where
 {
     match WITHIN.get() {
         Within::Anything => Vec::deserialize(from),
-        Within::List => Err(D::Error::custom("a list can not be in a list")),
+        Within::List => Err(D::Error::custom("lists cannot be nested")),
         Within::Request => {
             let _until = enter(Within::List);
             from.deserialize_seq(AtMost::<T, MAX>(PhantomData))

@@ -1,5 +1,5 @@
-//! Every message between roles. The layouts are bincode of the types here (see [`crate::codec`]),
-//! except the frames of bulk data, which are spelled byte by byte in [`data::frame`].
+//! All messages between roles. They are encoded with bincode (see [`crate::codec`]), except for bulk data
+//! frames, whose byte layout is in [`data::frame`].
 
 mod bounds;
 pub mod data;

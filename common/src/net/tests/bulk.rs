@@ -1,4 +1,4 @@
-//! Bulk streams.
+//! Tests of bulk streams.
 
 use super::*;
 use crate::error::Code;

@@ -1,4 +1,4 @@
-//! Peers that break the protocol, and strangers that never finish.
+//! Tests with peers that violate the protocol or never finish their handshake.
 
 use super::endpoint::HANDSHAKES_TRUSTED;
 use super::*;
@@ -221,7 +221,7 @@ fn is_retry(datagram: &[u8]) -> Option<(bool, Vec<u8>)> {
     (first & 0x80 != 0).then(|| (first & 0x30 == 0x30, id.to_vec()))
 }
 
-/// Invented addresses can not fill a server that sends them nothing but small Retries.
+/// Invented addresses cannot fill a server that sends them nothing but small Retries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn with_many_handshakes_in_progress_who_dials_must_show_that_it_receives() {
     let (server, address) = server(&meta(1));

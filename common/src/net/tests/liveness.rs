@@ -1,4 +1,4 @@
-//! Peers that live, hang and are gone, while something is awaited from them.
+//! Tests of liveness detection with live, hung and dead peers.
 
 use super::*;
 use crate::error::{Code, Result};
@@ -81,7 +81,7 @@ async fn a_peer_that_hangs_is_given_up_within_about_a_second() {
     let began = Instant::now();
     let error = peer.while_alive("b".into(), never()).await.unwrap_err();
     assert_eq!(error.code, Code::Disconnected, "{error}");
-    assert!(error.text.contains("no sign of life"), "{error}");
+    assert!(error.text.contains("has not responded for"), "{error}");
     let took = began.elapsed();
     assert!(
         took >= Duration::from_millis(700) && took < Duration::from_secs(3),
@@ -248,7 +248,7 @@ async fn a_peer_that_does_not_hear_us_is_given_up_though_it_is_heard() {
     let error = soon(peer.while_alive("b".into(), never())).await;
     let error = error.unwrap_err();
     assert_eq!(error.code, Code::Disconnected, "{error}");
-    assert!(error.text.contains("no sign of life"), "{error}");
+    assert!(error.text.contains("has not responded for"), "{error}");
     let heard = peer.connection.stats().udp_rx.datagrams - before;
     assert!(heard >= 3, "only {heard} datagrams came");
 }
@@ -284,7 +284,7 @@ async fn a_connection_that_is_silent_and_waits_far_longer_than_its_peer_takes_is
     let error = soon(peer.while_alive("b".into(), never())).await;
     let error = error.unwrap_err();
     assert_eq!(error.code, Code::Disconnected, "{error}");
-    assert!(error.text.contains("answers at once"), "{error}");
+    assert!(error.text.contains("responds to probes"), "{error}");
     assert!(began.elapsed() < SILENT_AFTER && peer.is_closed());
 }
 

@@ -1,4 +1,4 @@
-//! Endpoints over loopback.
+//! Helpers for transport tests over loopback.
 
 mod bulk;
 mod hostile;

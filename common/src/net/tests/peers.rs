@@ -1,4 +1,4 @@
-//! The cache of peers.
+//! Tests of the connection cache.
 
 use super::endpoint::CONNECT_TIMEOUT;
 use super::*;

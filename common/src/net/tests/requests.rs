@@ -1,4 +1,4 @@
-//! Requests over one stream.
+//! Tests of request streams.
 
 use super::*;
 use crate::error::Code;

@@ -1,4 +1,4 @@
-//! Who gets in, and what the others are told.
+//! Tests of which peers are admitted, and of the errors that rejected peers receive.
 
 use super::*;
 use crate::error::Code;
@@ -172,7 +172,7 @@ async fn a_server_that_is_not_who_was_dialled_is_refused() {
     let error = told_about(issued_at(&meta(2), SystemTime::now())).await;
     assert_eq!(error.code, Code::OtherServer);
     assert!(
-        error.text.contains(&format!("is of {}", meta(2))),
+        error.text.contains(&format!("belongs to {}", meta(2))),
         "{error}"
     );
     assert!(!error.text.contains("wrong role"), "{error}");
@@ -276,7 +276,7 @@ async fn what_is_no_server_of_ours_is_known_by_its_answer() {
     });
     let error = client().connect(address, &meta(1)).await.unwrap_err();
     assert_eq!(error.code, Code::OtherServer, "{error}");
-    assert!(error.text.contains("no quarry server"), "{error}");
+    assert!(error.text.contains("not a quarry server"), "{error}");
 }
 
 #[tokio::test]
@@ -319,7 +319,7 @@ async fn a_server_that_was_started_again_resets_its_old_connections() {
     });
     // The keep-alive would find it within two seconds, the idle timeout within ten.
     let error = soon(watch).await.unwrap();
-    assert!(error.text.contains("started again"), "{error}");
+    assert!(error.text.contains("the peer restarted"), "{error}");
     assert!(noticed.load(Ordering::SeqCst));
     soon(client.connect(address, &meta(1))).await.unwrap();
     reborn.close("test").await;

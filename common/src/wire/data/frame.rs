@@ -1,4 +1,4 @@
-//! Frames of bulk streams, byte by byte (all integers little-endian):
+//! The byte layout of frames on bulk streams (all integers little-endian):
 //!
 //! ```text
 //! kind u8 | a u32 | b u32 | …

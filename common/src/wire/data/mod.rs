@@ -1,8 +1,8 @@
-//! Between clients and dataservers, and between dataservers.
+//! Messages to dataservers, from clients and from other dataservers.
 //!
-//! Small things go as [`DataRequest`]s on a request stream; a chunk above 64 KiB is written or read
-//! on a bulk stream of its own, which begins with a [`WriteChunk`] or a [`ReadChunk`] header
-//! (`u16` little-endian length, then bincode) and goes on with frames.
+//! Small operations are [`DataRequest`]s on a request stream. A chunk above 64 KiB is written or read on its
+//! own bulk stream, which carries a [`WriteChunk`] or [`ReadChunk`] header (`u16` little-endian length, then
+//! bincode) followed by frames.
 
 pub mod frame;
 pub mod ticket;
@@ -134,13 +134,11 @@ pub enum DataRequest {
         /// The right to read it.
         capability: Capability,
     },
-    /// From a dataserver that fills a member: which chunks of some groups a disk has. The disk takes over
-    /// the epochs of the lister before it looks, and refuses older ones with `OldMap` (DESIGN §4.2.7). Answer:
-    /// [`DataReply::Listed`].
+    /// From a backfilling dataserver: lists a disk's chunks in some groups. The disk adopts the caller's
+    /// epochs before it lists, and rejects older ones with `OldMap`. Reply: [`DataReply::Listed`].
     List(ListChunks),
-    /// From the metaserver that leads: confirm as a present member that the chunk is durable at that length and
-    /// CRC, fetching it first if need be (DESIGN §4.2.7, the law of publishing). Answer: [`DataReply::Written`]
-    /// with one word, of `epoch`.
+    /// From the leader: confirm, as a current member, that the chunk is durable with this length and CRC,
+    /// fetching it first if necessary. Reply: [`DataReply::Written`] with one MAC, for `epoch`.
     Confirm {
         /// The disk of the receiving server that this is for.
         disk: DiskId,
@@ -181,7 +179,7 @@ impl DataRequest {
     }
 }
 
-/// Asks a dataserver to make a chunk out of parts of others (DESIGN §5.2: fragmented ranges are merged).
+/// Asks a dataserver to build a chunk from parts of others, for extent merging.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct MergeChunk {
     /// The disk of the receiving server that this is for: the head of the new chunk's group.

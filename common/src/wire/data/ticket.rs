@@ -1,19 +1,18 @@
-//! Reading the file of a chunk past the network, on the same host (DESIGN §4.3).
+//! Short-circuit reads: a client on the same host reads a chunk's file directly.
 //!
-//! Over its connection, where its certificate and its capability are checked, a client gets a
-//! [`FileTicket`]. It redeems the ticket on the dataserver's Unix socket for the file, opened for
-//! reading only:
+//! The client obtains a [`FileTicket`] over its QUIC connection, where its certificate and capability are
+//! checked. It redeems the ticket on the dataserver's Unix socket for a read-only file descriptor:
 //!
 //! ```text
 //! client → dataserver   16 bytes: the secret
-//! dataserver → client   16 bytes: the proof; with the first, the file's descriptor (SCM_RIGHTS)
+//! dataserver → client   16 bytes: the proof; the first byte carries the descriptor (SCM_RIGHTS)
 //! ```
 //!
-//! Whatever is wrong with a secret, the dataserver closes the socket without a word.
+//! If the secret is invalid for any reason, the dataserver closes the socket without a reply.
 //!
-//! The socket has an abstract name (unix(7)), which belongs to the host's network namespace, needs
-//! no folder that both sides may use, and is gone with the dataserver. The name is random; should
-//! another program take over that of a dataserver that is gone, then it does not know the proof.
+//! The socket has an abstract name (unix(7)), which is scoped to the network namespace, needs no shared
+//! directory, and disappears with the dataserver. The name is random. Another program that takes over the
+//! name of a dead dataserver does not know the proof.
 
 use crate::checksum::Crc;
 use crate::error::{Error, Result};
@@ -59,9 +58,9 @@ impl FileTicket {
     /// # Errors
     /// `Malformed`.
     pub fn check(&self) -> Result<()> {
-        let refuse = |what: &str| Err(Error::malformed(format!("a ticket for a file {what}")));
+        let refuse = |what: &str| Err(Error::malformed(format!("the file ticket {what}")));
         if self.len > CHUNK_LEN_MAX || self.crcs.len() != (self.len as usize).div_ceil(BLOCK_LEN) {
-            return refuse("has not one checksum a block");
+            return refuse("does not have one checksum per block");
         }
         let runs_len: u64 = self.runs.iter().map(|run| u64::from(run.len)).sum();
         let in_a_file = |run: &FileRun| run.file_at <= i64::MAX as u64 - u64::from(run.len);
@@ -69,7 +68,7 @@ impl FileTicket {
             || runs_len != u64::from(self.len)
             || !self.runs.iter().all(in_a_file)
         {
-            return refuse("does not say where the chunk is in it");
+            return refuse("does not locate the chunk in the file");
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! Between admins or dataservers and the metaserver.
+//! Messages that administrators and dataservers exchange with the metaservers.
 
 use crate::ids::{ClusterId, DiskId, Epoch, Gid, OpenNumber, PgId, PoolId, ServerId, Uid};
 use crate::limits::REPLICAS_MAX;
@@ -11,9 +11,9 @@ pub use crate::deprecated::admin::*;
 /// An admin's request.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AdminOp {
-    /// Health in one screen. Anybody may ask. → `Status`
+    /// A summary of cluster health. Open to all users. → `Status`
     Status,
-    /// A page of placement groups. Anybody may ask. → `Pgs`
+    /// A page of placement groups. Open to all users. → `Pgs`
     Pgs {
         /// The pool.
         pool: PoolId,
@@ -24,21 +24,21 @@ pub enum AdminOp {
     AddUser(User),
     /// All users. → `Users`
     Users,
-    /// Gives a new metaserver its number and its identity, and invites it: it gets the state when it runs at this
+    /// Assigns an id and an identity to a new metaserver. It receives the state once it runs at this
     /// `host:port`, and votes once it has caught up. → `NewMetaserver`
     AddMetaserver(String),
     /// Removes a metaserver from the cluster. → `Done`
     RemoveMetaserver(ServerId),
-    /// All metaservers, and how far each is. Anybody may ask. → `Metaservers`
+    /// All metaservers with their Raft progress. Open to all users. → `Metaservers`
     Metaservers,
     /// Issues a further certificate to the user of that name. → `Identity`
     RenewUser(String),
-    /// What else people must know, each with what to do: dataservers that are not let in, a disk of the leader that is
-    /// nearly full. Anybody may ask. → `Warnings`
+    /// Warnings with remedies, such as rejected dataservers or a nearly full disk on the leader. Open to all
+    /// users. → `Warnings`
     Warnings,
-    /// What the leader decides by. Anybody may ask. → `Settings`
+    /// The leader's settings. Open to all users. → `Settings`
     Settings,
-    /// Who the metaservers are as far as the one that is asked knows, whether it leads or not. Anybody may ask. → `Members`
+    /// The Raft membership as the receiver knows it; followers reply too. Open to all users. → `Members`
     Members,
 }
 
@@ -58,39 +58,39 @@ pub enum AdminReply {
     },
     /// All users.
     Users(Vec<User>),
-    /// What a new metaserver is made of.
+    /// The credentials and peers that a new metaserver needs.
     NewMetaserver(Box<NewMetaserver>),
     /// All metaservers.
     Metaservers(Vec<MetaserverStatus>),
-    /// It is done.
+    /// The request succeeded.
     Done,
-    /// What else people must know.
+    /// Warnings for the operator.
     Warnings(Vec<String>),
-    /// What the leader decides by.
+    /// The leader's settings.
     Settings(Settings),
-    /// Who the metaservers are.
+    /// The Raft membership.
     Members(Members),
 }
 
-/// What the leader decides by: whoever leads does so by its own configuration.
+/// The settings in effect. Each leader applies its own configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
-    /// Data that nothing refers to any more is deleted after so many seconds.
+    /// The grace period before unreferenced data is deleted, in seconds.
     pub doom_grace_seconds: u64,
     /// A disk that was down for so many seconds is out.
     pub out_after_seconds: u64,
 }
 
-/// Who the metaservers are, as far as one of them knows.
+/// The Raft membership as one metaserver knows it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// Index of the entry of the log that says so: the newest is right.
+    /// The log index of this membership. The highest index is authoritative.
     pub at: Option<u64>,
-    /// Those who vote; in the middle of a change, those from before it too.
+    /// The voters; during a membership change, those of both configurations.
     pub voters: Vec<(ServerId, String)>,
 }
 
-/// What a new metaserver is made of.
+/// The credentials and peers that a new metaserver needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMetaserver {
     /// Its number.
@@ -99,7 +99,7 @@ pub struct NewMetaserver {
     pub identity: String,
     /// The text of the file of the cluster's authority, with its private key.
     pub authority: String,
-    /// The metaservers that there are: whom it hears at first.
+    /// The existing metaservers, from which it initially accepts Raft messages.
     pub metaservers: Vec<(ServerId, String)>,
 }
 
@@ -124,11 +124,11 @@ pub struct MetaserverStatus {
     pub votes: bool,
     /// Whether it leads.
     pub leads: bool,
-    /// What it says; `None` if it does not answer.
+    /// Its Raft progress; `None` if it does not respond.
     pub standing: Option<RaftProgress>,
 }
 
-/// How far a metaserver is.
+/// The Raft progress of a metaserver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RaftProgress {
     /// Its term.
@@ -156,7 +156,7 @@ pub struct User {
     pub admin: bool,
 }
 
-/// A dataserver that starts tells who it is and what it has.
+/// The address, failure domains and disks that a dataserver reports at startup.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Registration {
     /// `host:port` at which it is reached.
@@ -214,13 +214,13 @@ pub struct Registered {
 /// The secrets of a dataserver.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Keys {
-    /// Under which capabilities are made: all that may be in use.
+    /// All capability keys that may be in use.
     pub capability: Vec<Key>,
-    /// Under which this dataserver signs receipts: the newest.
+    /// The newest key with which this dataserver signs receipts.
     pub receipt: Option<Key>,
 }
 
-/// A dataserver's sign of life.
+/// A dataserver's periodic heartbeat.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Heartbeat {
     /// The epoch of its map.
@@ -238,18 +238,18 @@ pub struct HeartbeatReply {
     pub keys: Keys,
 }
 
-/// Health in one screen.
+/// A summary of cluster health.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Status {
     /// The cluster.
     pub cluster: ClusterId,
     /// The epoch of the map.
     pub epoch: Epoch,
-    /// The metaserver that leads.
+    /// The leader.
     pub leader: ServerId,
-    /// Milliseconds since it began to: whom it has not heard yet it knows nothing of.
+    /// Milliseconds since it became the leader. It knows nothing about servers that have not reported since.
     pub leads_for_ms: u64,
-    /// Too much is down at once for anything to go out by itself.
+    /// Too many disks are down at once, so none is marked out automatically.
     pub none_goes_out: bool,
     /// All metaservers.
     pub metaservers: Vec<(ServerId, String)>,
@@ -267,9 +267,9 @@ pub struct Status {
     pub sessions: u64,
     /// Files without a name that wait to be emptied.
     pub orphans: u64,
-    /// Chunks that lost their last reference and are not doomed yet.
+    /// Chunks that lost their last reference and are not pending delete yet.
     pub unreferenced_chunks: u64,
-    /// Chunks that are doomed: dataservers are to delete them.
+    /// Chunks pending delete on the dataservers.
     pub doomed_chunks: u64,
 }
 
@@ -284,23 +284,23 @@ pub struct PgCounts {
     pub degraded: u32,
     /// Fewer members up than `min_members`: no writes now.
     pub unwritable: u32,
-    /// A member is filling: it takes new writes, and may lack older chunks.
+    /// A member is incomplete: it accepts new writes but may lack older chunks.
     pub filling: u32,
-    /// A member is filling and fetches what it lacks.
+    /// A member is backfilling.
     pub rebuilding: u32,
-    /// By on how many disks that are up each of their chunks is at least: none, one, …
+    /// Groups by the minimum number of replicas that their chunks have on disks that are up: 0, 1, …
     pub copies: [u32; REPLICAS_MAX + 1],
 }
 
-/// Whether a server or a disk serves, as far as the leader knows.
+/// Whether a server or a disk is up, as far as the leader knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Liveness {
-    /// This leader has not heard of it yet, and has not led for long enough to conclude anything: whoever is a member
-    /// stays.
+    /// The leader has not heard from it yet and is too new to declare it down. Memberships are left
+    /// unchanged.
     Unknown,
-    /// It does.
+    /// In service.
     Up,
-    /// It does not.
+    /// Not in service.
     Down,
 }
 
@@ -313,7 +313,7 @@ pub struct ServerStatus {
     pub address: String,
     /// Its failure domains.
     pub host: String,
-    /// Whether it answers: it may while its disks do not serve.
+    /// Whether the server responds. It may be up while its disks are down.
     pub serves: Liveness,
     /// Milliseconds since its last heartbeat, if the leader has seen one.
     pub heard_ms_ago: Option<u64>,
@@ -326,7 +326,7 @@ pub struct ServerStatus {
 pub struct DiskStatus {
     /// The disk.
     pub disk: DiskId,
-    /// Whether it serves: it was reported healthy by a server that is up.
+    /// Whether the disk is up: a server that is up reported it healthy.
     pub serves: Liveness,
     /// The placement groups it is a member of.
     pub groups: u32,
@@ -334,9 +334,10 @@ pub struct DiskStatus {
     pub report: DiskReport,
     /// Whether it takes part in placement.
     pub state: DiskState,
-    /// It serves again, and takes part in so many milliseconds: it went down more than once lately.
+    /// Milliseconds until a flapping disk that is up again rejoins placement.
     pub returns_in_ms: Option<u64>,
-    /// It is down, and goes out in so many milliseconds unless it comes back, or [`Status::none_goes_out`].
+    /// Milliseconds until this down disk is marked out, unless it returns or [`Status::none_goes_out`] is
+    /// set.
     pub out_in_ms: Option<u64>,
     /// Bytes a second that repair copies to it, over the last heartbeats.
     pub copies_per_second: u64,

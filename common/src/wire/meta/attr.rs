@@ -1,10 +1,10 @@
-//! What `stat` shows of an inode, and what may be set.
+//! Inode attributes as `stat` reports them, and the attributes that can be set.
 
 use crate::ids::{Gid, InodeId, Uid, Version};
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 
-/// What an inode is.
+/// The type of an inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum FileKind {
     /// A regular file.
@@ -24,12 +24,12 @@ pub enum FileKind {
     BlockDevice,
 }
 
-/// What `stat` shows of an inode.
+/// The attributes of an inode, as `stat` reports them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attr {
     /// The inode.
     pub inode: InodeId,
-    /// What it is.
+    /// The file type.
     pub kind: FileKind,
     /// Permission bits, 0 to 0o7777.
     pub mode: u16,
@@ -37,45 +37,45 @@ pub struct Attr {
     pub uid: Uid,
     /// The group.
     pub gid: Gid,
-    /// Bytes of a file or of a link's target; of a directory, its entries.
+    /// The length of a file or of a symlink's target in bytes; for a directory, the number of entries.
     pub size: u64,
     /// Bytes of a file that are not holes.
     pub stored: u64,
-    /// Names of a file; of a directory, two and its subdirectories.
+    /// The link count; for a directory, two plus the number of subdirectories.
     pub links: u32,
-    /// The numbers of a device, as Linux packs them.
+    /// The major and minor device numbers, in Linux's encoding.
     pub device: u64,
     /// Last change of the contents.
     pub mtime: Nanos,
-    /// Last change of anything.
+    /// Last change of the contents or attributes.
     pub ctime: Nanos,
-    /// Last access, as far as it is kept.
+    /// Last access, updated as with `relatime`.
     pub atime: Nanos,
-    /// Birth.
+    /// Creation time.
     pub btime: Nanos,
-    /// The directory of its primary name; of an unnamed inode, the inode itself.
+    /// The directory that holds the inode's primary name; the inode itself if it has no name.
     pub parent: InodeId,
-    /// Changes whenever the contents that readers see change: an ETag, a change cookie.
+    /// Changes whenever the visible contents change. Suitable as an ETag or change cookie.
     pub data_version: Version,
-    /// The version of the record.
+    /// The version of the last change to the inode's record.
     pub modified_at: Version,
-    /// Whether it has extended attributes: an inode without needs no request for them.
+    /// Whether the inode has extended attributes. If not, callers can skip the request for them.
     pub has_xattrs: bool,
-    /// Whether some of these are access control lists: the mode does not say all.
+    /// Whether the inode has an ACL, in which case the mode alone does not determine access.
     pub has_acl: bool,
 }
 
-/// The permission bits of what is made.
+/// The permission bits for a new inode.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewMode {
-    /// What is asked for, 0 to 0o7777.
+    /// The requested bits, 0 to 0o7777.
     pub bits: u16,
-    /// What it does not get (umask(2)), unless its directory has a default access control list: then that counts instead.
+    /// The bits to clear (umask(2)). Ignored if the parent directory has a default ACL.
     pub umask: u16,
 }
 
 impl NewMode {
-    /// The bits where no list counts.
+    /// The resulting mode if no default ACL applies.
     pub fn masked(self) -> u16 {
         self.bits & !self.umask
     }
@@ -92,11 +92,11 @@ impl From<u16> for NewMode {
 pub enum SetTime {
     /// The time of the operation.
     Now,
-    /// This one; needs ownership.
+    /// An explicit time. Only the owner may set one.
     To(Nanos),
 }
 
-/// What may be set; `None` leaves as it is.
+/// Attributes to set. `None` leaves an attribute unchanged.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SetAttr {
     /// Permission bits, 0 to 0o7777.
@@ -105,7 +105,7 @@ pub struct SetAttr {
     pub uid: Option<Uid>,
     /// The group.
     pub gid: Option<Gid>,
-    /// The length: cut, or extended with zeros.
+    /// The new length. The file is truncated or extended with zeros.
     pub size: Option<u64>,
     /// Last change of the contents.
     pub mtime: Option<SetTime>,

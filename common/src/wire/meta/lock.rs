@@ -1,28 +1,28 @@
-//! Locks as they are asked for and told.
+//! Advisory locks in requests and replies.
 
 use crate::ids::{InodeId, LockOwner, SessionId};
 use crate::locks::{Held, LockKind, LockMode};
 use serde::{Deserialize, Serialize};
 
-/// A lock that somebody wants or has.
+/// A requested or held advisory lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// Of which of the two kinds, which know nothing of each other.
+    /// `flock` or `fcntl`. Locks of different kinds never conflict.
     pub kind: LockKind,
-    /// Whose it is within the session.
+    /// The owner within the session.
     pub owner: LockOwner,
     /// Its first byte; 0 for [`LockKind::Whole`].
     pub start: u64,
     /// The byte after its last one; 2^63 is beyond every file.
     pub end: u64,
-    /// Whom it excludes.
+    /// Shared or exclusive.
     pub mode: LockMode,
-    /// The process that asked for it, for people.
+    /// The process that requested the lock, for diagnostics.
     pub pid: u32,
 }
 
 impl Lock {
-    /// Without whose it is.
+    /// The locked range, without its owner.
     pub fn held(&self) -> Held {
         Held {
             start: self.start,
@@ -33,7 +33,7 @@ impl Lock {
     }
 }
 
-/// A lock and who has it.
+/// A lock and the session that holds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeldLock {
     /// The client.
@@ -42,15 +42,15 @@ pub struct HeldLock {
     pub lock: Lock,
 }
 
-/// Somebody waits for a lock. Whoever asks again for the same keeps its place.
+/// A request to wait for a lock. Repeating it keeps the waiter's place in the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockWait {
     /// The client.
     pub session: SessionId,
     /// The file.
     pub inode: InodeId,
-    /// What it waits for.
+    /// The requested lock.
     pub lock: Lock,
-    /// It does not wait any more.
+    /// Cancels the wait.
     pub gives_up: bool,
 }

@@ -1,4 +1,4 @@
-//! Between clients or dataservers and the metaserver.
+//! Requests from clients and dataservers to the metaservers, and their replies.
 
 pub mod admin;
 pub mod attr;
@@ -44,16 +44,16 @@ pub struct MetaRequest {
     pub shard: ShardId,
     /// The greatest version that the caller has seen: the shard goes beyond it before it applies.
     pub seen: Version,
-    /// Whom an admin acts for; everybody else leaves it out.
+    /// The user that an admin acts for. Other callers leave it `None`.
     pub act_as: Option<Caller>,
-    /// Files that the caller has open, as far as the request is about them: at most 4 count.
+    /// Tokens for the open files that the request concerns. At most 4 are considered.
     pub opened: Vec<crate::token::OpenFileToken>,
-    /// What is asked.
+    /// The request itself.
     #[serde(deserialize_with = "bounds::of_message")]
     pub body: MetaBody,
 }
 
-/// What is asked of the metaserver.
+/// The body of a request to a metaserver.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum MetaBody {
     /// Reads some state. Reply: `Read`.
@@ -88,22 +88,22 @@ pub enum MetaBody {
     Register(Registration),
     /// From a dataserver. Reply: `Heartbeat`.
     Heartbeat(Heartbeat),
-    /// From a dataserver: which doomed chunks its disk is to delete now. Reply: `Due`.
+    /// From a dataserver: lists the chunks that its disk should delete now. Reply: `Due`.
     Due {
         /// The disk.
         disk: crate::ids::DiskId,
         /// The `next` of the page before.
         from: Option<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
-    /// From a dataserver: its disk does not have these doomed chunks, or not any more. Reply: `Noted`.
+    /// From a dataserver: these chunks, which are pending delete, are not on its disk. Reply: `Noted`.
     Gone {
         /// The disk.
         disk: crate::ids::DiskId,
         /// The chunks.
         chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     },
-    /// From a dataserver: its disk has these chunks, of which some may be nobody's. Reply: `Due`, with those that it
-    /// is to delete now.
+    /// From a dataserver: its disk has these chunks, which may be unreferenced. Reply: `Due`, with those to
+    /// delete now.
     Has {
         /// The disk.
         disk: crate::ids::DiskId,
@@ -113,11 +113,10 @@ pub enum MetaBody {
     /// From a dataserver that stops: its disks are down from now on, without waiting for silence. Reply:
     /// `Noted`.
     Goodbye,
-    /// From a client or dataserver: that dataserver does not answer it. The leader asks itself before
-    /// it believes it. Reply: `Noted`.
+    /// From a client or dataserver: that dataserver does not respond. The leader verifies this itself. Reply:
+    /// `Noted`.
     Suspect(ServerId),
-    /// From a dataserver: these filling members have everything (DESIGN §4.5). Reply: `Noted`; a report that
-    /// is too old is passed over.
+    /// From a dataserver: these members have finished backfill. Stale reports are ignored. Reply: `Noted`.
     ReportComplete(Vec<Complete>),
     /// From a dataserver: what is referenced in a group, where no holder can tell. Reply: `GroupChunks`.
     GroupChunks {
@@ -145,7 +144,7 @@ pub enum MetaBody {
     ),
 }
 
-/// A filling member has everything that was sealed in its group before it joined.
+/// Reports that a backfilling member has every chunk that was sealed in its group before it joined.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Complete {
     /// The member.
@@ -178,7 +177,7 @@ pub struct Renewal {
     /// Inodes it has open.
     pub open: Vec<InodeId>,
     /// Per range, in ascending order: chunks below this are committed or never will be,
-    /// except those named in `open_chunks` (DESIGN §5.4).
+    /// except those named in `open_chunks`.
     pub marks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
     /// Chunks below a mark that are still to be committed.
     pub open_chunks: Vec<(crate::ids::PoolId, crate::ids::ChunkId)>,
@@ -194,8 +193,9 @@ pub struct MetaAnswer {
     /// The reply, or why there is none.
     #[serde(deserialize_with = "bounds::of_message")]
     pub result: Result<MetaReply, crate::Error>,
-    /// For a client with a watch on the same connection; `None` if the metaserver knows of none, or not what the request
-    /// changed: then nothing that was shown before counts any more.
+    /// Invalidation state, for a client with an invalidation stream on the same connection. `None` if the
+    /// metaserver knows of no such stream or does not know what the request changed; the client must then
+    /// drop its cache.
     pub watched: Option<Watched>,
 }
 
@@ -287,7 +287,7 @@ mod tests {
         let flat = request(list(vec![]));
         assert!(codec::decode::<MetaRequest>("a request", &flat).is_ok());
         let text = refused(&request(list(vec![list(vec![])])));
-        assert!(text.contains("a list can not be in a list"), "{text}");
+        assert!(text.contains("lists cannot be nested"), "{text}");
         // The end of it is the number of its operations.
         let mut deep = flat[..flat.len() - 1].to_vec();
         deep.push(1);

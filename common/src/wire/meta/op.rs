@@ -1,4 +1,4 @@
-//! Changes of the namespace. Each is one command, applied exactly once and as a whole.
+//! Namespace mutations. Each is one Raft command, applied atomically and exactly once.
 #![expect(
     missing_docs,
     reason = "the doc of a variant or type explains its fields"
@@ -17,7 +17,7 @@ use crate::token::{Capability, OpenFileToken, Receipt};
 use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 
-/// As whom permissions are checked.
+/// The credentials against which permissions are checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Caller {
     /// The owner of what is created.
@@ -26,13 +26,13 @@ pub struct Caller {
     pub gids: Vec<Gid>,
     /// Passes every permission check, as root does on a local disk.
     pub superuser: bool,
-    /// Files that it has open, and what for: bits of a class of a mode. The metaserver puts them here, after it has checked the
-    /// [openings](crate::token::OpenFileToken) that came with the request.
+    /// The caller's open files, with their `rwx` access bits. The metaserver fills this in after it has
+    /// verified the request's [open-file tokens](crate::token::OpenFileToken).
     pub opened: Vec<(InodeId, u8)>,
 }
 
 impl Caller {
-    /// Whether it has a file open for all of this.
+    /// Whether the caller has the file open with all access bits in `want`.
     pub fn has_open(&self, inode: InodeId, want: u8) -> bool {
         let of_it = self.opened.iter().filter(|(of, _)| *of == inode);
         let may = of_it.fold(0, |all, (_, may)| all | may);
@@ -40,7 +40,7 @@ impl Caller {
     }
 }
 
-/// A change of the namespace. Names are 1 to 255 bytes without `/` and NUL, not `.` or `..`.
+/// A namespace mutation. Names are 1 to 255 bytes, contain neither `/` nor NUL, and are not `.` or `..`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Op {
     /// Makes an empty regular file; without `exclusive`, an existing one is returned as it is. → `Attr`
@@ -80,9 +80,8 @@ pub enum Op {
     Unlink { parent: InodeId, name: Vec<u8> },
     /// Removes an empty directory. → `Nothing`
     Rmdir { parent: InodeId, name: Vec<u8> },
-    /// Removes a directory with all that is in it, for a superuser: it leaves the tree at once
-    /// and is emptied later. Directories in it that have snapshots keep it from that, unless the snapshots are to go
-    /// too. → `Nothing`
+    /// Removes a directory tree (superuser only). The tree is unlinked at once and emptied later. Fails if it
+    /// contains directories with snapshots, unless `snapshots` is set. → `Nothing`
     RemoveTree {
         parent: InodeId,
         name: Vec<u8>,
@@ -135,22 +134,22 @@ pub enum Op {
     Clone(CloneRange),
     /// Gives the session chunk ids to write. → `Range`
     GrantRange { pool: PoolId, count: u32 },
-    /// At most 1,000 operations, or 10,000 that only move and remove names, all or none, if all expectations hold; none is a list
-    /// itself. → `List`
+    /// Applies operations atomically if all expectations hold. The limit is 1,000, or 10,000 if they only
+    /// move and remove names. Lists cannot nest. → `List`
     List {
         #[serde(deserialize_with = "bounds::at_most::<_, _, LIST_NAMES_MAX>")]
         expectations: Vec<Expectation>,
         #[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")]
         ops: Vec<Op>,
     },
-    /// Locks a file or a range of it for the session, in place of what the owner has locked there; `Locked` if somebody else
-    /// excludes it. Whoever `waits` otherwise is refused too while others wait since before. → `Attr`
+    /// Locks a file or a range for the session, replacing the owner's locks in that range. Fails with
+    /// `Locked` on a conflict and, if `waits` is set, also while earlier waiters are queued. → `Attr`
     Lock {
         inode: InodeId,
         lock: Lock,
         waits: bool,
     },
-    /// Gives back what an owner of the session has locked in a range. → `Nothing`
+    /// Releases an owner's locks in a range. → `Nothing`
     Unlock {
         inode: InodeId,
         kind: LockKind,
@@ -166,8 +165,8 @@ pub enum Op {
         at: Version,
         change: SnapshotChange,
     },
-    /// Gives something a name again that was removed: the same, or another one that must be free. A directory that was removed empty
-    /// comes back empty. → `Attr`
+    /// Restores a deleted entry under its old name or another unused one. A directory that was empty when it
+    /// was removed is restored empty. → `Attr`
     Undelete {
         dir: InodeId,
         name: Vec<u8>,
@@ -176,10 +175,10 @@ pub enum Op {
         to: InodeId,
         to_name: Vec<u8>,
     },
-    /// How long what is removed from a directory and those below it can be had back, in seconds; `None`: as the directory above it says.
-    /// → `Attr`
+    /// Sets how long entries deleted below a directory can be restored, in seconds. `None` inherits from the
+    /// parent. → `Attr`
     SetUndelete { dir: InodeId, seconds: Option<u32> },
-    /// Lets the cluster take snapshots of a directory by itself. → `Schedule`
+    /// Adds a snapshot schedule to a directory. → `Schedule`
     AddSchedule { dir: InodeId, plan: Plan },
     /// Changes or removes a schedule. → `Nothing`
     ChangeSchedule {
@@ -216,7 +215,7 @@ pub enum RenameMode {
 /// What `SetXattr` does with an existing value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum XattrMode {
-    /// Sets it in any case.
+    /// Creates or replaces the value.
     Set,
     /// Fails with `Exists` if it is there.
     Create,
@@ -240,7 +239,7 @@ pub struct Publish {
     /// Extended attributes, set in the same step.
     #[serde(deserialize_with = "bounds::at_most::<_, _, XATTRS_MAX>")]
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-    /// What is in it.
+    /// The file's contents.
     pub contents: Contents,
 }
 
@@ -262,7 +261,7 @@ pub enum Contents {
 /// A range of a file to be written. It crosses no multiple of 64 MiB, and ranges do not overlap.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct NewExtent {
-    /// The first byte's place in the file (in `Append`: after the end).
+    /// The offset in the file (in `Append`, relative to its end).
     pub offset: FileOffset,
     /// Bytes, at least 1.
     pub len: u64,
@@ -275,11 +274,11 @@ pub struct NewExtent {
 pub enum Source {
     /// In a chunk that `receipts[receipt]` of the same operation is for.
     Chunk { receipt: u32, chunk_offset: u32 },
-    /// Here: at most 256 bytes.
+    /// Inline in the metadata: at most 256 bytes.
     Inline(Vec<u8>),
     /// Zeros that take no space.
     Hole,
-    /// The same, but the file does not become longer: what is beyond its end by then is left out.
+    /// A hole that never extends the file. Any part beyond the current end is ignored.
     Punch,
 }
 
@@ -300,7 +299,7 @@ pub struct CloneRange {
     pub to_offset: FileOffset,
 }
 
-/// What must be unchanged for a list to be applied.
+/// A precondition of an atomic list.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Expectation {
     /// The inode's record.
@@ -313,7 +312,7 @@ pub enum Expectation {
         inode: InodeId,
         data_version: Version,
     },
-    /// The name leads to that inode; `None`: to nothing.
+    /// The name refers to this inode, or does not exist if `None`.
     Dentry {
         parent: InodeId,
         name: Vec<u8>,
@@ -348,7 +347,7 @@ pub struct RangeGrant {
     pub capability: Capability,
 }
 
-/// What an operation replies.
+/// The reply to a mutation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum OpReply {
     /// Done.
@@ -359,9 +358,9 @@ pub enum OpReply {
     Appended { offset: FileOffset, attr: Attr },
     /// Chunk ids. The capability is added to the answer by the leader and not stored.
     Range(RangeGrant),
-    /// One reply an operation of a list.
+    /// One reply per operation of a list.
     List(#[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")] Vec<OpReply>),
-    /// A file that was made, and is open for who made it, whatever its mode. The leader signs the opening.
+    /// A new file, open for its creator regardless of its mode. The leader signs the token.
     Made { attr: Attr, opening: OpenFileToken },
     /// A snapshot that was taken.
     Snapshot(Snapshot),

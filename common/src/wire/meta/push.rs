@@ -1,8 +1,9 @@
-//! What others change, told to who has it cached (DESIGN §5.2).
+//! Cache invalidations that the leader pushes to clients.
 //!
-//! A client opens a `Push` stream to the leader: its *watch*. What answers on the same connection show from then on is of
-//! interest to the watch, each inode and each name by itself, until it is told once that it changed. [`shown_by_read`] and
-//! [`shown_by_op`] say what an answer shows, for the leader, which remembers it, and for the client, which keeps it.
+//! A client opens a `Push` stream to the leader: its invalidation stream. From then on, the leader tracks
+//! every inode and every name that a reply on the same connection exposes, until it has sent one invalidation
+//! for it. [`shown_by_read`] and [`shown_by_op`] define what a reply exposes, both for the leader, which
+//! tracks it, and for the client, which caches it.
 
 use super::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
 use crate::error::{Code, Error};

@@ -1,4 +1,4 @@
-//! Reads of the namespace. Each sees one state.
+//! Namespace reads. Each read sees one consistent state.
 
 #![expect(
     missing_docs,
@@ -15,13 +15,13 @@ use crate::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId, SessionId, V
 use crate::token::{Capability, OpenFileToken};
 use serde::{Deserialize, Serialize};
 
-/// What a read reads from.
+/// The state that a read sees: the live tree or a snapshot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum View {
     /// The current state.
     #[default]
     Live,
-    /// A snapshot: what is below its directory, as it was. `Stale` if the snapshot is gone.
+    /// The tree below a snapshot's directory. Reads fail with `Stale` once the snapshot is deleted.
     Snapshot {
         /// The directory.
         dir: InodeId,
@@ -81,23 +81,23 @@ pub enum Read {
     },
     /// → `Names`
     ListXattr { view: View, inode: InodeId },
-    /// What is below a directory, from counters. → `Usage`
+    /// Recursive usage of a directory, from counters. → `Usage`
     Usage { view: View, dir: InodeId },
-    /// The first lock that excludes one that a session might want. → `Blocker`
+    /// The first lock that conflicts with a given one. → `Blocker`
     Blocker {
         view: View,
         inode: InodeId,
         session: SessionId,
         lock: Lock,
     },
-    /// Whether the caller may do all this with an inode: bits of a class of a mode. → `Opened`
+    /// Checks the caller's access to an inode, given as `rwx` bits. → `Opened`
     Open {
         view: View,
         inode: InodeId,
         want: u8,
     },
-    /// The paths of up to 256 inodes from a directory on, without a slash before them. Of several names of a file the first
-    /// counts. → `Paths`
+    /// The paths of up to 256 inodes relative to a directory. For a file with several links, the first name
+    /// is used. → `Paths`
     Paths {
         view: View,
         base: InodeId,
@@ -105,8 +105,8 @@ pub enum Read {
     },
     /// The snapshots of a directory that are newer than `after`, the oldest first: 1,000 at most. → `Snapshots`
     Snapshots { dir: InodeId, after: Version },
-    /// What may differ between two snapshots of a directory, or one and the present, in time that follows from how much was changed in
-    /// between. → `Touched`
+    /// The inodes and names modified between two snapshots, or between a snapshot and the live tree. The cost
+    /// is proportional to the number of changes. → `Touched`
     Touched {
         dir: InodeId,
         older: Version,
@@ -115,16 +115,16 @@ pub enum Read {
         /// The `next` of the page before.
         after: Option<Vec<u8>>,
     },
-    /// What is kept for the snapshots of a directory. → `SnapshotUsage`
+    /// The space used by the snapshots of a directory. → `SnapshotUsage`
     SnapshotUsage { dir: InodeId },
-    /// What was removed from a directory, also from one that was removed, and can be had back: 1,000 at most, in the order of the names,
-    /// then the oldest first. → `Removed`
+    /// Up to 1,000 restorable entries of a directory, which may itself be deleted, ordered by name and then
+    /// oldest first. → `Removed`
     Removed {
         dir: InodeId,
         /// The last of the page before.
         after: Option<(Vec<u8>, Version)>,
     },
-    /// What counts for a directory. → `Policy`
+    /// The policy in effect for a directory. → `Policy`
     Policy { dir: InodeId },
     /// The schedules of a directory, or all for an admin. → `Schedules`
     Schedules { dir: Option<InodeId> },
@@ -133,7 +133,7 @@ pub enum Read {
 }
 
 impl Read {
-    /// What it reads from.
+    /// The state that this read sees.
     pub fn view(&self) -> View {
         match self {
             Read::Resolve { view, .. }
@@ -160,14 +160,14 @@ impl Read {
     }
 }
 
-/// What a read replies.
+/// The reply to a read.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ReadReply {
-    /// The end of a path.
+    /// The result of resolving a path.
     Resolved(Resolved),
     /// One inode.
     Attr(Attr),
-    /// One answer an inode asked for.
+    /// One result per requested inode.
     Attrs(Vec<Result<Attr, crate::Error>>),
     /// Some entries.
     Page(Page),
@@ -175,9 +175,9 @@ pub enum ReadReply {
     Bytes(Vec<u8>),
     /// Names of extended attributes.
     Names(Vec<Vec<u8>>),
-    /// Where contents are.
+    /// A page of a file's extents.
     Extents(ExtentPage),
-    /// What is below a directory.
+    /// Recursive usage of a directory.
     Usage {
         /// Bytes of files.
         bytes: u64,
@@ -185,34 +185,34 @@ pub enum ReadReply {
         files: u64,
         /// Directories.
         directories: u64,
-        /// Bytes of files that were removed and can be had back.
+        /// Bytes of deleted files that can still be restored.
         removed: u64,
     },
-    /// A lock that excludes another, if there is one.
+    /// The conflicting lock, if any.
     Blocker(Option<HeldLock>),
-    /// It may.
+    /// Access is granted.
     Opened {
-        /// What it is.
+        /// The inode's attributes.
         attr: Attr,
-        /// Lets a file be read and written from now on; missing for who may in any case.
+        /// Authorizes further reads and writes. `None` if the caller always has access.
         opening: Option<OpenFileToken>,
     },
-    /// One answer an inode asked for.
+    /// One result per requested inode.
     Paths(Vec<Result<Vec<u8>, crate::Error>>),
     /// Snapshots of a directory.
     Snapshots(Vec<Snapshot>),
-    /// One page of what may differ.
+    /// One page of modified inodes and names.
     Touched {
         /// In no order, and some more than once.
         touched: Vec<Touched>,
         /// Where the next page begins, if there is one.
         next: Option<Vec<u8>>,
     },
-    /// What is kept for snapshots.
+    /// The space used by snapshots.
     SnapshotUsage(SnapshotUsage),
-    /// What can be had back.
+    /// Restorable entries.
     Removed(Vec<Removed>),
-    /// What counts.
+    /// The policy in effect.
     Policy(Policy),
     /// Schedules.
     Schedules(Vec<Schedule>),
@@ -220,14 +220,14 @@ pub enum ReadReply {
     Settled(Vec<Settled>),
 }
 
-/// The end of a path.
+/// The result of resolving a path.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Resolved {
     /// The directory of the last name (`/` for `/`).
     pub parent: Attr,
     /// The last name, after symbolic links; empty for `/` or the base itself.
     pub name: Vec<u8>,
-    /// What it leads to, if it exists.
+    /// The attributes of the inode, if the name exists.
     pub attr: Option<Attr>,
 }
 
@@ -245,15 +245,15 @@ pub struct Page {
 pub struct DirEntry {
     /// The name.
     pub name: Vec<u8>,
-    /// What it leads to.
+    /// The inode that the name refers to.
     pub inode: InodeId,
-    /// What that is.
+    /// The inode's type.
     pub kind: FileKind,
-    /// If asked for.
+    /// The inode's attributes, if they were requested.
     pub attr: Option<Attr>,
 }
 
-/// Where a range of a file is.
+/// A page of a file's extents.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ExtentPage {
     /// The length of the file.
@@ -269,15 +269,15 @@ pub struct ExtentPage {
 /// A range of a file.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Extent {
-    /// The first byte's place in the file.
+    /// The offset in the file.
     pub offset: FileOffset,
-    /// Bytes.
+    /// The length in bytes.
     pub len: u64,
-    /// Where they are.
+    /// Where the data is stored.
     pub source: ExtentSource,
 }
 
-/// Where the bytes of a range are.
+/// Where an extent's data is stored.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ExtentSource {
     /// In a chunk.
@@ -286,15 +286,15 @@ pub enum ExtentSource {
         pool: PoolId,
         /// The chunk.
         chunk: ChunkId,
-        /// The first byte's place in it.
+        /// The offset in the chunk.
         offset: ChunkOffset,
         /// The committed length of the chunk.
         chunk_len: u32,
         /// The CRC of those bytes.
         chunk_crc: Crc,
-        /// The right to read it.
+        /// Authorizes reading the chunk.
         capability: Capability,
     },
-    /// Here.
+    /// Inline in the metadata.
     Inline(Vec<u8>),
 }

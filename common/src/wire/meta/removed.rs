@@ -1,22 +1,23 @@
-//! Names that were removed and can be had back (DESIGN §6).
+//! Deleted entries that undelete can restore, and the undelete policy.
 
 use super::attr::Attr;
 use crate::ids::{InodeId, Version};
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 
-/// A name that was removed from a directory, or got something else.
+/// A directory entry that was deleted or overwritten.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Removed {
     /// The name.
     pub name: Vec<u8>,
-    /// The version of the operation that removed it: microseconds since 1970, or a little later. With the name it is its number.
+    /// The version of the deletion: microseconds since 1970, or slightly more. Together with the name, it
+    /// identifies the entry.
     pub at: Version,
-    /// Since when the name had led there.
+    /// The version at which the name began to refer to this inode.
     pub named_at: Version,
-    /// It can be had back until then, or until room is needed.
+    /// The entry can be restored until this time, unless its space is needed earlier.
     pub until: Nanos,
-    /// What it led to.
+    /// The attributes of the inode that the name referred to.
     pub attr: Attr,
 }
 
@@ -27,11 +28,11 @@ impl Removed {
     }
 }
 
-/// What a directory says about everything below it.
+/// The policy in effect for a directory and its descendants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
-    /// How long what is removed can be had back, in seconds; 0: not at all.
+    /// How long deleted entries can be restored, in seconds. 0 disables undelete.
     pub undelete: u32,
-    /// The directory that says so: this one, or the nearest one above it that says anything.
+    /// The directory that sets the policy: this one, or its nearest ancestor with a policy.
     pub undelete_from: InodeId,
 }

@@ -1,4 +1,4 @@
-//! Schedules of snapshots (DESIGN §6).
+//! Snapshot schedules.
 
 use crate::ids::{InodeId, Version};
 use crate::time::Nanos;
@@ -7,49 +7,51 @@ use serde::{Deserialize, Serialize};
 /// When snapshots are taken.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum When {
-    /// Every so many seconds since 1970.
+    /// At every multiple of this many seconds since 1970.
     Every(u32),
-    /// As a cron expression of five fields says, in UTC.
+    /// At the times of a five-field cron expression, in UTC.
     Cron(String),
 }
 
 /// What a schedule does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// When.
+    /// When snapshots are taken.
     pub when: When,
-    /// Which of its snapshots are kept, as in `24h,7d,4w,12m,3y`; those that are held or locked stay in any case.
+    /// The retention rule for the schedule's snapshots, such as `24h,7d,4w,12m,3y`. Held and locked snapshots
+    /// are always kept.
     pub keep: String,
-    /// Where each is backed up to, if it is: as 'quarry backup create' takes it, on the metaserver that leads.
+    /// The repository to back up each snapshot to, in the syntax of `quarry backup create`. The backup runs
+    /// on the leader.
     pub backup: Option<String>,
-    /// Which backups of the directory are kept there; all if nothing is said.
+    /// The retention rule for the directory's backups in that repository. `None` keeps all.
     pub keep_backups: Option<String>,
 }
 
-/// Snapshots of a directory that the cluster takes by itself.
+/// A schedule on which the cluster takes snapshots of a directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Schedule {
     /// The directory.
     pub dir: InodeId,
-    /// The version of the operation that made it: its number.
+    /// The schedule's id: the version at which it was created.
     pub number: Version,
-    /// What it does.
+    /// Its timing, retention and backup settings.
     pub plan: Plan,
-    /// It takes none for now.
+    /// Whether the schedule is paused.
     pub paused: bool,
-    /// The time for which it ran last; that of its making before.
+    /// The scheduled time of the last run; the creation time before the first run.
     pub ran_for: Nanos,
-    /// Why no snapshot was taken at the last run, or what became of its backup, if that is not all well.
+    /// Why the snapshot or the backup of the last run failed, if it did.
     pub failed: Option<String>,
 }
 
-/// A change of a schedule.
+/// A change to a schedule.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScheduleChange {
-    /// It goes; its snapshots stay.
+    /// Removes the schedule and keeps its snapshots.
     Remove,
-    /// It takes none until it is told to again.
+    /// Pauses (`true`) or resumes (`false`) the schedule.
     Pause(bool),
-    /// It takes one now.
+    /// Runs the schedule immediately.
     Run,
 }

@@ -1,27 +1,27 @@
-//! Snapshots of directories (DESIGN §6).
+//! Directory snapshots.
 
 use crate::ids::{InodeId, Version};
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
 
-/// A directory as it was at a version, with all that is below it.
+/// A read-only image of a directory tree at one version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
     /// The directory.
     pub dir: InodeId,
-    /// The version of the operation that took it: microseconds since 1970, or a little later. Its number.
+    /// The version at which it was taken, which is also its id: microseconds since 1970, or slightly more.
     pub at: Version,
     /// Its name, under `.snapshot` of the directory.
     pub name: Vec<u8>,
-    /// Bytes of files that were below the directory.
+    /// Total size of the files in the snapshot.
     pub bytes: u64,
-    /// Everything but directories.
+    /// The number of entries other than directories.
     pub files: u64,
-    /// Directories.
+    /// The number of directories.
     pub directories: u64,
-    /// Who needs it: it is not deleted before they let it go.
+    /// Named holds. The snapshot cannot be deleted until all are released.
     pub holds: Vec<String>,
-    /// It is not deleted before; 1970 is no such time.
+    /// The snapshot cannot be deleted before this time. Zero means that it is not locked.
     pub locked_until: Nanos,
     /// The schedule that took it.
     pub schedule: Option<Version>,
@@ -34,40 +34,42 @@ impl Snapshot {
     }
 }
 
-/// A change of a snapshot. What it shows never changes.
+/// A change to a snapshot's properties. Its contents never change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotChange {
-    /// Another name.
+    /// Renames the snapshot.
     Rename(Vec<u8>),
-    /// Somebody needs it, until they let it go.
+    /// Adds a named hold.
     Hold(String),
-    /// They need it no more.
+    /// Releases a named hold.
     LetGo(String),
-    /// It is not deleted before that time, which is never set back.
+    /// Prevents deletion until this time. A lock can be extended but not shortened.
     LockUntil(Nanos),
-    /// It goes, and with it what it alone shows.
+    /// Deletes the snapshot and the data that only it references.
     Delete,
 }
 
-/// Something that differs, or did, between two snapshots of a directory.
+/// An inode or name that was modified between two snapshots. It may have been changed back.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Touched {
-    /// An inode that the older one shows: its attributes, contents or extended attributes, or it is gone.
+    /// An inode of the older snapshot whose attributes, contents or extended attributes changed, or that was
+    /// deleted.
     Inode(InodeId),
-    /// A name in a directory: it came, it went, or leads elsewhere.
+    /// A directory entry that was added, removed or replaced.
     Name(InodeId, Vec<u8>),
 }
 
-/// Bytes of files that are kept for snapshots alone: nobody sees them in the tree as it is now.
+/// Bytes of file data that only snapshots reference.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotUsage {
-    /// One a snapshot: its version, and what would be freed if it alone was deleted.
+    /// For each snapshot, its version and the bytes that deleting only that snapshot would free.
     pub alone: Vec<(Version, u64)>,
-    /// What would be freed if all snapshots of the directory were deleted.
+    /// The bytes that deleting all snapshots of the directory would free.
     pub together: u64,
 }
 
-/// A directory with snapshots, schedules or a policy of its own, which another one in its place would not have; or one that leads to such.
+/// A directory that has its own snapshots, schedules or policy, or an ancestor of one. Replacing the
+/// directory would lose them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settled {
     /// The directory.
