@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::error::{Code, Result};
-use crate::net::alive::{ROUND_TRIP_LONG, SILENT_AFTER};
+use crate::net::liveness::{ROUND_TRIP_LONG, SILENT_AFTER};
 use std::sync::mpsc;
 use std::time::Instant;
 use tokio::net::UdpSocket;
