@@ -43,13 +43,13 @@ impl Service {
             Ok(version) => (Version(version), result),
             Err(error) => (Version::default(), Err(error)),
         };
-        codec::encode(&MetaAnswer {
+        let answer = MetaAnswer {
             version,
             epoch: self.map().epoch,
             result,
             watched,
-        })
-        .into()
+        };
+        answer.encode(peer.connection.revision()).into()
     }
 
     async fn answer(
