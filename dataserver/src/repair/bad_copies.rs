@@ -13,6 +13,7 @@ use crate::node::Node;
 use crate::read::replica_info;
 use quarry_common::ids::{ChunkId, DiskId, ServerId};
 use quarry_common::map::{ClusterMap, MemberState, Row};
+use quarry_common::retry::Backoff;
 use quarry_common::wire::data::{ReplicaInfo, ReplicaState};
 use quarry_common::{Code, Error, Result};
 use rand::seq::SliceRandom;
@@ -71,7 +72,7 @@ fn decide(own: Option<ReplicaInfo>, others: &[ReplicaInfo]) -> Decision {
 #[derive(Clone, Copy)]
 struct Waiting {
     at: Instant,
-    after: Duration,
+    backoff: Backoff,
     lost: bool,
 }
 
@@ -93,7 +94,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         {
             waiting.entry(name).or_insert(Waiting {
                 at: now,
-                after: AGAIN_AFTER,
+                backoff: Backoff::new(AGAIN_AFTER, AGAIN_AFTER_MAX),
                 lost: false,
             });
         }
@@ -111,7 +112,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                 (Ok(RepairOutcome::Done), _) => drop(waiting.remove(&name)),
                 (_, None) => {}
                 (Ok(RepairOutcome::Nobodys), Some(entry)) => {
-                    entry.after = AGAIN_AFTER_MAX;
+                    entry.backoff.skip_to_max();
                     entry.put_off();
                 }
                 (Ok(RepairOutcome::Lost), Some(entry)) => {
@@ -153,8 +154,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
 
 impl Waiting {
     fn put_off(&mut self) {
-        self.at = Instant::now() + self.after;
-        self.after = (self.after * 2).min(AGAIN_AFTER_MAX);
+        self.at = Instant::now() + self.backoff.next_delay();
     }
 }
 

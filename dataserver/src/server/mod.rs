@@ -17,6 +17,7 @@ use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, ProcessNumber};
 use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registered, Registration};
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,7 +73,7 @@ impl Dataserver {
         }
         let endpoint = Endpoint::server(identity, config.listen, may_connect)?;
         let address = endpoint.local_addr()?;
-        let dial = Dial::new(endpoint.clone());
+        let dial = Dial::new(endpoint.offering(Revision::LATEST));
         // What the operator says of one counts, whatever was noted of it.
         let noted = config
             .disks
