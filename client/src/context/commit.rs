@@ -6,9 +6,9 @@
 //! the data to write again.
 
 use super::RequestContext;
-use crate::meta::backoff::Backoff;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::SessionId;
+use quarry_common::retry::Backoff;
 use quarry_common::wire::meta::{Op, OpReply};
 use std::time::{Duration, Instant};
 

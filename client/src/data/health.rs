@@ -1,6 +1,7 @@
 //! Tracks recent failures and latencies of disks and dataservers, to choose which to avoid and which to prefer.
 
 use quarry_common::ids::{DiskId, ServerId};
+use quarry_common::retry::Backoff;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -83,9 +84,9 @@ impl Health {
     pub fn handle_failure(&self, disk: DiskId, kind: IoKind, now: Instant) {
         let mut state = self.state();
         let failures = state.disks.entry(disk).or_default().failures(kind);
-        let pause = AVOID_FIRST * 2u32.saturating_pow(failures.count.min(8));
+        let pause = Backoff::new(AVOID_FIRST, AVOID_LONGEST).delay_at(failures.count);
         failures.count += 1;
-        failures.avoid_until = Some(now + pause.min(AVOID_LONGEST));
+        failures.avoid_until = Some(now + pause);
     }
 
     /// Records that a server did not reply, and returns whether to report it. Reports are rate-limited.

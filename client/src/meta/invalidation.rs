@@ -37,7 +37,7 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
         let peer = meta.leader();
         let ended = tokio::select! {
             ended = follow(&meta, &handler, &peer) => ended,
-            () = meta.turned_from(&peer) => Ok(()),
+            () = meta.leader_changed(&peer) => Ok(()),
             () = cache.unknown.notified() => Ok(()),
         };
         if let Err(error) = ended {

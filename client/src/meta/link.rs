@@ -1,377 +1,291 @@
-//! Calls to the metaservers: finds the leader, and asks again what got no answer.
+//! Sends requests to the metaserver leader, following redirects and retrying as [`RetryPolicy`] decides.
 
-use crate::meta::backoff::Backoff;
-use crate::meta::cache::SharedCache;
+use crate::meta::cache::{PendingRequest, SharedCache};
 use crate::meta::quorum_probe::QuorumProbe;
+use crate::meta::retry_policy::{
+    Attempt, Decision, Failure, Reason, RetryPolicy, Step, is_retryable,
+};
 use crate::meta::stall_warning::StallWarning;
 use crate::meta::tokens::Credentials;
 use crate::transport::{InvalidationStream, Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::LOCK_WAIT;
-use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest, leader_named};
-use std::collections::BTreeMap;
+use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
+use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
-/// How long one attempt may take: a leader that was cut off is given up for another after this.
-const ATTEMPT: Duration = Duration::from_secs(5);
+/// A leader that has not replied for this long may be dead, so the client asks the other metaservers who
+/// leads. A leader that is merely busy is not abandoned, and the request is not sent twice.
+const PROBE_AFTER: Duration = Duration::from_millis(300);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// A leader that has not answered for so long may be gone: the others are asked who leads, and again so often. A
-/// busy one is not left for that, and nothing is sent twice.
-const DOUBT_AFTER: Duration = Duration::from_millis(300);
-const DOUBT_EVERY: Duration = Duration::from_millis(100);
+/// The pause between rounds stays short, because an election takes only a second.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(150));
 
-/// How long one that is asked who leads may take.
-const DOUBT_WAIT: Duration = Duration::from_millis(400);
+const CLIENT_FILE_ADVICE: &str = "use a client file with the metaserver's current id and address ('quarry user renew NAME' prints one)";
 
-/// The longest pause between rounds: an election takes a second, and whoever waits should know soon.
-const PAUSE_MAX: Duration = Duration::from_millis(150);
+const START_ADVICE: &str =
+    "start it ('quarry dev --detach' for a development cluster, otherwise 'quarry metaserver run')";
 
-/// So long is tried where no metaserver was ever reached and nothing listens at any of their addresses:
-/// a server that restarts is back by then, and a person who forgot to start one, or has an old client
-/// file, waits no longer. Silence is another thing, since packets may be lost.
-const REFUSED_PATIENCE: Duration = Duration::from_secs(15);
-
-/// A server that is not there is known at once, one that is silent after [`ATTEMPT`].
-const REFUSED_WITHIN: Duration = Duration::from_secs(1);
-
-/// What to do where the client file may be the wrong one.
-const RIGHT_FILE: &str =
-    "use a client file with its right number and address ('quarry user renew NAME' prints one)";
-
-/// The way to the metaservers, shared by everything in a client.
+/// A client's link to the metaservers, shared by all of its operations.
 pub struct MetaLink {
     transport: Arc<dyn Transport>,
-    known: watch::Sender<Metaservers>,
-    /// Any of them has answered anything.
+    tracker: watch::Sender<LeaderTracker>,
+    /// Whether any metaserver has ever replied.
     reached: AtomicBool,
     seen: AtomicU64,
     newest_epoch: watch::Sender<Epoch>,
-    /// Held by the one call that asks on behalf of all who leads.
-    doubting: tokio::sync::Mutex<()>,
+    /// Held by the one request that probes for a new leader on behalf of all.
+    probing: tokio::sync::Mutex<()>,
     stall_warning: StallWarning,
-    /// What answers show is kept while the metaserver tells of changes.
+    /// Caches metadata from replies while the invalidation stream is open.
     pub(crate) cache: SharedCache,
 }
 
-/// The metaservers that are known, of which one is asked first.
-struct Metaservers {
-    servers: Vec<Peer>,
-    /// The index of the one that led last.
-    leader: usize,
-}
-
-impl Metaservers {
-    fn current(&self) -> &Peer {
-        &self.servers[self.leader]
-    }
-
-    /// Chooses whom to ask after `peer` did not answer as a leader does; false if another call has done so already.
-    fn turn_from(&mut self, peer: &Peer, named: Option<Peer>) -> bool {
-        if self.current() != peer {
-            return false;
-        }
-        self.leader = match named {
-            Some(named) => self.index_of(named),
-            None => (self.leader + 1) % self.servers.len(),
-        };
-        true
-    }
-
-    fn index_of(&mut self, named: Peer) -> usize {
-        let known = |peer: &Peer| peer.server == named.server;
-        match self.servers.iter().position(known) {
-            Some(at) => {
-                // It may have moved since the client file or the map was written.
-                self.servers[at] = named;
-                at
-            }
-            // One that became a metaserver after the client file was written; its certificate shows who it is.
-            None => {
-                self.servers.push(named);
-                self.servers.len() - 1
-            }
-        }
-    }
-}
-
-/// An answer of another kind than the question.
+/// The error for a reply whose type does not match the request.
 pub fn unexpected(what: &str) -> Error {
     Error::malformed(format!(
-        "the metaserver answered something else than {what}"
+        "unexpected reply from the metaserver: expected {what}"
     ))
 }
 
-/// Whether asking the same again, here or elsewhere, can bring an answer. Everything else is an
-/// answer: the metaserver keeps it for the request's number.
-fn unanswered(code: Code) -> bool {
-    matches!(
-        code,
-        Code::Disconnected
-            | Code::NotLeader
-            | Code::Overloaded
-            | Code::Stopping
-            | Code::Unreachable
-            | Code::OtherServer
-            | Code::DamagedOnTheWay
-    )
-}
-
-/// Whoever waits for a lock has no answer for a while from a leader that is well.
-fn doubt_after(body: &MetaBody) -> Duration {
+/// How long a reply may take before the leader is suspected. A healthy leader holds back lock waits.
+fn probe_delay(body: &MetaBody) -> Duration {
     match body {
-        MetaBody::WaitForLock(_) => LOCK_WAIT + DOUBT_AFTER,
-        _ => DOUBT_AFTER,
+        MetaBody::WaitForLock(_) => LOCK_WAIT + PROBE_AFTER,
+        _ => PROBE_AFTER,
     }
 }
 
-fn is_mutation(body: &MetaBody) -> bool {
-    matches!(body, MetaBody::Mutate { .. })
-}
-
 impl MetaLink {
-    /// A link to these servers, of which at least one is given.
+    /// Creates a link to `servers`, which must not be empty.
     pub fn new(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> MetaLink {
         MetaLink {
             transport,
-            known: watch::Sender::new(Metaservers { servers, leader: 0 }),
+            tracker: watch::Sender::new(LeaderTracker::new(servers)),
             reached: AtomicBool::new(false),
             seen: AtomicU64::new(0),
             newest_epoch: watch::Sender::new(Epoch::ZERO),
-            doubting: tokio::sync::Mutex::default(),
+            probing: tokio::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
         }
     }
 
-    /// The metaserver that is asked first.
+    /// The presumed leader, which gets the next request.
     pub(crate) fn leader(&self) -> Peer {
-        self.known.borrow().current().clone()
+        self.tracker.borrow().current().clone()
     }
 
-    /// Returns when another one than this is asked first. Cancel-safe.
-    pub(crate) async fn turned_from(&self, peer: &Peer) {
-        let mut known = self.known.subscribe();
-        // This link is its sender.
-        let _turned = known.wait_for(|known| known.current() != peer).await;
+    fn servers(&self) -> Vec<Peer> {
+        self.tracker.borrow().servers().to_vec()
     }
 
-    /// Opens a watch.
+    /// Waits until the presumed leader is no longer `peer`. Cancel-safe.
+    pub(crate) async fn leader_changed(&self, peer: &Peer) {
+        let mut tracker = self.tracker.subscribe();
+        // Cannot fail, because `self` owns the sender.
+        let _changed = tracker.wait_for(|tracker| tracker.current() != peer).await;
+    }
+
     pub(crate) async fn open_invalidation_stream(&self, peer: &Peer) -> Result<InvalidationStream> {
         self.transport.watch(peer).await
     }
 
-    /// Returns when somebody leads, who is then asked first.
+    /// Waits up to a minute for a metaserver to reply as the leader.
     pub(crate) async fn find_leader(&self) -> Result<()> {
-        let since = *self.newest_epoch.borrow();
-        let body = MetaBody::Map { since, from: None };
-        let timeout = Duration::from_secs(60);
-        self.call(None, body, Instant::now() + timeout)
+        let deadline = Instant::now() + Duration::from_secs(60);
+        self.call(None, self.leader_check(), deadline)
             .await
             .map(drop)
     }
 
-    /// The newest epoch of the map that any answer named.
+    /// A request that only the leader serves, and whose reply is small.
+    fn leader_check(&self) -> MetaBody {
+        let since = *self.newest_epoch.borrow();
+        MetaBody::Map { since, from: None }
+    }
+
+    /// The newest cluster map epoch that any reply has reported.
     pub fn newest_epoch(&self) -> watch::Receiver<Epoch> {
         self.newest_epoch.subscribe()
     }
 
-    /// The addresses that the cluster map names are newer than those of the client file.
-    pub fn learn(&self, metaservers: impl Iterator<Item = (ServerId, String)>) {
-        let known: Vec<Peer> = metaservers
-            .map(|(server, address)| Peer { server, address })
-            .collect();
-        self.known.send_if_modified(|ours| {
-            if known.is_empty() || ours.servers == known {
-                return false;
-            }
-            let leader = ours.current().server;
-            let at = known.iter().position(|peer| peer.server == leader);
-            *ours = Metaservers {
-                servers: known,
-                leader: at.unwrap_or(0),
-            };
-            true
-        });
-    }
-
-    /// Asks until there is an answer or the deadline has passed.
-    ///
-    /// # Errors
-    /// As [`MetaLink::call_again`].
-    pub async fn call<'a>(
-        &self,
-        asking: impl Into<Credentials<'a>>,
-        body: MetaBody,
-        deadline: Instant,
-    ) -> Result<MetaReply> {
-        self.call_again(asking.into(), || body.clone(), deadline)
-            .await
-    }
-
-    /// Asks until there is an answer or the deadline has passed, with what `body` says each time. A mutation is the same
-    /// (session, number) with the same operation.
-    ///
-    /// # Errors
-    /// The answer's own error; `Configuration` when every metaserver was refused, or refuses us; `OtherServer` when none was
-    /// ever reached and others answer at their addresses; at the deadline
-    /// `UnknownOutcome` for a mutation that may have been carried out, `Unreachable` for anything else, and
-    /// `Overloaded` if no attempt was answered in any other way.
-    pub async fn call_again(
-        &self,
-        asking: Credentials<'_>,
-        body: impl Fn() -> MetaBody,
-        deadline: Instant,
-    ) -> Result<MetaReply> {
-        let mut backoff = Backoff::new(Duration::from_millis(20), PAUSE_MAX);
-        let mut tried = 0;
-        // Whether an attempt may have been carried out.
-        let mut in_doubt = false;
-        // Attempts in a row that found nobody at the address.
-        let mut refused = 0;
-        // Who did not pass our checks, or we theirs, and why.
-        let mut unfit = BTreeMap::new();
-        // Whether the last attempt with each was answered: none that was is a leader.
-        let mut answers: BTreeMap<ServerId, bool> = BTreeMap::new();
-        let asked_at = Instant::now();
-        let mut change = self.cache.begin_request();
-        loop {
-            let request = MetaRequest {
-                shard: ShardId::FIRST,
-                seen: self.seen(),
-                act_as: asking.act_as.cloned(),
-                opened: asking.opened.to_vec(),
-                body: body(),
-            };
-            let peer = self.known.borrow().current().clone();
-            let left = deadline.saturating_duration_since(Instant::now());
-            let timeout = ATTEMPT.min(left.max(Duration::from_millis(100)));
-            let attempted_at = Instant::now();
-            let asked = self.cache.generation();
-            let was_sent = change.is_sent;
-            change.handle_sent(&request.body);
-            let answer = tokio::select! {
-                biased;
-                answer = self.transport.meta(&peer, &request, timeout) => answer,
-                leader = self.another_leads(&peer, doubt_after(&request.body)) => Err(left_for(&peer, &leader)),
-            };
-            let (answered, error) = match answer {
-                Ok(answer) => {
-                    self.note(&answer);
-                    let is_answer = match &answer.result {
-                        Ok(_) => true,
-                        Err(error) => !unanswered(error.code),
-                    };
-                    if is_answer {
-                        self.cache.handle_reply(asked, &request.body, &answer);
-                        change.is_sent = false;
-                    }
-                    match answer.result {
-                        Ok(reply) => return Ok(reply),
-                        Err(error) => (true, error),
-                    }
-                }
-                Err(error) => (false, error),
-            };
-            if error.code == Code::Overloaded {
-                // Who says so has done nothing.
-                change.is_sent = was_sent;
-            }
-            let reached = self.reached.load(Ordering::Relaxed);
-            // The address of one that was reached may be another's by now: then the map will tell.
-            let is_other = error.code == Code::OtherServer && !reached;
-            let is_unfit = !answered && (error.code == Code::Configuration || is_other);
-            if is_unfit {
-                unfit.insert(peer.server, error.text.clone());
-            }
-            let all_unfit = is_unfit && {
-                let known = self.known.borrow();
-                known
-                    .servers
-                    .iter()
-                    .all(|peer| unfit.contains_key(&peer.server))
-            };
-            if all_unfit || !(is_unfit || unanswered(error.code)) {
-                let unknown = !answered && in_doubt && is_mutation(&request.body);
-                return Err(match unknown {
-                    true => Error::new(Code::UnknownOutcome, error.text),
-                    false if all_unfit && is_other => {
-                        let text = format!("{}; {}", error.text, RIGHT_FILE);
-                        Error::new(error.code, text)
-                    }
-                    false => error,
-                });
-            }
-            tracing::debug!(server = %peer.server, %error, "metaserver gave no answer");
-            tried += 1;
-            answers.insert(peer.server, answered);
-            let none_leads =
-                error.code != Code::Overloaded && answers.values().any(|answered| *answered);
-            // Whom we do not talk to got nothing, and who says that there is too much to do has done nothing.
-            in_doubt |= !is_unfit && error.code != Code::Overloaded;
-            let is_refused = is_unfit
-                || error.code == Code::Unreachable && attempted_at.elapsed() < REFUSED_WITHIN;
-            refused = if is_refused { refused + 1 } else { 0 };
-            let nobody = refused >= self.known.borrow().servers.len() && !reached;
-            let until = match nobody {
-                true => deadline.min(asked_at + REFUSED_PATIENCE),
-                false => deadline,
-            };
-            self.stall_warning.warn(asked_at, until, || {
-                let does = if none_leads { "leads" } else { "answers" };
-                format!("no metaserver {does} yet ({error})")
-            });
-            if error.code != Code::Overloaded {
-                self.turn_from(&peer, named(&error));
-            }
-            if Instant::now() >= until {
-                if !in_doubt {
-                    let seconds = asked_at.elapsed().as_secs();
-                    return Err(error.context(format!("refused for {seconds} s")));
-                }
-                let code = match is_mutation(&request.body) {
-                    true => Code::UnknownOutcome,
-                    false => Code::Unreachable,
-                };
-                if none_leads {
-                    let servers = self.known.borrow().servers.clone();
-                    let waited = asked_at.elapsed().as_secs();
-                    let called = QuorumProbe::over(Arc::clone(&self.transport), servers).await;
-                    let text =
-                        format!("no metaserver has led for {waited} s: {}", called.verdict());
-                    return Err(Error::new(code, text));
-                }
-                let mut text = format!(
-                    "no metaserver answered within {} s ({tried} attempts, the last to metaserver {} at {}): {error}",
-                    asked_at.elapsed().as_secs(),
-                    peer.server,
-                    peer.address
-                );
-                unfit.remove(&peer.server);
-                for (server, why) in unfit {
-                    text.push_str(&format!("; metaserver {server}: {why}"));
-                }
-                text.push_str(&format!(
-                    "; start it ('quarry dev --detach' where it is your own cluster for trying, 'quarry metaserver run'), or {RIGHT_FILE}"
-                ));
-                return Err(Error::new(code, text));
-            }
-            // All servers are asked once before anybody waits; then an election gets its time.
-            if tried % self.known.borrow().servers.len() == 0 || error.code == Code::Overloaded {
-                backoff.wait(deadline).await;
-            }
-        }
-    }
-
-    /// The newest version of the state that an answer was made from.
+    /// The newest state version that any reply was based on.
     pub fn seen(&self) -> Version {
         Version(self.seen.load(Ordering::Relaxed))
     }
 
-    fn note(&self, answer: &MetaAnswer) {
+    /// Adopts the metaservers from the cluster map, which is more recent than the client file.
+    pub fn learn(&self, metaservers: impl Iterator<Item = (ServerId, String)>) {
+        let servers = metaservers.map(Peer::from).collect();
+        self.tracker
+            .send_if_modified(|tracker| tracker.replace(servers));
+    }
+
+    /// Sends a request, and retries it until it has a result or the deadline has passed.
+    ///
+    /// # Errors
+    /// As [`MetaLink::call_with`].
+    pub async fn call<'a>(
+        &self,
+        credentials: impl Into<Credentials<'a>>,
+        body: MetaBody,
+        deadline: Instant,
+    ) -> Result<MetaReply> {
+        self.call_with(credentials.into(), || body.clone(), deadline)
+            .await
+    }
+
+    /// Like [`MetaLink::call`], but builds the body anew for each attempt. A mutation must keep its session,
+    /// request number and operation.
+    ///
+    /// # Errors
+    /// The error in the reply. `Configuration` if the handshake failed with every metaserver. `OtherServer` if
+    /// no metaserver was ever reached and other servers respond at their addresses. At the deadline:
+    /// `UnknownOutcome` for a mutation that may have been applied, `Overloaded` if every attempt was refused
+    /// as overloaded, and otherwise `Unreachable`.
+    pub async fn call_with(
+        &self,
+        credentials: Credentials<'_>,
+        body: impl Fn() -> MetaBody,
+        deadline: Instant,
+    ) -> Result<MetaReply> {
+        let mut policy = RetryPolicy::new(Instant::now(), deadline);
+        let mut backoff = BACKOFF;
+        let mut pending = self.cache.begin_request();
+        loop {
+            let request = MetaRequest {
+                shard: ShardId::FIRST,
+                seen: self.seen(),
+                act_as: credentials.act_as.cloned(),
+                opened: credentials.opened.to_vec(),
+                body: body(),
+            };
+            let peer = self.leader();
+            let sent_at = Instant::now();
+            let timeout = policy.attempt_timeout(sent_at);
+            let (replied, error) = match self.attempt(&peer, &request, timeout, &mut pending).await
+            {
+                Ok(Ok(reply)) => return Ok(reply),
+                Ok(Err(error)) => (true, error),
+                Err(error) => (false, error),
+            };
+            let attempt = Attempt {
+                server: peer.server,
+                error: &error,
+                replied,
+                duration: sent_at.elapsed(),
+                is_mutation: matches!(request.body, MetaBody::Mutate { .. }),
+            };
+            match self.handle_failure(&mut policy, &peer, &attempt) {
+                Step::RetryNow => {}
+                Step::BackOff => backoff.wait(deadline).await,
+                Step::GiveUp(failure) => {
+                    return Err(self.explain(failure, &policy, &peer, error).await);
+                }
+            }
+        }
+    }
+
+    /// Sends the request once and updates the cache. The outer error means that no reply arrived.
+    async fn attempt(
+        &self,
+        peer: &Peer,
+        request: &MetaRequest,
+        timeout: Duration,
+        pending: &mut PendingRequest<'_>,
+    ) -> Result<Result<MetaReply>> {
+        let generation = self.cache.generation();
+        let was_sent = pending.is_sent;
+        pending.handle_sent(&request.body);
+        let answer = tokio::select! {
+            biased;
+            answer = self.transport.meta(peer, request, timeout) => answer,
+            leader = self.failover(peer, probe_delay(&request.body)) => Err(abandoned(peer, &leader)),
+        };
+        if let Ok(answer) = &answer {
+            self.record_reply(answer);
+            if !matches!(&answer.result, Err(error) if is_retryable(error.code)) {
+                self.cache.handle_reply(generation, &request.body, answer);
+                pending.is_sent = false;
+            }
+        }
+        let result = answer.map(|answer| answer.result);
+        if matches!(&result, Ok(Err(error)) | Err(error) if error.code == Code::Overloaded) {
+            // An overloaded server has not executed this attempt.
+            pending.is_sent = was_sent;
+        }
+        result
+    }
+
+    /// Applies the policy's decision on a failed attempt, and returns the next step.
+    fn handle_failure(&self, policy: &mut RetryPolicy, peer: &Peer, attempt: &Attempt<'_>) -> Step {
+        let reached = self.reached.load(Ordering::Relaxed);
+        let decision = policy.handle_failure(attempt, self.tracker.borrow().servers(), reached);
+        let switch_server = match decision {
+            Decision::Fail(failure) => return Step::GiveUp(failure),
+            Decision::Retry { switch_server } => switch_server,
+        };
+        let error = attempt.error;
+        tracing::debug!(server = %peer.server, %error, "metaserver request failed");
+        let warning = || match policy.is_leaderless() {
+            true => format!("waiting for a metaserver leader ({error})"),
+            false => format!("waiting for a metaserver to respond ({error})"),
+        };
+        self.stall_warning
+            .warn(policy.started_at(), policy.give_up_at(), warning);
+        if switch_server {
+            self.advance(peer, redirect_target(error));
+        }
+        policy.next_step(Instant::now(), self.tracker.borrow().servers().len())
+    }
+
+    /// Builds the error for a request whose last attempt, at `peer`, failed with `last`.
+    async fn explain(
+        &self,
+        failure: Failure,
+        policy: &RetryPolicy,
+        peer: &Peer,
+        last: Error,
+    ) -> Error {
+        let waited = policy.started_at().elapsed().as_secs();
+        let text = match failure.reason {
+            Reason::Permanent => return last,
+            Reason::Refused => return last.context(format!("refused for {waited} s")),
+            Reason::InDoubt => last.text,
+            Reason::WrongServer => format!("{last}; {CLIENT_FILE_ADVICE}"),
+            Reason::NoLeader => {
+                let probe = QuorumProbe::over(Arc::clone(&self.transport), self.servers()).await;
+                format!(
+                    "the metaservers have had no leader for {waited} s: {}",
+                    probe.verdict()
+                )
+            }
+            Reason::NoReply => {
+                let mut text = format!(
+                    "no metaserver answered within {waited} s ({} attempts, the last to metaserver {} at {}): {last}",
+                    policy.attempts(),
+                    peer.server,
+                    peer.address
+                );
+                for (server, reason) in policy.rejected() {
+                    if *server != peer.server {
+                        text.push_str(&format!("; metaserver {server}: {reason}"));
+                    }
+                }
+                format!("{text}; {START_ADVICE}, or {CLIENT_FILE_ADVICE}")
+            }
+        };
+        Error::new(failure.code, text)
+    }
+
+    fn record_reply(&self, answer: &MetaAnswer) {
         self.reached.store(true, Ordering::Relaxed);
         self.seen.fetch_max(answer.version.0, Ordering::Relaxed);
         self.newest_epoch.send_if_modified(|newest| {
@@ -381,115 +295,59 @@ impl MetaLink {
         });
     }
 
-    fn turn_from(&self, peer: &Peer, named: Option<Peer>) {
-        self.known
-            .send_if_modified(|known| known.turn_from(peer, named));
+    fn advance(&self, failed: &Peer, redirect: Option<Peer>) {
+        self.tracker
+            .send_if_modified(|tracker| tracker.advance(failed, redirect));
     }
 
-    /// Returns whom to ask instead of one that is slow to answer: when another call has turned away from it, or when
-    /// the others say that it does not lead. Cancel-safe.
-    async fn another_leads(&self, peer: &Peer, doubt_after: Duration) -> Peer {
-        let mut known = self.known.subscribe();
-        let turned = async {
-            let turned = known.wait_for(|known| known.current() != peer).await;
-            match turned.map(|known| known.current().clone()) {
-                Ok(leader) => leader,
-                // This link is its sender.
-                Err(_) => std::future::pending().await,
-            }
-        };
+    /// Returns the server to use instead of a slow `peer`, once another request has moved on from it or the
+    /// other metaservers report a different leader. Cancel-safe.
+    async fn failover(&self, peer: &Peer, probe_delay: Duration) -> Peer {
         tokio::select! {
-            leader = turned => leader,
-            leader = self.doubt(peer, doubt_after) => {
-                self.turn_from(peer, Some(leader.clone()));
+            () = self.leader_changed(peer) => self.leader(),
+            leader = self.probe_for_leader(peer, probe_delay) => {
+                self.advance(peer, Some(leader.clone()));
                 leader
             }
         }
     }
 
-    /// Asks the others who leads, until they name another one.
-    async fn doubt(&self, peer: &Peer, after: Duration) -> Peer {
-        tokio::time::sleep(after).await;
-        // The others see that the leader is known to be another one.
-        let _only = self.doubting.lock().await;
+    /// After `delay`, polls the other metaservers until one reports a leader other than `peer`.
+    async fn probe_for_leader(&self, peer: &Peer, delay: Duration) -> Peer {
+        tokio::time::sleep(delay).await;
+        // Requests that wait for this lock learn the result through the tracker.
+        let _probing = self.probing.lock().await;
         loop {
-            let servers = self.known.borrow().servers.clone();
-            for other in servers
-                .into_iter()
-                .filter(|other| other.server != peer.server)
-            {
+            for other in self.servers() {
+                if other.server == peer.server {
+                    continue;
+                }
                 let request = MetaRequest {
                     shard: ShardId::FIRST,
                     seen: Version(0),
                     act_as: None,
                     opened: Vec::new(),
-                    // What only a leader answers, and shortly.
-                    body: MetaBody::Map {
-                        since: *self.newest_epoch.borrow(),
-                        from: None,
-                    },
+                    body: self.leader_check(),
                 };
-                match self.transport.meta(&other, &request, DOUBT_WAIT).await {
-                    Ok(MetaAnswer { result: Ok(_), .. }) => return other,
-                    Ok(MetaAnswer {
-                        result: Err(error), ..
-                    }) => match named(&error) {
-                        Some(named) if named != *peer => return named,
-                        Some(_) | None => {}
-                    },
-                    Err(_) => {}
+                let Ok(answer) = self.transport.meta(&other, &request, PROBE_TIMEOUT).await else {
+                    continue;
+                };
+                let Err(error) = answer.result else {
+                    return other;
+                };
+                if let Some(leader) = redirect_target(&error).filter(|leader| leader != peer) {
+                    return leader;
                 }
             }
-            tokio::time::sleep(DOUBT_EVERY).await;
+            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
 }
 
-fn left_for(peer: &Peer, leader: &Peer) -> Error {
+fn abandoned(peer: &Peer, leader: &Peer) -> Error {
     let text = format!(
-        "metaserver {} at {} was left without an answer, since metaserver {} leads",
+        "stopped waiting for metaserver {} at {} because metaserver {} is the leader",
         peer.server, peer.address, leader.server
     );
     Error::new(Code::Disconnected, text)
-}
-
-/// The leader that an error names.
-fn named(error: &Error) -> Option<Peer> {
-    let (server, address) = leader_named(error)?;
-    let address = address.to_owned();
-    Some(Peer { server, address })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn peer(server: u32) -> Peer {
-        Peer {
-            server: ServerId(server),
-            address: format!("meta-{server}:7410"),
-        }
-    }
-
-    #[test]
-    fn the_first_of_many_calls_turns_to_the_leader_that_was_named() {
-        let mut known = Metaservers {
-            servers: vec![peer(1), peer(2), peer(3)],
-            leader: 0,
-        };
-        assert!(known.turn_from(&peer(1), Some(peer(3))));
-        assert_eq!(known.current(), &peer(3));
-        assert!(!known.turn_from(&peer(1), Some(peer(2))), "old news");
-        assert!(known.turn_from(&peer(3), None));
-        assert_eq!(known.current(), &peer(1), "nobody was named: the next one");
-        assert!(known.turn_from(&peer(1), Some(peer(4))));
-        assert_eq!(known.current(), &peer(4), "one that was not known");
-        let moved = Peer {
-            address: "meta-2:7777".into(),
-            ..peer(2)
-        };
-        assert!(known.turn_from(&peer(4), Some(moved.clone())));
-        assert_eq!(known.current(), &moved, "one that has moved");
-        assert_eq!(known.servers.len(), 4);
-    }
 }

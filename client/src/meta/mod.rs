@@ -2,13 +2,13 @@
 //! metadata cache, locks, open-file tokens and access times).
 
 pub mod atime;
-pub mod backoff;
 pub mod cache;
 pub mod invalidation;
 mod link;
 pub mod locks;
 pub mod map_cache;
 pub mod quorum_probe;
+mod retry_policy;
 pub mod session;
 pub mod stall_warning;
 pub mod tokens;

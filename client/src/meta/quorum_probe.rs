@@ -4,8 +4,9 @@ use crate::config::client_file::ClientFile;
 use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
+use quarry_common::retry::{LeaderTracker, Learned, redirect_target};
 use quarry_common::wire::meta::admin::AdminReply;
-use quarry_common::wire::meta::{AdminOp, Members, MetaBody, MetaReply, MetaRequest, leader_named};
+use quarry_common::wire::meta::{AdminOp, Members, MetaBody, MetaReply, MetaRequest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -71,10 +72,9 @@ impl QuorumProbe {
     /// Like [`QuorumProbe::of`], over a custom transport and starting from `servers`.
     pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> QuorumProbe {
         let mut probes = JoinSet::new();
-        let mut known: Vec<ServerId> = Vec::new();
+        let mut known = LeaderTracker::default();
         let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
-            if !known.contains(&peer.server) {
-                known.push(peer.server);
+            if known.learn(peer.clone()) == Learned::Added {
                 let transport = Arc::clone(&transport);
                 probes.spawn(async move { ask(&*transport, peer).await });
             }
@@ -152,10 +152,7 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
         Err(error) => Role::Nothing(error),
         Ok(Ok(_)) => Role::Leads,
         Ok(Err(error)) => {
-            leader = leader_named(&error).map(|(server, address)| Peer {
-                server,
-                address: address.to_owned(),
-            });
+            leader = redirect_target(&error);
             Role::Follows(leader.as_ref().map(|leader| leader.server))
         }
     };

@@ -1,30 +1,30 @@
-//! Tells a person who waits why: once, not for each of the many things that wait at a time.
+//! Logs one warning when operations stall, however many of them are waiting.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// After so long a person who waits is told why.
+/// How long an operation stalls before the first warning.
 const WARN_AFTER: Duration = Duration::from_secs(3);
 
-/// And again after so long.
-const AGAIN_AFTER: Duration = Duration::from_secs(30);
+/// The minimum time between warnings.
+const WARN_INTERVAL: Duration = Duration::from_secs(30);
 
-/// What is tried for longer than this is tried until it is done, as far as anybody waits.
-const WITHOUT_END: Duration = Duration::from_secs(365 * 86_400);
+/// A deadline further away than this is reported as no deadline.
+const NO_DEADLINE: Duration = Duration::from_secs(365 * 86_400);
 
-/// When something was told last.
+/// A rate limiter for stall warnings. It holds the time of the last one.
 #[derive(Debug, Default)]
 pub struct StallWarning(Mutex<Option<Instant>>);
 
 impl StallWarning {
-    /// Logs what `text` says and how long it will be tried until `deadline`, if it is waited since `since` for long enough
-    /// and nothing was told lately.
+    /// Logs `text` and the time left until `deadline`, if the operation that began at `since` has stalled for long
+    /// enough and no warning was logged recently.
     pub fn warn(&self, since: Instant, deadline: Instant, text: impl FnOnce() -> String) {
         let now = Instant::now();
         if self.is_due(since, now) {
             match deadline.saturating_duration_since(now) {
-                left if left > WITHOUT_END => tracing::warn!("{}; trying on", text()),
-                left => tracing::warn!("{}; trying for {} s more", text(), left.as_secs()),
+                left if left > NO_DEADLINE => tracing::warn!("{}; still retrying", text()),
+                left => tracing::warn!("{}; retrying for another {} s", text(), left.as_secs()),
             }
         }
     }
@@ -34,7 +34,7 @@ impl StallWarning {
             return false;
         }
         let mut warned_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_due = warned_at.is_none_or(|at| now.saturating_duration_since(at) >= AGAIN_AFTER);
+        let is_due = warned_at.is_none_or(|at| now.saturating_duration_since(at) >= WARN_INTERVAL);
         if is_due {
             *warned_at = Some(now);
         }
@@ -47,17 +47,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn of_many_that_wait_one_is_told_of_now_and_then() {
+    fn concurrent_stalls_log_one_warning_per_interval() {
         let stall_warning = StallWarning::default();
         let since = Instant::now();
         assert!(
             !stall_warning.is_due(since, since + WARN_AFTER / 2),
-            "it is soon"
+            "too early"
         );
         let now = since + WARN_AFTER;
         assert!(stall_warning.is_due(since, now));
-        assert!(!stall_warning.is_due(since, now), "another one that waits");
-        assert!(!stall_warning.is_due(since, now + AGAIN_AFTER / 2));
-        assert!(stall_warning.is_due(since, now + AGAIN_AFTER));
+        assert!(
+            !stall_warning.is_due(since, now),
+            "a second stalled operation"
+        );
+        assert!(!stall_warning.is_due(since, now + WARN_INTERVAL / 2));
+        assert!(stall_warning.is_due(since, now + WARN_INTERVAL));
     }
 }

@@ -8,7 +8,6 @@ mod unix;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::Result;
-use quarry_common::ids::ServerId;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
@@ -22,14 +21,8 @@ use std::time::Duration;
 /// The boxed future that transport methods return.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
-/// The ID and address of a server.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
-    /// The server's ID, unique among the servers of its role.
-    pub server: ServerId,
-    /// The address, as `host:port`.
-    pub address: String,
-}
+#[doc(inline)]
+pub use quarry_common::ids::ServerAddress as Peer;
 
 /// Carries requests and streams to metaservers and dataservers.
 ///

@@ -12,6 +12,7 @@ use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::WATCH_PING_EVERY;
 use quarry_common::net::{self, BulkReader, BulkWriter, Endpoint, Peers, StreamType};
+use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
@@ -50,7 +51,7 @@ impl Quic {
         let endpoint = Endpoint::client(Arc::new(identity))?;
         Ok(Quic {
             cluster: file.cluster,
-            peers: Peers::new(endpoint),
+            peers: Peers::new(endpoint.offering(Revision::LATEST)),
             connected: Mutex::default(),
         })
     }
@@ -82,12 +83,13 @@ impl Quic {
         Ok(peer)
     }
 
-    async fn ask<A: serde::de::DeserializeOwned>(
+    async fn ask<A>(
         &self,
         role: Role,
         to: Peer,
         request: Vec<u8>,
         timeout: Duration,
+        decode: fn(&[u8]) -> Result<A>,
     ) -> Result<A> {
         let asked = async {
             let peer = self.peer(role, &to).await?;
@@ -97,7 +99,7 @@ impl Quic {
                 // The metaserver link detects an unresponsive leader itself.
                 _ => asked.await?,
             };
-            codec::decode("a reply", &answer)
+            decode(&answer)
         };
         // The timeout includes the handshake.
         let answer = tokio::time::timeout(timeout, asked).await;
@@ -154,7 +156,13 @@ async fn resolve(address: &str) -> Result<Vec<SocketAddr>> {
 impl Transport for Quic {
     fn meta(&self, to: &Peer, request: &MetaRequest, timeout: Duration) -> Pending<'_, MetaAnswer> {
         let request = codec::encode(request);
-        Box::pin(self.ask(Role::Metaserver, to.clone(), request, timeout))
+        Box::pin(self.ask(
+            Role::Metaserver,
+            to.clone(),
+            request,
+            timeout,
+            MetaAnswer::decode,
+        ))
     }
 
     fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream> {
@@ -175,8 +183,11 @@ impl Transport for Quic {
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
         let (to, request) = (to.clone(), codec::encode(request));
         Box::pin(async move {
-            let answer: Result<DataReply> =
-                self.ask(Role::Dataserver, to, request, timeout).await?;
+            let answer: Result<DataReply> = self
+                .ask(Role::Dataserver, to, request, timeout, |bytes| {
+                    codec::decode("a dataserver reply", bytes)
+                })
+                .await?;
             answer
         })
     }

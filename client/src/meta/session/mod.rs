@@ -325,12 +325,7 @@ impl Sessions {
                 answered_below: self.state.core().answered_below(&open.ticket),
                 op: op.clone(),
             };
-            match self
-                .state
-                .meta
-                .call_again(credentials, body, deadline)
-                .await
-            {
+            match self.state.meta.call_with(credentials, body, deadline).await {
                 Ok(MetaReply::Done(reply)) => return Ok((session, reply)),
                 Ok(_) => return Err(unexpected("the result of a mutation")),
                 Err(error) if error.code == Code::SessionLost => {
