@@ -112,7 +112,7 @@ impl Nodes {
         self.unname(parent, name)?;
         let node = self.get(INodeNo(inode))?;
         node.attr.nlink = node.attr.nlink.saturating_sub(1);
-        // It may be open: who measures has the room.
+        // Keep the inode, which may be open. A benchmark can afford the memory.
         Ok(())
     }
 
@@ -135,7 +135,7 @@ impl Nodes {
 
 impl InMemory {
     fn nodes(&self) -> MutexGuard<'_, Nodes> {
-        self.0.lock().expect("nobody panics with this lock")
+        self.0.lock().expect("the lock is never poisoned")
     }
 }
 

@@ -19,7 +19,7 @@ const ENTRIES_MAX: usize = 1 << 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DirVersion {
     /// The id of the invalidation stream.
-    pub watch: u64,
+    pub stream: u64,
     /// The version of the directory's last change.
     pub modified_at: Version,
 }

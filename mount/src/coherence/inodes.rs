@@ -168,9 +168,9 @@ impl InodeTable {
     }
 
     /// The key of a dentry. It changes with the invalidation stream and with each dentry eviction.
-    pub fn dentry_key(&self, watch: u64, parent: InodeId, name: &[u8]) -> DentryKey {
+    pub fn dentry_key(&self, stream: u64, parent: InodeId, name: &[u8]) -> DentryKey {
         let taken = self.dentry_evictions.load(Ordering::Relaxed);
-        DentryKey(self.hasher.hash_one((watch, taken, parent, name)))
+        DentryKey(self.hasher.hash_one((stream, taken, parent, name)))
     }
 
     /// Records that dentries were evicted, which invalidates all dentry keys. Without this, `find
@@ -360,7 +360,7 @@ mod tests {
         assert_eq!(inodes.pages(file.inode), PageState::Of(contents(6, 0)));
         inodes.handle_written(file.inode, Version(7), Version(8));
         assert_eq!(inodes.pages(file.inode), PageState::Of(contents(6, 0)));
-        let by = |watch| inodes.dentry_key(watch, InodeId(2), b"a");
+        let by = |stream| inodes.dentry_key(stream, InodeId(2), b"a");
         inodes.set_cached_dentry(file.inode, Some(by(1)));
         assert!(
             inodes.is_dentry_cached(file.inode, by(1))

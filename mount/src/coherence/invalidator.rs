@@ -16,7 +16,7 @@ use crate::coherence::dir_refs::DirRef;
 use crate::coherence::inodes::{PageState, REPLY_GRACE};
 use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
-use quarry_client::{Doing, Names as KnownNames, OwnChange, Watcher};
+use quarry_client::{BoxFuture, InvalidationHandler, Names as CachedNames, OwnChange};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
 use std::collections::HashMap;
@@ -247,7 +247,7 @@ impl Invalidator {
     }
 
     /// Invalidates the given dentries, all open listings and the attributes of all inodes.
-    async fn invalidate_all(&self, state: &MountState, known: &KnownNames) {
+    async fn invalidate_all(&self, state: &MountState, known: &CachedNames) {
         let notifier = self.notifier.clone();
         let inodes = state.inodes.all().into_iter();
         let numbers: Vec<INodeNo> = inodes.map(|inode| state.inodes.number(inode)).collect();
@@ -273,8 +273,8 @@ impl Invalidator {
     }
 }
 
-impl Watcher for Invalidator {
-    fn changed(&self, changes: Changes) -> Doing<'_> {
+impl InvalidationHandler for Invalidator {
+    fn changed(&self, changes: Changes) -> BoxFuture<'_> {
         Box::pin(async move {
             let Some(state) = self.state.upgrade() else {
                 return;
@@ -325,7 +325,7 @@ impl Watcher for Invalidator {
         }
     }
 
-    fn forgotten(&self, names: KnownNames) {
+    fn forgotten(&self, names: CachedNames) {
         let Some(state) = self.state.upgrade() else {
             return;
         };
@@ -340,7 +340,7 @@ impl Watcher for Invalidator {
         );
     }
 
-    fn all_changed(&self, names: KnownNames) -> Doing<'_> {
+    fn all_changed(&self, names: CachedNames) -> BoxFuture<'_> {
         Box::pin(async move {
             let Some(state) = self.state.upgrade() else {
                 return;

@@ -80,8 +80,8 @@ impl MountState {
             return false;
         }
         let is_truncated = || {
-            let known = self.client.known();
-            let now = known.attr(inode, Instant::now());
+            let cached = self.client.metadata_cache();
+            let now = cached.attr(inode, Instant::now());
             now.is_some_and(|now| now.data_version > attr.data_version && now.size < attr.size)
         };
         while !is_truncated() && !self.page_invalidator.try_grow(inode, attr.size).await {
@@ -167,8 +167,8 @@ pub async fn poll_open_files(state: Arc<MountState>) {
     let mut polled_under = None;
     loop {
         sleep(POLL_INTERVAL).await;
-        let watch = state.client.known().watch(Instant::now());
-        if watch.is_some() && watch == polled_under {
+        let stream = state.client.metadata_cache().stream_id(Instant::now());
+        if stream.is_some() && stream == polled_under {
             continue;
         }
         let mut all_seen = true;
@@ -190,6 +190,6 @@ pub async fn poll_open_files(state: Arc<MountState>) {
                 Ok(Err(_)) | Err(_) => all_seen = false,
             }
         }
-        polled_under = watch.filter(|_| all_seen);
+        polled_under = stream.filter(|_| all_seen);
     }
 }

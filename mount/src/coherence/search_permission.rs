@@ -7,7 +7,7 @@
 use crate::coherence::invalidator::DentryAction;
 use crate::permissions::access::AccessMask;
 use crate::state::MountState;
-use quarry_client::Known;
+use quarry_client::MetadataCache;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::SEARCH_RIGHT;
@@ -15,10 +15,10 @@ use std::time::Instant;
 
 impl MountState {
     /// Whether cached dentries of `dir` may be used without asking the metaserver.
-    pub fn caches_dentries_in(&self, known: &Known, dir: InodeId) -> bool {
+    pub fn caches_dentries_in(&self, cached: &MetadataCache, dir: InodeId) -> bool {
         self.caches_dentries()
             && (self.permissions.is_admin()
-                || known.name(dir, SEARCH_RIGHT, Instant::now()).is_some())
+                || cached.name(dir, SEARCH_RIGHT, Instant::now()).is_some())
     }
 
     /// Asks whether the user may search `dir`, unless the result is cached or could not be cached.
@@ -27,8 +27,8 @@ impl MountState {
     /// Those of any metadata read, except `AccessDenied`, which each lookup reports itself.
     pub async fn fetch_search_permission(&self, dir: InodeId) -> Result<()> {
         let is_wanted = self.caches_dentries() && {
-            let known = self.client.known();
-            !self.caches_dentries_in(&known, dir) && known.watch(Instant::now()).is_some()
+            let cached = self.client.metadata_cache();
+            !self.caches_dentries_in(&cached, dir) && cached.stream_id(Instant::now()).is_some()
         };
         if is_wanted
             && let Err(error) = self
@@ -52,11 +52,11 @@ impl MountState {
             return;
         };
         let names: Vec<_> = {
-            let (known, parent) = (self.client.known(), self.inodes.number(dir));
-            if self.caches_dentries_in(&known, dir) {
+            let (cached, parent) = (self.client.metadata_cache(), self.inodes.number(dir));
+            if self.caches_dentries_in(&cached, dir) {
                 return;
             }
-            known
+            cached
                 .names_in(dir)
                 .map(|name| (parent, name.to_vec()))
                 .collect()

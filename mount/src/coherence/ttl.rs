@@ -1,7 +1,7 @@
 //! Decides how long the kernel may cache each dentry and each set of attributes.
 
 use crate::state::{Dentry, MountState};
-use quarry_client::Known;
+use quarry_client::MetadataCache;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -58,9 +58,9 @@ impl MountState {
     /// The TTLs for a reply with these attributes and, optionally, this dentry. They are long only
     /// if the reply matches the metadata cache, which the invalidation stream covers.
     ///
-    /// Hold `known` until the reply is written, so that a concurrent invalidation reaches the
+    /// Hold `cached` until the reply is written, so that a concurrent invalidation reaches the
     /// kernel after the reply.
-    pub fn ttl_for(&self, known: &Known, named: Option<Dentry<'_>>, attr: &Attr) -> Ttl {
+    pub fn ttl_for(&self, cached: &MetadataCache, named: Option<Dentry<'_>>, attr: &Attr) -> Ttl {
         if self
             .snapshots
             .inodes
@@ -70,21 +70,21 @@ impl MountState {
         }
         let now = Instant::now();
         let mut ttl = self.ttl;
-        match known.attr(attr.inode, now) {
+        match cached.attr(attr.inode, now) {
             // Make the kernel ask again, and so wait for the stale dentries to be removed.
             _ if attr.kind == FileKind::Directory && self.stale_dirs.contains(attr.inode) => {
                 ttl.attributes = Duration::ZERO;
             }
-            Some(known) if known == attr => ttl.attributes = LEASED,
+            Some(cached) if cached == attr => ttl.attributes = LEASED,
             // The attributes differ only by this mount's uncommitted writes.
-            Some(known) if known.modified_at == attr.modified_at => {}
+            Some(cached) if cached.modified_at == attr.modified_at => {}
             // A change overtook this reply, and may already have been acknowledged.
-            _ if known.watch(now).is_some() => ttl.attributes = Duration::ZERO,
+            _ if cached.stream_id(now).is_some() => ttl.attributes = Duration::ZERO,
             _ => {}
         }
         if let Some(Dentry { parent, name }) = named
-            && self.caches_dentries_in(known, parent)
-            && known.name(parent, name, now) == Some(Some(attr.inode))
+            && self.caches_dentries_in(cached, parent)
+            && cached.name(parent, name, now) == Some(Some(attr.inode))
         {
             ttl.names = LEASED;
         }
@@ -92,9 +92,13 @@ impl MountState {
     }
 
     /// Whether the kernel may cache a negative dentry for this name.
-    pub fn caches_negative(&self, known: &Known, Dentry { parent, name }: Dentry<'_>) -> bool {
-        self.caches_dentries_in(known, parent)
-            && known.name(parent, name, Instant::now()) == Some(None)
+    pub fn caches_negative(
+        &self,
+        cached: &MetadataCache,
+        Dentry { parent, name }: Dentry<'_>,
+    ) -> bool {
+        self.caches_dentries_in(cached, parent)
+            && cached.name(parent, name, Instant::now()) == Some(None)
     }
 
     /// Records at `FUSE_INIT` whether the kernel can expire dentries.

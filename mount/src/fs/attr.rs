@@ -103,21 +103,21 @@ impl MountState {
         if let Some(size) = change.size {
             attr = Some(self.set_size(requester, inode, handle, size).await?);
         }
-        let set = self.permissions.meant(change.attributes());
+        let set = self.permissions.to_cluster_ids(change.attributes());
         match attr {
             Some(attr) if set == SetAttr::default() => Ok(attr),
             _ => {
                 let file = self.client.shared_if_open(inode);
                 if let Some(file) = &file
                     && self.permissions.is_trusted(requester)
-                    && let Some(attr) = file.set_attr_later(&set).await?
+                    && let Some(attr) = file.set_attr_deferred(&set).await?
                 {
                     return Ok(attr);
                 }
-                self.settle(inode).await?;
+                self.flush_deferred(inode).await?;
                 if self.permissions.only_kernel_checks() && change.is_chown() {
                     // The cluster would keep the set-id bits that it keeps for root.
-                    self.wrote(requester, inode).await?;
+                    self.clear_set_id_for_write(requester, inode).await?;
                 }
                 // Earlier writes must not overwrite an explicitly set mtime when they commit.
                 let attr = match (set.mtime, file) {
@@ -138,9 +138,9 @@ impl MountState {
 
     /// Flushes an open file's deferred attributes, before the cluster checks permissions against
     /// them.
-    pub async fn settle(&self, inode: InodeId) -> FsResult<()> {
+    pub async fn flush_deferred(&self, inode: InodeId) -> FsResult<()> {
         if let Some(file) = self.client.shared_if_open(inode) {
-            file.settle().await?;
+            file.flush_deferred().await?;
         }
         Ok(())
     }
@@ -175,7 +175,7 @@ impl MountState {
         let attr = file.set_len(size).await?;
         match keeps_set_id {
             true => Ok(attr),
-            false => self.without_privileges(requester, attr).await,
+            false => self.clear_set_id(requester, attr).await,
         }
     }
 
@@ -183,7 +183,7 @@ impl MountState {
     ///
     /// The cluster does this when it knows the writer, but a multi-user mount writes all data as
     /// itself.
-    pub async fn without_privileges(&self, requester: Requester, mut attr: Attr) -> FsResult<Attr> {
+    pub async fn clear_set_id(&self, requester: Requester, mut attr: Attr) -> FsResult<Attr> {
         let inode = attr.inode;
         while attr.kind == FileKind::File && self.permissions.kernel_checks() {
             let mut mode = attr.mode & !SET_UID;
@@ -216,19 +216,23 @@ impl MountState {
 
     /// Clears set-id bits before a write. Asks the cluster only if the cached mode has such bits or
     /// is too old.
-    pub async fn wrote(&self, requester: Requester, inode: InodeId) -> FsResult<()> {
-        let known = self
+    pub async fn clear_set_id_for_write(
+        &self,
+        requester: Requester,
+        inode: InodeId,
+    ) -> FsResult<()> {
+        let cached = self
             .client
-            .known()
+            .metadata_cache()
             .attr(inode, Instant::now())
             .map(|attr| attr.mode);
-        let mode = known.or_else(|| self.inodes.mode(inode, self.ttl.attributes));
+        let mode = cached.or_else(|| self.inodes.mode(inode, self.ttl.attributes));
         if mode.is_some_and(|mode| mode & (SET_UID | SET_GID) == 0) || requester.keeps_set_id() {
             return Ok(());
         }
         let attr = self.client.stat_inode(inode).await?;
         self.inodes.note(&attr);
-        self.without_privileges(requester, attr).await.map(drop)
+        self.clear_set_id(requester, attr).await.map(drop)
     }
 
     pub async fn access(&self, requester: Requester, number: INodeNo, mask: i32) -> FsResult<()> {
@@ -238,7 +242,7 @@ impl MountState {
         }
         let client = self.permissions.client(&self.client, requester);
         let inode = self.inodes.inode(number);
-        self.settle(inode).await?;
+        self.flush_deferred(inode).await?;
         client.check_access(inode, want).await?;
         Ok(())
     }

@@ -7,7 +7,7 @@ use crate::permissions::requester::Requester;
 use crate::state::MountState;
 use bytes::Bytes;
 use fuser::{Errno, WriteFlags};
-use quarry_client::Reading;
+use quarry_client::MemoryPermit;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -23,7 +23,7 @@ const MUCH: u64 = 64 << 20;
 const MEMORY_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// The data of a read, and its memory reservation, which is held until the reply.
-pub type BytesRead = (Vec<Bytes>, Reading);
+pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 
 impl MountState {
     pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> FsResult<BytesRead> {
@@ -32,21 +32,21 @@ impl MountState {
             // stale.
             open.file.attr_placed().await?;
         }
-        let mut room = self.client.room_to_read(len.into()).await;
+        let mut permit = self.client.reserve_read_memory(len.into()).await;
         let reading = open.file.read_at(offset, len as usize);
         tokio::pin!(reading);
         let pieces = match timeout(MEMORY_HOLD_MAX, &mut reading).await {
             Ok(pieces) => pieces?,
             // The data may be unavailable for days, which must not block other reads.
             Err(_) => {
-                drop(room);
+                drop(permit);
                 let pieces = reading.await?;
-                room = self.client.room_to_read(len.into()).await;
+                permit = self.client.reserve_read_memory(len.into()).await;
                 pieces
             }
         };
         self.note_read(&open).await;
-        Ok((pieces, room))
+        Ok((pieces, permit))
     }
 
     pub async fn write(
@@ -66,7 +66,8 @@ impl MountState {
         // an overlay, the kernel decides by the credentials of the overlay's mounter.
         requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
         if requester.loses_set_id || !is_page && self.permissions.only_kernel_checks() {
-            self.wrote(requester, open.file.inode()).await?;
+            self.clear_set_id_for_write(requester, open.file.inode())
+                .await?;
         }
         match appends && !is_page {
             true => {
@@ -75,7 +76,7 @@ impl MountState {
                     self.inodes.set_page_state(inode, PageState::Mixed);
                 }
                 open.file.check_appended(&open.reported_losses)?;
-                open.file.append_soon(bytes).await?;
+                open.file.append_deferred(bytes).await?;
                 // The kernel did not update its pages, because it does not know the append's
                 // offset.
                 if self.inodes.pages(inode) != PageState::None {
@@ -105,7 +106,8 @@ impl MountState {
         mode: i32,
     ) -> FsResult<()> {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)?;
-        self.wrote(requester, open.file.inode()).await?;
+        self.clear_set_id_for_write(requester, open.file.inode())
+            .await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
         // A caller that allocates this much wants to know whether the space exists.
         let is_much = len >= MUCH && mode & !libc::FALLOC_FL_KEEP_SIZE == 0;
@@ -150,7 +152,8 @@ impl MountState {
         len: u64,
     ) -> FsResult<u32> {
         let len = len.min(COPY_MAX);
-        self.wrote(requester, to.file.inode()).await?;
+        self.clear_set_id_for_write(requester, to.file.inode())
+            .await?;
         let copied = to
             .file
             .clone_range_from(to_offset, &from.file, from_offset, len)

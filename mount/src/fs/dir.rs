@@ -11,7 +11,7 @@ use crate::state::{Dentry, MountState};
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus,
 };
-use quarry_client::{Client, Known, ReadTimes};
+use quarry_client::{Client, MetadataCache, ReadTimes};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, DirEntry, FileKind};
 use std::collections::HashMap;
@@ -56,14 +56,14 @@ impl Listed {
     ///
     /// The kernel assumes that a reply is newer than every change before its request, so stale
     /// attributes would truncate a file or undo a mode change.
-    fn is_as_found(&self, known: &Known, found: &DirEntry) -> bool {
+    fn is_as_found(&self, cached: &MetadataCache, found: &DirEntry) -> bool {
         let now = Instant::now();
-        if known.watch(now).is_none() {
+        if cached.stream_id(now).is_none() {
             return self.are_new;
         }
         let is_written = self.written.contains_key(&found.inode);
-        known.name(self.open.dir.inode, &found.name, now) == Some(Some(found.inode))
-            && (is_written || known.attr(found.inode, now) == found.attr.as_ref())
+        cached.name(self.open.dir.inode, &found.name, now) == Some(Some(found.inode))
+            && (is_written || cached.attr(found.inode, now) == found.attr.as_ref())
     }
 }
 
@@ -86,7 +86,7 @@ pub trait DirReply: ErrorReply {
     const WITH_ATTRS: bool;
 
     /// Adds an entry. Returns true if it did not fit.
-    fn add_entry(&mut self, state: &MountState, known: &Known, entry: &Entry<'_>) -> bool;
+    fn add_entry(&mut self, state: &MountState, cached: &MetadataCache, entry: &Entry<'_>) -> bool;
 
     /// Adds a name, which counts as a lookup if it has attributes. Returns true if it did not fit.
     fn add_name(
@@ -105,7 +105,7 @@ pub trait DirReply: ErrorReply {
 impl DirReply for ReplyDirectory {
     const WITH_ATTRS: bool = false;
 
-    fn add_entry(&mut self, _core: &MountState, _known: &Known, entry: &Entry<'_>) -> bool {
+    fn add_entry(&mut self, _core: &MountState, _known: &MetadataCache, entry: &Entry<'_>) -> bool {
         self.add_name(entry.number, entry.position, entry.kind, entry.name, None)
     }
 
@@ -128,7 +128,7 @@ impl DirReply for ReplyDirectory {
 impl DirReply for ReplyDirectoryPlus {
     const WITH_ATTRS: bool = true;
 
-    fn add_entry(&mut self, state: &MountState, known: &Known, entry: &Entry<'_>) -> bool {
+    fn add_entry(&mut self, state: &MountState, cached: &MetadataCache, entry: &Entry<'_>) -> bool {
         let Some(attr) = entry.attr else {
             return self.add_name(entry.number, entry.position, entry.kind, entry.name, None);
         };
@@ -138,10 +138,10 @@ impl DirReply for ReplyDirectoryPlus {
             name: entry.name,
         };
         // The reply has a single TTL for the dentry and the attributes.
-        let ttl = state.ttl_for(known, Some(named), attr);
+        let ttl = state.ttl_for(cached, Some(named), attr);
         let (ttl, unused) = (ttl.names.min(ttl.attributes), Generation(0));
-        let watch = known.watch(Instant::now()).filter(|_| ttl == LEASED);
-        let by = watch.map(|watch| state.inodes.dentry_key(watch, entry.dir, entry.name));
+        let stream = cached.stream_id(Instant::now()).filter(|_| ttl == LEASED);
+        let by = stream.map(|stream| state.inodes.dentry_key(stream, entry.dir, entry.name));
         let full = self.add(entry.number, entry.position, name, &ttl, &shown, unused);
         if !full && !matches!(entry.name, b"." | b"..") {
             state.inodes.add_lookup(attr);
@@ -171,19 +171,19 @@ impl DirReply for ReplyDirectoryPlus {
 
 /// Replies with the listed entries.
 pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
-    let known = state.client.known();
-    state.fill(&listed, &known, &mut reply);
+    let cached = state.client.metadata_cache();
+    state.fill(&listed, &cached, &mut reply);
     reply.send();
 }
 
 /// The current version of an open directory, if it is cached and its parent is unchanged.
-fn stamp(known: &Known, opened: &Attr) -> Option<DirVersion> {
+fn stamp(cached: &MetadataCache, opened: &Attr) -> Option<DirVersion> {
     let now = Instant::now();
-    let dir = known
+    let dir = cached
         .attr(opened.inode, now)
         .filter(|dir| dir.parent == opened.parent)?;
     Some(DirVersion {
-        watch: known.watch(now)?,
+        stream: cached.stream_id(now)?,
         modified_at: dir.modified_at,
     })
 }
@@ -196,7 +196,7 @@ impl MountState {
             true => (self.client.clone(), self.client.stat_inode(inode).await?),
             false => {
                 self.client
-                    .having_open(inode, AccessMask::READ.bits())
+                    .with_open_file(inode, AccessMask::READ.bits())
                     .await?
             }
         };
@@ -209,7 +209,7 @@ impl MountState {
         };
         let with_attrs = self.uses_readdirplus();
         let mut open = OpenDir {
-            reading: client.reading(&dir),
+            reading: client.begin_read(&dir),
             client,
             dir,
             parent,
@@ -228,13 +228,13 @@ impl MountState {
     fn claim_pages(&self, open: &mut OpenDir) {
         let dir = open.dir.inode;
         // Hold the lock, so that a concurrent invalidation sees the claim.
-        let known = self.client.known();
+        let cached = self.client.metadata_cache();
         let Some((claim, kept)) =
-            stamp(&known, &open.dir).and_then(|now| self.dir_cache.claim(dir, now))
+            stamp(&cached, &open.dir).and_then(|now| self.dir_cache.claim(dir, now))
         else {
             return;
         };
-        drop(known);
+        drop(cached);
         (open.claim, open.flags) = (Some(claim), FopenFlags::FOPEN_CACHE_DIR);
         if let Some(entries) = kept {
             // The kernel may list them without sending a request.
@@ -256,7 +256,7 @@ impl MountState {
     ) {
         let dir = open.dir.inode;
         // Hold the cache's lock, as in `claim_pages`.
-        let is_old = |claim| is_old(claim, stamp(&self.client.known(), &open.dir));
+        let is_old = |claim| is_old(claim, stamp(&self.client.metadata_cache(), &open.dir));
         if open.claim.as_ref().is_some_and(is_old) {
             self.invalidate_pages(dir).await;
         }
@@ -304,7 +304,7 @@ impl MountState {
     }
 
     /// Adds as many listed entries to a reply as fit.
-    fn fill<R: DirReply>(&self, listed: &Listed, known: &Known, reply: &mut R) {
+    fn fill<R: DirReply>(&self, listed: &Listed, cached: &MetadataCache, reply: &mut R) {
         let open = &listed.open;
         let dots: [(&[u8], InodeId); 2] = [(b".", open.dir.inode), (b"..", open.parent)];
         for (position, (name, inode)) in (1..).zip(dots) {
@@ -320,7 +320,7 @@ impl MountState {
                 name,
                 attr: Some(&attr),
             };
-            if position > listed.position && reply.add_entry(self, known, &entry) {
+            if position > listed.position && reply.add_entry(self, cached, &entry) {
                 return;
             }
         }
@@ -332,11 +332,12 @@ impl MountState {
             false => usize::MAX,
         };
         let number = listed.position.saturating_sub(DOTS);
-        let watch = known.watch(Instant::now());
+        let stream = cached.stream_id(Instant::now());
         // Sending attributes again would make the kernel discard what it has cached since, such as
         // the absence of ACLs.
         let is_dentry_cached = |found: &DirEntry| {
-            let by = watch.map(|watch| self.inodes.dentry_key(watch, open.dir.inode, &found.name));
+            let by =
+                stream.map(|stream| self.inodes.dentry_key(stream, open.dir.inode, &found.name));
             by.is_some_and(|by| self.inodes.is_dentry_cached(found.inode, by))
         };
         for (number, found) in entries.from(number).take(most) {
@@ -349,9 +350,10 @@ impl MountState {
                 position: number + DOTS + 1,
                 kind: file_type(found.kind),
                 name: &found.name,
-                attr: attr.filter(|_| !is_dentry_cached(found) && listed.is_as_found(known, found)),
+                attr: attr
+                    .filter(|_| !is_dentry_cached(found) && listed.is_as_found(cached, found)),
             };
-            if reply.add_entry(self, known, &entry) {
+            if reply.add_entry(self, cached, &entry) {
                 return;
             }
         }

@@ -153,7 +153,11 @@ impl MountState {
             return;
         }
         let contents = PageState::Of(self.contents(attr));
-        let has_invalidations = self.client.known().watch(Instant::now()).is_some();
+        let has_invalidations = self
+            .client
+            .metadata_cache()
+            .stream_id(Instant::now())
+            .is_some();
         if has_invalidations && self.inodes.pages(attr.inode) == contents {
             // Only this machine changed the file, so the kernel has the right size, unless the size
             // was already stale at the first lookup. No other local process holds a lock yet.
@@ -189,13 +193,17 @@ impl MountState {
     }
 
     /// Finds a lock that conflicts with a request.
-    pub async fn blocker(&self, open: Arc<OpenFile>, wanted: LockRequest) -> FsResult<LockInfo> {
+    pub async fn conflicting_lock(
+        &self,
+        open: Arc<OpenFile>,
+        wanted: LockRequest,
+    ) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
-        let blocker = match open.in_snapshot {
+        let conflicting_lock = match open.in_snapshot {
             true => None,
-            false => open.file.blocker(lock).await?,
+            false => open.file.conflicting_lock(lock).await?,
         };
-        Ok(match blocker {
+        Ok(match conflicting_lock {
             Some((lock, is_here)) => LockInfo {
                 start: lock.start,
                 end: lock.end - 1,

@@ -29,7 +29,7 @@ use fuser::{
     ReplyDirectoryPlus, ReplyEmpty, ReplyEntry, ReplyLock, ReplyLseek, ReplyOpen, ReplyStatfs,
     ReplyStatx, ReplyWrite, ReplyXattr, Request,
 };
-use quarry_client::Known;
+use quarry_client::MetadataCache;
 use quarry_common::task::poll_once;
 use quarry_common::wire::meta::Attr;
 use std::ffi::OsStr;
@@ -258,11 +258,11 @@ fn under<T>(
 /// kernel accepts the attributes even after an invalidation (`create_new_entry` in fs/fuse/dir.c).
 fn ttl_for_created(
     state: &MountState,
-    known: &Known,
+    cached: &MetadataCache,
     named: Option<Dentry<'_>>,
     attr: &Attr,
 ) -> Ttl {
-    let mut ttl = state.ttl_for(known, named, attr);
+    let mut ttl = state.ttl_for(cached, named, attr);
     if !state.inodes.add_lookup(attr) && state.uses_invalidations {
         ttl.attributes = Duration::ZERO;
     }
@@ -270,22 +270,22 @@ fn ttl_for_created(
 }
 
 fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
-    let known = state.client.known();
-    let ttl = ttl_for_created(state, &known, Some(named), &attr);
+    let cached = state.client.metadata_cache();
+    let ttl = ttl_for_created(state, &cached, Some(named), &attr);
     let shown = state.file_attr(&attr);
     reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
 }
 
 /// Replies to a lookup, with a negative dentry if the name's absence can be cached.
 fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
-    let known = state.client.known();
+    let cached = state.client.metadata_cache();
     if let Some(attr) = attr {
         state.inodes.add_lookup(&attr);
-        let ttl = state.ttl_for(&known, Some(named), &attr);
+        let ttl = state.ttl_for(&cached, Some(named), &attr);
         let shown = state.file_attr(&attr);
         return reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
     }
-    match state.caches_negative(&known, named) {
+    match state.caches_negative(&cached, named) {
         true => reply.entry_with_ttls(&LEASED, &LEASED, &no_attr(), Generation(0)),
         false => reply.error(Errno::ENOENT),
     }
@@ -293,8 +293,8 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
 
 fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note(&attr);
-    let known = state.client.known();
-    let ttl = state.ttl_for(&known, None, &attr);
+    let cached = state.client.metadata_cache();
+    let ttl = state.ttl_for(&cached, None, &attr);
     reply.attr(&ttl.attributes, &state.file_attr(&attr));
 }
 
@@ -321,10 +321,10 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     if !state.caches_dentries() {
         return;
     }
-    let known = state.client.known();
+    let cached = state.client.metadata_cache();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
-        !state.caches_dentries_in(&known, dir) || known.name(dir, name, now).is_none()
+        !state.caches_dentries_in(&cached, dir) || cached.name(dir, name, now).is_none()
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
     if let Some(invalidator) = state.invalidator.get() {
@@ -340,8 +340,8 @@ fn created(
 ) {
     let (version, flags) = (open.version, open.flags());
     let handle = state.files.add(open);
-    let known = state.client.known();
-    let ttl = ttl_for_created(state, &known, named, &attr);
+    let cached = state.client.metadata_cache();
+    let ttl = ttl_for_created(state, &cached, named, &attr);
     state
         .inodes
         .set_page_state(attr.inode, PageState::Of(version));
@@ -360,7 +360,7 @@ fn written(_core: &MountState, reply: ReplyWrite, len: u32) {
     reply.written(len);
 }
 
-fn read(_core: &MountState, reply: ReplyData, (pieces, _room): BytesRead) {
+fn read(_core: &MountState, reply: ReplyData, (pieces, _permit): BytesRead) {
     if pieces.len() > PIECES_MAX {
         return reply.data(&pieces.concat());
     }

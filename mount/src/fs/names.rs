@@ -39,9 +39,9 @@ impl MountState {
     async fn find(&self, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
         let parent = self.inodes.inode(parent);
         self.fetch_search_permission(parent).await?;
-        let attr = match self.known_attr(parent, name)? {
+        let attr = match self.cached_attr(parent, name)? {
             Some(attr) => attr,
-            None => self.ask_for(parent, name).await?,
+            None => self.fetch_attr(parent, name).await?,
         };
         if attr.kind == FileKind::Directory {
             self.recheck_search_permission(attr.inode).await;
@@ -50,8 +50,12 @@ impl MountState {
     }
 
     /// Asks the metaserver for a name. After many lookups in one directory, lists it instead.
-    async fn ask_for(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
-        let dir = self.client.known().attr(parent, Instant::now()).cloned();
+    async fn fetch_attr(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
+        let dir = self
+            .client
+            .metadata_cache()
+            .attr(parent, Instant::now())
+            .cloned();
         if dir.is_some_and(|dir| {
             self.caches_dentries() && self.lookup_stats.should_list(parent, dir.size)
         }) {
@@ -62,7 +66,7 @@ impl MountState {
             {
                 return Err(error.into());
             }
-            if let Some(attr) = self.known_attr(parent, name)? {
+            if let Some(attr) = self.cached_attr(parent, name)? {
                 return Ok(attr);
             }
         }
@@ -73,18 +77,18 @@ impl MountState {
     ///
     /// # Errors
     /// `ENOENT` if the name is known not to exist.
-    fn known_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
-        let (known, now) = (self.client.known(), Instant::now());
-        if !self.caches_dentries_in(&known, parent) {
+    fn cached_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
+        let (cached, now) = (self.client.metadata_cache(), Instant::now());
+        if !self.caches_dentries_in(&cached, parent) {
             return Ok(None);
         }
-        match known.name(parent, name, now) {
+        match cached.name(parent, name, now) {
             Some(None) => Err(Errno::ENOENT),
-            Some(Some(inode)) => Ok(known.attr(inode, now).cloned()),
+            Some(Some(inode)) => Ok(cached.attr(inode, now).cloned()),
             // Answer the first miss from the complete listing. The kernel can cache a negative
             // dentry only if the leader tracks this exact name, so a repeated miss goes to the
             // leader.
-            None if known.is_whole(parent, now)
+            None if cached.is_complete(parent, now)
                 && name.len() <= NAME_LEN_MAX
                 && self.lookup_stats.is_new(parent, name) =>
             {
@@ -170,21 +174,26 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        self.settle_named(requester, parent, name).await?;
+        self.flush_deferred_by_name(requester, parent, name).await?;
         Ok(client.unlink_in(parent, name).await?)
     }
 
     /// Flushes a file's deferred attributes before its name is removed, because the cluster checks
     /// its owner in a sticky directory.
-    async fn settle_named(
+    async fn flush_deferred_by_name(
         &self,
         requester: Requester,
         parent: InodeId,
         name: &[u8],
     ) -> FsResult<()> {
-        let found = self.client.known().name(parent, name, Instant::now());
+        let found = self
+            .client
+            .metadata_cache()
+            .name(parent, name, Instant::now());
         match found.flatten() {
-            Some(inode) if !self.permissions.is_trusted(requester) => self.settle(inode).await,
+            Some(inode) if !self.permissions.is_trusted(requester) => {
+                self.flush_deferred(inode).await
+            }
             _ => Ok(()),
         }
     }
@@ -211,8 +220,9 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let from = self.live_dir(from, from_name)?;
         let to = self.live_dir(to, to_name)?;
-        self.settle_named(requester, from, from_name).await?;
-        self.settle_named(requester, to, to_name).await?;
+        self.flush_deferred_by_name(requester, from, from_name)
+            .await?;
+        self.flush_deferred_by_name(requester, to, to_name).await?;
         let leaves_whiteout = flags.contains(RenameFlags::RENAME_WHITEOUT);
         let mode = match flags - RenameFlags::RENAME_WHITEOUT {
             none if none.is_empty() => RenameMode::Replace,

@@ -79,7 +79,7 @@ impl MountState {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
         OpenFile {
             is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
-            reading: counts.then(|| self.client.reading(attr)),
+            reading: counts.then(|| self.client.begin_read(attr)),
             ..open
         }
     }
@@ -153,7 +153,7 @@ impl MountState {
                     return Err(Errno::ESTALE.into());
                 }
                 // The kernel has not checked the existing file's mode.
-                self.settle(attr.inode).await?;
+                self.flush_deferred(attr.inode).await?;
                 client.check_access(attr.inode, want).await?;
                 let number = self.inodes.number(attr.inode);
                 let mut open = self.open(number, flags).await?;
@@ -165,7 +165,7 @@ impl MountState {
                     }
                     _ => {
                         let attr = open.file.set_len(0).await?;
-                        self.without_privileges(requester, attr).await?
+                        self.clear_set_id(requester, attr).await?
                     }
                 };
                 open.version = self.contents(&attr);

@@ -105,8 +105,8 @@ impl Filesystem for FileSystem {
         let work = |state: Arc<MountState>| async move { state.getattr(number).await };
         self.answer(request, "statx", reply, work, |state, reply, attr| {
             state.inodes.note(&attr);
-            let known = state.client.known();
-            let ttl = state.ttl_for(&known, None, &attr);
+            let cached = state.client.metadata_cache();
+            let ttl = state.ttl_for(&cached, None, &attr);
             reply.attr(&ttl.attributes, &state.file_attr(&attr));
         });
     }
@@ -282,9 +282,9 @@ impl Filesystem for FileSystem {
             let inode = state.inodes.inode(number);
             let handle = state.files.add(open);
             // Hold the lock, so that a concurrent invalidation sees the new page state.
-            let (known, now) = (state.client.known(), Instant::now());
-            let version_now = known.attr(inode, now).map(|attr| attr.data_version);
-            let is_old = known.watch(now).is_some() && version_now != Some(version.version);
+            let (cached, now) = (state.client.metadata_cache(), Instant::now());
+            let version_now = cached.attr(inode, now).map(|attr| attr.data_version);
+            let is_old = cached.stream_id(now).is_some() && version_now != Some(version.version);
             let pages = match is_old {
                 true => PageState::Mixed,
                 false => PageState::Of(version),
@@ -294,7 +294,7 @@ impl Filesystem for FileSystem {
                 state.inodes.record_invalidation(inode);
             }
             state.inodes.set_page_state(inode, pages);
-            drop(known);
+            drop(cached);
             if is_first && !state.inodes.has_seen_only(inode, version.version) {
                 // The kernel may have a size that was already stale at the first lookup.
                 state.invalidate_attrs(inode);
@@ -473,7 +473,7 @@ impl Filesystem for FileSystem {
         let wanted = LockRequest::range(owner, (start, end), mode, pid);
         let work = move |state: Arc<MountState>| async move {
             let open = state.files.get(handle)?;
-            state.blocker(open, wanted).await
+            state.conflicting_lock(open, wanted).await
         };
         self.answer(request, "getlk", reply, work, |_, reply, told| {
             reply.locked(told.start, told.end, told.mode, told.pid);
@@ -627,7 +627,7 @@ impl Filesystem for FileSystem {
         request: &Request,
         number: INodeNo,
         name: &OsStr,
-        room: u32,
+        buffer_len: u32,
         reply: ReplyXattr,
     ) {
         if self.state.lacks_xattr(number, name.as_bytes()) {
@@ -636,16 +636,16 @@ impl Filesystem for FileSystem {
         let name = owned(name);
         let work = |state: Arc<MountState>| async move { state.getxattr(number, &name).await };
         self.answer(request, "getxattr", reply, work, move |_, reply, value| {
-            xattr::answer(reply, &value, room)
+            xattr::answer(reply, &value, buffer_len)
         });
     }
 
-    fn listxattr(&self, request: &Request, number: INodeNo, room: u32, reply: ReplyXattr) {
+    fn listxattr(&self, request: &Request, number: INodeNo, buffer_len: u32, reply: ReplyXattr) {
         let requester = Requester::of(request);
         let work =
             move |state: Arc<MountState>| async move { state.listxattr(requester, number).await };
         self.answer(request, "listxattr", reply, work, move |_, reply, names| {
-            xattr::answer(reply, &names, room)
+            xattr::answer(reply, &names, buffer_len)
         });
     }
 
@@ -674,7 +674,7 @@ impl Filesystem for FileSystem {
         _flags: IoctlFlags,
         _command: u32,
         _data: &[u8],
-        _room: u32,
+        _buffer_len: u32,
         reply: ReplyIoctl,
     ) {
         reply.error(Errno::ENOTTY);

@@ -45,10 +45,10 @@ fn is_acl(name: &[u8]) -> bool {
 }
 
 /// Replies with a value, or with its length if the caller's buffer size is 0.
-pub fn answer(reply: ReplyXattr, value: &[u8], room: u32) {
-    match room {
+pub fn answer(reply: ReplyXattr, value: &[u8], buffer_len: u32) {
+    match buffer_len {
         0 => reply.size(value.len() as u32),
-        room if value.len() > room as usize => reply.error(Errno::ERANGE),
+        buffer_len if value.len() > buffer_len as usize => reply.error(Errno::ERANGE),
         _ => reply.data(value),
     }
 }
@@ -59,8 +59,8 @@ impl MountState {
         if let Some(snap) = self.snapshots.inodes.get(number) {
             return !snap.xattrs.any;
         }
-        let known = self.client.known();
-        let attr = known.attr(self.inodes.inode(number), Instant::now());
+        let cached = self.client.metadata_cache();
+        let attr = cached.attr(self.inodes.inode(number), Instant::now());
         attr.is_some_and(|attr| !attr.has_xattrs)
     }
 
@@ -75,10 +75,10 @@ impl MountState {
             return false;
         }
         let (snap, now) = (self.snapshots.inodes.get(number), Instant::now());
-        let known = self.client.known();
+        let cached = self.client.metadata_cache();
         let has = match snap {
             Some(snap) => Some(snap.xattrs),
-            None if known.watch(now).is_some() => known.attr(inode, now).map(HasXattrs::of),
+            None if cached.stream_id(now).is_some() => cached.attr(inode, now).map(HasXattrs::of),
             None => self.inodes.xattrs(inode, self.ttl.attributes),
         };
         has.is_some_and(|has| !has.any || is_acl(name) && !has.lists)
@@ -98,7 +98,7 @@ impl MountState {
     /// invalidated at once if the next change would not do so.
     async fn has_acl(&self, inode: InodeId) -> FsResult<bool> {
         let attr = self.client.stat_inode(inode).await?;
-        let ttl = self.ttl_for(&self.client.known(), None, &attr);
+        let ttl = self.ttl_for(&self.client.metadata_cache(), None, &attr);
         if ttl.attributes.is_zero() {
             self.invalidate_attrs(inode);
         }
@@ -184,7 +184,7 @@ impl MountState {
             false => None,
         };
         let value = acl.as_deref().unwrap_or(value);
-        self.settle(inode).await?;
+        self.flush_deferred(inode).await?;
         client.set_xattr_inode(inode, name, value, mode).await?;
         self.recheck_search_permission(inode).await;
         self.inodes.expire_reported(inode);
@@ -200,7 +200,7 @@ impl MountState {
         let _busy = self.mark_busy(number, None);
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;
-        self.settle(inode).await?;
+        self.flush_deferred(inode).await?;
         match client.remove_xattr_inode(inode, name).await {
             // The kernel removes capabilities as the user who writes, truncates or chowns the file,
             // and continues only after this reply (`cap_inode_killpriv`). The cluster clears them

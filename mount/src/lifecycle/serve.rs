@@ -163,7 +163,9 @@ pub async fn mount(
             session.notifier(),
             Handle::current(),
         );
-        state.client.watch(Arc::new(invalidator.clone()));
+        state
+            .client
+            .subscribe_invalidations(Arc::new(invalidator.clone()));
         state.invalidator.get_or_init(|| invalidator);
     }
     if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {

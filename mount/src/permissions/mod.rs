@@ -107,7 +107,7 @@ impl PermissionMode {
     }
 
     /// Maps the local owner and group in `set` to the cluster's.
-    pub fn meant(&self, set: SetAttr) -> SetAttr {
+    pub fn to_cluster_ids(&self, set: SetAttr) -> SetAttr {
         match self {
             PermissionMode::Callers | PermissionMode::Containers => set,
             PermissionMode::SingleUser(one) => SetAttr {
@@ -192,7 +192,10 @@ mod tests {
             gid: Some(Gid(4)),
             ..SetAttr::default()
         };
-        let meant = permissions.meant(set);
-        assert_eq!((meant.uid, meant.gid), (Some(Uid(1000)), Some(Gid(4))));
+        let to_cluster_ids = permissions.to_cluster_ids(set);
+        assert_eq!(
+            (to_cluster_ids.uid, to_cluster_ids.gid),
+            (Some(Uid(1000)), Some(Gid(4)))
+        );
     }
 }

@@ -17,7 +17,7 @@ use crate::permissions::access::AccessMask;
 use crate::state::MountState;
 use crate::state::handles::Handles;
 use fuser::{Errno, Generation, INodeNo, ReplyEntry};
-use quarry_client::{Client, Point, SNAPSHOT_FOLDER, SharedFile, SnapshotWanted};
+use quarry_client::{CacheGeneration, Client, SNAPSHOT_FOLDER, SharedFile, SnapshotSelector};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{Attr, View};
 use std::collections::HashMap;
@@ -38,7 +38,7 @@ pub struct SnapshotView {
 
 /// The cache generation when a snapshot was requested, the snapshot, and its directory's
 /// attributes.
-type Found = (Point, SnapshotInode, Attr);
+type Found = (CacheGeneration, SnapshotInode, Attr);
 
 /// Limit on cached snapshot lookups.
 const FOUND_MAX: usize = 1_024;
@@ -200,16 +200,16 @@ impl MountState {
         let place = (dir, name.to_vec());
         let known = found().get(&place).cloned();
         let (is_known, asked) = {
-            let (reported, now) = (self.client.known(), Instant::now());
-            let is_same = |point| reported.is_unchanged(point, dir, now) == Some(true);
+            let (cache, now) = (self.client.metadata_cache(), Instant::now());
+            let is_same = |point| cache.is_unchanged(point, dir, now) == Some(true);
             let is_known = known.as_ref().is_some_and(|(point, ..)| is_same(*point));
-            (is_known, reported.point(now))
+            (is_known, cache.generation(now))
         };
         if let Some((_, snap, attr)) = known.filter(|_| is_known) {
             return Ok((snap, attr));
         }
         let all = self.client.snapshots_of(dir).await?;
-        let snapshot = SnapshotWanted::named(name).find(&all);
+        let snapshot = SnapshotSelector::named(name).find(&all);
         let client = self
             .client
             .in_snapshot(snapshot.ok_or(Errno::ENOENT)?, b"/");

@@ -32,18 +32,18 @@ pub struct Space {
 /// different one. The fullest domain can be the limit.
 fn storable(mut places: Vec<u64>, copies: usize) -> u64 {
     places.sort_unstable_by(|one, other| other.cmp(one));
-    let mut room: u128 = places.iter().copied().map(u128::from).sum();
+    let mut bytes: u128 = places.iter().copied().map(u128::from).sum();
     let mut copies = copies.min(places.len()).max(1) as u128;
     for place in places {
         // The largest domain holds at most one replica of each byte. If it has space for all that
         // the others can store, they are the limit.
-        if copies == 1 || u128::from(place) * copies <= room {
+        if copies == 1 || u128::from(place) * copies <= bytes {
             break;
         }
-        room -= u128::from(place);
+        bytes -= u128::from(place);
         copies -= 1;
     }
-    u64::try_from(room / copies).unwrap_or(u64::MAX)
+    u64::try_from(bytes / copies).unwrap_or(u64::MAX)
 }
 
 impl Space {
@@ -60,11 +60,11 @@ impl Space {
             for DiskStatus { report, .. } in serving {
                 // Clients cannot use the reserve.
                 let kept = report.total / 100 * u64::from(CLIENT_FREE_PERCENT);
-                let room = (report.total - kept, report.free.saturating_sub(kept));
+                let bytes = (report.total - kept, report.free.saturating_sub(kept));
                 let host: &mut (u64, u64) = hosts.entry(&server.host).or_default();
-                host.0 = host.0.saturating_add(room.0);
-                host.1 = host.1.saturating_add(room.1);
-                disks.push(room);
+                host.0 = host.0.saturating_add(bytes.0);
+                host.1 = host.1.saturating_add(bytes.1);
+                disks.push(bytes);
             }
         }
         // With too few hosts, replicas share a host on different disks.
@@ -111,7 +111,7 @@ mod tests {
 
     #[test]
     fn the_fullest_place_ends_it_where_all_are_needed() {
-        for (places, copies, room) in [
+        for (places, copies, bytes) in [
             (&[100, 100, 100][..], 3, 100),
             (&[100, 10, 100], 3, 10),
             (&[100, 0, 100], 3, 0),
@@ -124,7 +124,7 @@ mod tests {
             (&[], 3, 0),
             (&[7, 8], 1, 15),
         ] {
-            assert_eq!(storable(places.to_vec(), copies), room, "{places:?}");
+            assert_eq!(storable(places.to_vec(), copies), bytes, "{places:?}");
         }
         assert_eq!(storable(vec![u64::MAX; 9], 2), u64::MAX);
     }
