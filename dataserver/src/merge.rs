@@ -26,13 +26,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use tokio::task::JoinSet;
 
-/// Parts are read at a time.
+/// Limit on concurrent reads of parts.
 const READS_AT_ONCE: usize = 16;
 
-/// Parts of one chunk with no more than this between them are read in one: whole blocks are read in any case.
+/// Parts of one chunk at most this far apart are read together, since reads cover whole blocks
+/// anyway.
 const GAP_MAX: u32 = BLOCK_LEN as u32;
 
-/// The longest read: with the blocks around it, it is one message.
+/// The longest read that fits in one message after rounding to whole blocks.
 const READ_LEN_MAX: u32 = SMALL_READ_LEN_MAX - 2 * BLOCK_LEN as u32;
 
 /// Answers a [`DataRequest::Merge`]: the chunk is durable on our disk, and can be read there.
@@ -159,7 +160,7 @@ fn split(part: MergePart, at: u32) -> (MergePart, MergePart) {
     }
 }
 
-/// A range of a chunk, and where bytes of it go.
+/// A range to read from a source chunk, and where its bytes go.
 #[derive(Debug, PartialEq, Eq)]
 struct SourceRead {
     pool: PoolId,
@@ -169,7 +170,7 @@ struct SourceRead {
     pieces: Vec<Piece>,
 }
 
-/// Bytes of a range that was read, and their place in the frame.
+/// A slice of a source read, and its offset in the frame.
 #[derive(Debug, PartialEq, Eq)]
 struct Piece {
     from: u32,

@@ -11,7 +11,7 @@ use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
 
-/// What a run of bytes from the start of the chunk is.
+/// The length and checksums of a prefix of the chunk.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Prefix {
     /// Length in bytes.

@@ -19,7 +19,7 @@ use quarry_common::limits::{BLOCK_LEN, CHUNK_LEN_MAX, FLUSHES_MAX};
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 
-/// Which chunk, on which disk.
+/// The chunk and the disk that a record belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
     /// The cluster.
@@ -32,7 +32,7 @@ pub struct Owner {
     pub chunk: ChunkId,
 }
 
-/// The first sector: what the file was made for.
+/// The first sector of a chunk file.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// Whose bytes these are.
@@ -41,7 +41,7 @@ pub struct Header {
     pub capacity: u32,
 }
 
-/// That a prefix of the chunk is durable.
+/// Records that a prefix of the chunk is durable.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FlushRecord {
     /// Whose bytes these are.
@@ -56,7 +56,7 @@ pub struct FlushRecord {
     pub cuts: Vec<u32>,
 }
 
-/// That the chunk is sealed.
+/// Records that the chunk is sealed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Footer {
     /// Whose bytes these are.
@@ -93,7 +93,8 @@ const TRAILER_MAGIC: [u8; 4] = *b"QCTr";
 const TRAILER_VERSION: u8 = 1;
 const TRAILER_LEN: usize = 16;
 
-/// A footer is at most this long: 1,024 CRCs of at most five bytes and the rest, in whole sectors.
+/// The maximum footer length: 1,024 CRCs of up to five bytes plus the other fields, in whole
+/// sectors.
 pub const FOOTER_LEN_MAX: usize = 8192;
 
 const _: () = assert!(

@@ -22,19 +22,19 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use tokio::sync::oneshot;
 
-/// Less dead space than this is not worth the copying.
+/// The minimum dead space that is worth compacting.
 const DEAD_LEN_MIN: u64 = 1 << 20;
 
-/// Records on their way to the new segment: clients' writes that come meanwhile do not wait for more.
+/// Limit on records in flight to the new segment, which bounds the delay for clients' writes.
 const MOVES_AT_ONCE: usize = 32;
 
-/// A part of the old segment that is read at once; holds a whole record of any length.
+/// How much of the old segment is read at once. It holds a record of any length.
 const WINDOW_LEN: usize = 1 << 20;
 
 const _: () = assert!(WINDOW_LEN > 2 * (RecordHead::LEN + SMALL_CHUNK_LEN_MAX));
 
-/// Segments that could not be emptied, with the live bytes that were left: a bad copy keeps its place until it is
-/// replaced or deleted, and so does what can not be read.
+/// Segments that compaction could not empty, with their remaining live bytes. Bad and unreadable
+/// copies stay in place until they are replaced or deleted.
 #[derive(Default)]
 pub struct Stuck(pub BTreeMap<SegmentId, u64>);
 
@@ -46,7 +46,7 @@ enum Moved {
     Unreadable(Error),
 }
 
-/// What becomes of a record.
+/// What compaction does with a record.
 enum Move {
     /// It is on its way.
     Begun(oneshot::Receiver<Result<()>>),
@@ -203,7 +203,7 @@ fn choose(
         .map(|(segment, state)| (segment, state.live))
 }
 
-/// The records of a segment one after the other, read in parts.
+/// Iterates over a segment's records, reading one window at a time.
 struct Records {
     path: PathBuf,
     file: File,

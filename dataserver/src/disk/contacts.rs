@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::{fs, io};
 
-/// The file in the disk's directory.
+/// The file's name in the disk's directory.
 const FILE: &str = "metaservers";
 
 pub(super) const CONTACTS: Kind = Kind {
@@ -23,7 +23,7 @@ pub(super) const CONTACTS: Kind = Kind {
     body_len_max: 64 << 10,
 };
 
-/// Numbers and addresses (`host:port`).
+/// Metaserver ids and addresses (`host:port`).
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Contacts {
     pub(super) metaservers: Vec<(ServerId, String)>,

@@ -10,10 +10,10 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
-/// One write to the disk is at most this long: direct writes of 1 MiB were the fastest measured.
+/// The maximum size of one write. Direct writes of 1 MiB measured fastest.
 pub const BUFFER_LEN: usize = FRAME_LEN_MAX;
 
-/// Bytes on their way to the disk, aligned as direct IO asks.
+/// A write buffer, aligned for direct IO.
 pub struct Buffer {
     bytes: Vec<u8>,
     start: usize,
@@ -68,11 +68,11 @@ impl Buffer {
     }
 }
 
-/// Buffers to be used again: the first touch of fresh memory is slower than the disk.
+/// A pool of buffers, because faulting in fresh memory is slower than the disk.
 #[derive(Default)]
 pub struct Buffers(Mutex<Vec<Buffer>>);
 
-/// Buffers kept; more are given back to the system.
+/// Limit on pooled buffers. Any more are freed.
 const BUFFERS_KEPT: usize = 16;
 
 impl Buffers {

@@ -7,11 +7,11 @@ use quarry_common::limits::{BLOCK_LEN, SMALL_CHUNK_LEN_MAX};
 use quarry_common::{Error, Result, codec};
 use serde::{Deserialize, Serialize};
 
-/// The format of an entry: the first byte of its value. The index is derived, so a change of the format
-/// needs no migration: an index with an unknown one is rebuilt.
+/// The entry format, stored as the first byte of the value. A change needs no migration, because an
+/// index with an unknown format is rebuilt.
 const VERSION: u8 = 1;
 
-/// Where the bytes of a sealed chunk are, and what they must be.
+/// The location, length and checksum of a sealed chunk.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
     /// In a chunk file of its own.

@@ -13,12 +13,13 @@ use quarry_common::checksum::Crc;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Serialize, de::DeserializeOwned};
 
-/// Bytes before the body.
+/// The length of the envelope before the body.
 const HEAD_LEN: usize = 12;
-/// Bytes around the body.
+/// The total length of the envelope.
 pub const OVERHEAD_LEN: usize = HEAD_LEN + 4;
 
-/// A kind of record: its magic, the version that this program writes and knows, its name in errors.
+/// A kind of record: its magic number, the format version that this program writes, and its name in
+/// errors.
 pub struct Kind {
     /// The first four bytes.
     pub magic: [u8; 4],

@@ -10,13 +10,13 @@ use std::fs::{self, File, OpenOptions};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The file that says whose disk this is.
+/// The file with the disk's identity.
 const IDENTITY_FILE: &str = "identity";
 /// The file with the open numbers.
 const OPEN_FILE: &str = "open";
 /// The file that a running dataserver holds locked.
 const LOCK_FILE: &str = "lock";
-/// What `mkfs.ext4` puts into a fresh file system; an empty one may have it.
+/// Created by `mkfs.ext4`, so a directory that has only this counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
 pub(super) const IDENTITY: Kind = Kind {
@@ -32,7 +32,7 @@ const OPENS: Kind = Kind {
     body_len_max: 64,
 };
 
-/// Where the parts of a disk are in its directory.
+/// The paths inside a disk's directory.
 #[derive(Clone, Debug)]
 pub struct DiskPaths {
     /// The directory itself.
@@ -78,7 +78,7 @@ impl DiskPaths {
     }
 }
 
-/// Which disk of which cluster a directory is.
+/// The cluster and disk that a directory belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DiskIdentity {
     /// The cluster.
@@ -87,7 +87,7 @@ pub struct DiskIdentity {
     pub disk: DiskId,
 }
 
-/// What a path is, before it is opened.
+/// The result of inspecting a path before opening it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     /// Nothing is there.

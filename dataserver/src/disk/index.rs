@@ -35,7 +35,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
-/// The format of keys and values together; another one means: rebuild.
+/// The format of keys and values. An index with another format is rebuilt.
 const FORMAT: u8 = 2;
 
 const IDENTITY: &[u8] = b"i";
@@ -45,13 +45,13 @@ const SMALL: u8 = b's';
 const GROUP: u8 = b'g';
 const POSITION: u8 = b'p';
 
-/// Entries in memory before they are written out: what a crash takes away and a start reads again, so
-/// not large; about a thousand chunk files or a hundred thousand small chunks.
+/// The size of the write buffer: about a thousand chunk files or a hundred thousand small chunks.
+/// It is small because a crash loses it and recovery must rescan those chunks.
 const WRITE_BUFFER_LEN: usize = 8 << 20;
-/// Memory for blocks that were read, a disk.
+/// The block cache size per disk.
 const CACHE_LEN: usize = 32 << 20;
 
-/// How many sealed chunks a disk has, and their bytes.
+/// The number and total size of a disk's sealed chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Counts {
     /// Chunks with a file of their own.
@@ -62,7 +62,7 @@ pub struct Counts {
     pub len: u64,
 }
 
-/// What is known of a segment.
+/// The index's record of a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SegmentState {
     /// Up to where it has been read.
@@ -93,7 +93,7 @@ fn record_len(len: u32) -> u64 {
     RecordHead::record_len_of(len as usize) as u64
 }
 
-/// The index.
+/// A disk's index.
 pub struct Index {
     db: DB,
     write_options: WriteOptions,
@@ -115,7 +115,7 @@ pub struct Index {
 #[cfg(test)]
 type FlushHook = Box<dyn FnOnce(&Index) + Send>;
 
-/// Chunks whose file entries were removed, and would be back after a crash: nothing was made durable since.
+/// Chunks whose file entries were removed since the last flush, and would reappear after a crash.
 #[derive(Default)]
 struct Removed {
     /// Each with how many flushes had begun before it was removed the last time.
@@ -126,7 +126,7 @@ struct Removed {
     flushes: u64,
 }
 
-/// So many of them are kept; with more, each chunk may be one.
+/// Limit on tracked removals. Beyond it, any chunk is assumed to be one.
 const REMOVED_MAX: usize = 65_536;
 
 fn key(kind: u8, name: ChunkName) -> [u8; 12] {
@@ -146,7 +146,7 @@ fn parse_key(key: &[u8]) -> Option<ChunkName> {
     })
 }
 
-/// What is listed of a sealed chunk.
+/// The listing entry of a sealed chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Brief {
     /// Length in bytes.

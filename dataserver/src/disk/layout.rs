@@ -6,10 +6,10 @@
 
 use quarry_common::limits::{BLOCK_LEN, CHUNK_LEN_MAX, FLUSHES_MAX};
 
-/// The unit of direct IO and of what a power cut can tear.
+/// The unit of direct IO, and of torn writes after a power loss.
 pub const SECTOR_LEN: usize = 4096;
 
-/// Data starts here; before it are the header and the flush records, a sector each.
+/// The offset of the data. The header and the flush records come before it, one sector each.
 pub const DATA_AT: u64 = BLOCK_LEN as u64;
 
 const _: () = assert!((1 + FLUSHES_MAX as u64) * SECTOR_LEN as u64 <= DATA_AT);
@@ -24,7 +24,7 @@ pub fn flush_record_at(sequence: u32) -> u64 {
     u64::from(1 + sequence) * SECTOR_LEN as u64
 }
 
-/// A run of chunk bytes that stand together in the file.
+/// A range of chunk bytes that is contiguous in the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run {
     /// Position of its first byte in the file.

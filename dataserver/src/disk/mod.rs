@@ -82,19 +82,19 @@ use tokio::sync::{Semaphore, mpsc, oneshot};
 use trash::{TRASH_AGE_MAX, Trash};
 use writer::Purpose;
 
-/// Large chunks of clients that one disk writes at a time: each has a thread and a few MiB of memory.
+/// Limit on large chunks that clients write to one disk at once. Each takes a thread and a few MiB.
 pub const OPEN_CHUNKS_MAX: usize = 256;
 
-/// Bytes of small chunks that one disk is handed at a time: enough for sixteen thousand of 4 KiB.
+/// Limit on bytes of small chunks queued for one disk: sixteen thousand chunks of 4 KiB.
 const SMALL_ROOM_LEN: usize = 64 << 20;
 
-/// How long a stop waits for writers that were let go to end.
+/// How long shutdown waits for dropped writers to finish.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// What a start may write before anything can be freed: files of the index.
+/// The space that startup may need for index files before anything can be freed.
 const OPEN_LEN: u64 = 16 << 20;
 
-/// How a disk is used.
+/// Options for opening a disk.
 #[derive(Clone, Copy, Debug)]
 pub struct DiskOptions {
     /// Write past the page cache. Where the file system refuses, the disk falls back with a warning.
@@ -112,7 +112,7 @@ impl Default for DiskOptions {
     }
 }
 
-/// How a chunk stands on a disk.
+/// The state of a chunk on a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkState {
     /// It is being written; length and CRC are those of its last flush.
@@ -132,7 +132,7 @@ pub enum ChunkKind {
     Small,
 }
 
-/// What a disk knows of a chunk.
+/// A disk's information about a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkInfo {
     /// Durable length in bytes.
@@ -160,11 +160,12 @@ impl ChunkInfo {
     }
 }
 
-/// An open disk; clones are the same one.
+/// A handle to an open disk. Clones refer to the same disk.
 #[derive(Clone)]
 pub struct Disk(Arc<DiskInner>);
 
-/// What the handles of a disk share; its threads only know [`Shared`], so that they end with the last handle.
+/// The state that a disk's handles share. Its threads hold only [`Shared`], so they end when the
+/// last handle is dropped.
 struct DiskInner {
     shared: Arc<Shared>,
     read_buffers: Arc<ReadBuffers>,

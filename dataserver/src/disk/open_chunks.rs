@@ -7,8 +7,8 @@ use quarry_common::Result;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Given-up ids remembered; an id older than that may be used again, which harms nothing since it left
-/// no bytes, and the client that owns it does not do it.
+/// Limit on remembered ids of abandoned writes. An older id could be reused, which is harmless: it
+/// left no data, and the client that owns it never reuses it.
 const SPENT_MAX: usize = 65_536;
 
 /// The open chunks of a disk.
@@ -117,7 +117,7 @@ impl State {
     }
 }
 
-/// The right to write one chunk; ends when it is dropped.
+/// The exclusive right to write one chunk, released on drop.
 pub struct ChunkGuard {
     open_chunks: Arc<OpenChunks>,
     name: ChunkName,

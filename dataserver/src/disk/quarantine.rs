@@ -14,7 +14,7 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The marks of a disk.
+/// The quarantine markers of a disk.
 pub struct Quarantine {
     folder: PathBuf,
     /// Held for a moment only: every read asks here.

@@ -16,7 +16,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-/// A part of a chunk as it is stored; the reader checks it.
+/// A range of a chunk as stored. The reader verifies it.
 #[derive(Clone, Debug)]
 pub struct ChunkData {
     /// Where `data` starts in the chunk: the start of a block.
@@ -109,7 +109,7 @@ pub fn read(
     }
 }
 
-/// What the file of a chunk holds.
+/// The layout of a chunk's file.
 #[derive(Clone, Debug)]
 pub struct ChunkLayout {
     /// Length of the chunk in bytes.

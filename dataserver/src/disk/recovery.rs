@@ -36,10 +36,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::sync::{Mutex, PoisonError};
 
-/// So many segments are read at a time, each into memory.
+/// Limits how many segments are read at once, because each is read into memory.
 static READING: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
 
-/// What a start found and did.
+/// A summary of what recovery found and did.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Report {
     /// The index was moved away and built anew.
@@ -86,7 +86,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// What a start brings.
+/// The result of recovery.
 pub struct Recovered {
     /// The index, up to date.
     pub index: Index,
@@ -98,7 +98,7 @@ pub struct Recovered {
     pub missing: Vec<ChunkName>,
 }
 
-/// What a start needs.
+/// The inputs of recovery.
 pub struct Recovery<'a> {
     pub paths: &'a DiskPaths,
     pub identity: DiskIdentity,

@@ -18,7 +18,8 @@ use quarry_common::{Code, Error, Kind as ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
 
-/// Writes a copy of a chunk; from [`Disk::create_copy`]. Dropped without a seal, it leaves nothing.
+/// Writes a replica of a chunk; see [`Disk::create_copy`]. If dropped before the seal, it leaves
+/// nothing behind.
 pub struct CopyWriter {
     disk: Disk,
     name: ChunkName,

@@ -24,13 +24,13 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-/// Small chunks that wait for the disk, up to 64 KiB each.
+/// Limit on queued small chunks, each up to 64 KiB.
 pub const QUEUE_LEN: usize = 256;
 
-/// Zeros are written this far ahead at a time.
+/// How many zeros are written ahead at a time.
 const AHEAD_LEN: u64 = 4 << 20;
 
-/// A small chunk on its way to the disk.
+/// A queued write of a small chunk.
 pub struct SmallWrite {
     /// The right to write it.
     pub claim: ChunkGuard,
@@ -55,7 +55,7 @@ struct Active {
     zeroed_until: u64,
 }
 
-/// The state of the thread.
+/// The state of the segment writer's thread.
 pub struct SegmentWriter {
     shared: Arc<Shared>,
     next: SegmentId,

@@ -17,18 +17,18 @@ use quarry_common::ids::{ChunkId, ClusterId, DiskId, PoolId};
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use serde::{Deserialize, Serialize};
 
-/// Batches start here.
+/// The offset of the first batch.
 pub const BATCHES_AT: u64 = 2 * SECTOR_LEN as u64;
 
-/// A segment is closed when the next batch would pass this: large enough that there are few, small
-/// enough that compaction copies little; positions in it fit 32 bits.
+/// The maximum segment size: large enough to keep segments few, and small enough to keep compaction
+/// cheap. Offsets fit in 32 bits.
 pub const SEGMENT_LEN_MAX: u64 = 256 << 20;
 
-/// The name of a segment on its disk; never reused.
+/// A segment's id on its disk. Never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SegmentId(pub u32);
 
-/// The first sector of a segment, and the second.
+/// The header of a segment, stored in each of its first two sectors.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHeader {
     /// The cluster.

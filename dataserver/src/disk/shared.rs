@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// An entry for which there was no room is stored again after so long.
+/// The retry interval for an index write that failed for lack of space.
 const ENTRY_AGAIN_AFTER: Duration = Duration::from_secs(1);
 
 /// The parts of an open disk.
@@ -203,7 +203,7 @@ pub fn copy_path(paths: &DiskPaths, name: ChunkName) -> PathBuf {
     paths.folder(name.folder()).join(file_name)
 }
 
-/// Ends the file name of a copy that is not whole.
+/// The file name suffix of an incomplete replica.
 pub const COPY_SUFFIX: &str = ".copy";
 
 /// Where a segment is.

@@ -4,13 +4,13 @@ use super::health::io_error;
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
 
-/// Repair goes on until less than this many per mille are free.
+/// Repair stops when free space falls below this many per mille.
 pub const REPAIR_FREE_PERMILLE: u16 = 20;
 
-/// Compaction goes on until less than this many per mille are free. Deleting needs no room.
+/// Compaction stops when free space falls below this many per mille. Deletion needs no space.
 pub const COLLECT_FREE_PERMILLE: u16 = 5;
 
-/// The room of a disk in bytes.
+/// A disk's space in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Space {
     /// Of its file system.

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-/// How long the trash keeps what is in it while there is room.
+/// How long the trash keeps files while there is enough space.
 pub const TRASH_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The trash of a disk.

@@ -19,8 +19,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-/// Frames that wait for the disk, each up to a MiB: enough to overlap receiving and writing, little
-/// enough that a slow disk is felt by the client at once.
+/// Limit on queued frames, each up to 1 MiB: enough to overlap receiving and writing, and few
+/// enough that a slow disk applies backpressure at once.
 const QUEUE_LEN: usize = 4;
 
 enum Command {
@@ -40,10 +40,10 @@ enum Command {
     },
 }
 
-/// The handle of a chunk that is being written; from [`super::Disk::create_chunk`].
+/// A handle to a chunk that is being written; see [`super::Disk::create_chunk`].
 ///
-/// Dropped without a seal, the chunk is sealed at its last flush; without a flush it is thrown away, and
-/// its id stays refused.
+/// If dropped before the seal, the chunk is sealed at its last flush. If it was never flushed, it
+/// is discarded and its id cannot be reused.
 pub struct ChunkWriter {
     commands: mpsc::Sender<Command>,
     failure: Arc<OnceLock<Error>>,
@@ -139,7 +139,7 @@ impl ChunkWriter {
     }
 }
 
-/// What a chunk is written for.
+/// Why a chunk is being written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
     /// A client writes it.

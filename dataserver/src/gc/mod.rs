@@ -21,22 +21,24 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
-/// How often a disk looks for what is to be done.
+/// How often a disk checks for garbage collection work.
 const EVERY: Duration = Duration::from_secs(5);
 
-/// The first pass over what a disk has comes within this of its start, not at once on all disks of the cluster.
+/// A disk's first pass begins within this time after startup, so that the cluster's disks do not
+/// all begin at once.
 const FIRST_WITHIN: Duration = Duration::from_secs(60);
 
-/// Pages that a disk asks about in a row: 2,000 chunks a second, so that a pass is felt by nobody.
+/// Pages that a disk checks in a row: 2,000 chunks per second, which keeps a pass's load
+/// negligible.
 const PAGES_AT_ONCE: usize = 10;
 
-/// How long an answer may take: it may be a command of the metaservers' log.
+/// The reply timeout. A request may need a write to the metaservers' log.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// How often a failure is logged while it lasts.
+/// How often a persistent failure is logged.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
-/// Chunks by pool.
+/// Chunks with their pools.
 type Chunks = Vec<(PoolId, ChunkId)>;
 
 /// Collects on one disk and keeps it tidy until it is cancelled; what it has begun on the disk then is finished when this
@@ -54,7 +56,7 @@ pub async fn run(
     );
 }
 
-/// Tells of failures, now and then while they last.
+/// Logs failures, rate-limited while they persist.
 struct FailureLog {
     what: String,
     told_at: Option<Instant>,

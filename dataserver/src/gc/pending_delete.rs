@@ -7,10 +7,10 @@ use quarry_common::ids::{ChunkId, PoolId};
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Chunks that are remembered. One that was forgotten may be fetched once more, and is deleted once more.
+/// Limit on remembered chunks. A forgotten one may be fetched and deleted once more.
 const REMEMBERED_MAX: usize = 65_536;
 
-/// Doomed chunks; the word never grows old.
+/// Chunks that are pending delete. The decision is final, so entries never become wrong.
 #[derive(Default)]
 pub struct PendingDeletes(Mutex<State>);
 

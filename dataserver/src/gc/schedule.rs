@@ -5,10 +5,11 @@ use quarry_common::ids::{ChunkId, PgId, PoolId};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-/// A pass that was broken off begins anew this much later at the latest.
+/// The longest delay before an aborted pass restarts.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// A pass over all groups of a disk every so often: an error anywhere ends it, and it begins anew.
+/// Schedules periodic passes over a disk's placement groups. Any error aborts the pass, which
+/// restarts.
 #[derive(Debug)]
 pub struct Schedule {
     every: Duration,
@@ -22,7 +23,7 @@ struct Pass {
     from: Option<ChunkId>,
 }
 
-/// What is to be done now.
+/// The next step of a pass.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step {
     /// Nothing.

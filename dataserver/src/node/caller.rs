@@ -3,7 +3,7 @@
 use quarry_common::ids::ServerId;
 use quarry_common::token::CertificateHash;
 
-/// Who is at the other end of a connection, as its certificate says.
+/// The peer of a connection, according to its certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Caller {
     /// A user: has the rights of its own certificate.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The disks of a dataserver. A disk that failed stays among them: it may still serve reads.
+/// The disks of a dataserver, including failed ones, which may still serve reads.
 pub struct Disks {
     open: BTreeMap<DiskId, Disk>,
     /// Disks that could not be opened, as they are reported.
@@ -66,7 +66,7 @@ impl Disks {
     }
 }
 
-/// What was seen of a disk.
+/// The result of probing a disk.
 #[derive(Clone, Debug)]
 pub struct DiskProbe {
     /// What the metaserver is told, as if nobody shared its file system.

@@ -8,13 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-/// Work that a disk does at once; more waits for its turn.
+/// Limit on concurrent operations per disk. Others queue.
 const WORK_MAX: usize = 64;
 
-/// How long work may take, with its turn: then the disk hangs, and whoever asked goes elsewhere.
+/// The timeout of an operation, including its time in the queue. After it, the disk counts as hung
+/// and the caller tries another.
 const WORK_WAIT: Duration = Duration::from_secs(30);
 
-/// The turns of each disk.
+/// Limits concurrent blocking operations on each disk.
 pub struct DiskIoLimiter(BTreeMap<DiskId, Arc<Semaphore>>);
 
 impl DiskIoLimiter {

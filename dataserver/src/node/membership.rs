@@ -10,7 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
-/// How long a write whose epoch is newer than our map waits for the map.
+/// How long a write with a newer epoch waits for the matching cluster map.
 const MAP_WAIT: Duration = Duration::from_secs(2);
 
 /// Time since boot, suspends included: a machine that slept has lost its lease.
@@ -22,7 +22,8 @@ pub fn boot_time() -> Duration {
     )
 }
 
-/// The right to take writes: ends [`WRITE_LEASE`] after the last heartbeat that was answered was *sent*.
+/// The right to accept writes. It expires [`WRITE_LEASE`] after the last answered heartbeat was
+/// *sent*.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Lease {
     sent_at: Option<Duration>,
@@ -56,7 +57,7 @@ impl Lease {
     }
 }
 
-/// What a dataserver knows of the cluster. Locks are held for a copy of a pointer only.
+/// The dataserver's view of the cluster. Locks are held only to copy a pointer.
 pub struct Membership {
     map: watch::Sender<Arc<ClusterMap>>,
     keys: Mutex<Arc<Keys>>,

@@ -25,19 +25,20 @@ use quarry_common::{Error, Result, codec};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::Semaphore;
 
-/// Chunks written at once: each has a thread, and a few MiB of memory.
+/// Limit on concurrent chunk writes. Each takes a thread and a few MiB.
 const WRITE_STREAMS_MAX: usize = 512;
 
-/// Chunks read at once: each has two frames in memory.
+/// Limit on concurrent chunk reads. Each holds two frames in memory.
 const READ_STREAMS_MAX: usize = 2 * BULK_STREAMS_MAX as usize;
 
-/// Chunks read at once by other dataservers.
+/// Limit on concurrent chunk reads by other dataservers.
 const REPAIR_STREAMS_MAX: usize = 64;
 
-/// How long the next member may take for a small write: longer than a slow sync, shorter than a client waits.
+/// The timeout for the next member's small write: longer than a slow sync, shorter than the
+/// client's timeout.
 const SMALL_WRITE_WAIT: Duration = Duration::from_secs(10);
 
-/// What the parts of a running dataserver share.
+/// The state that all parts of a running dataserver share.
 pub struct Node {
     /// The cluster.
     pub cluster: ClusterId,

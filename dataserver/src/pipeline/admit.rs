@@ -10,7 +10,7 @@ use quarry_common::token::{Access, CertificateHash};
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::{Code, Error, Result};
 
-/// A write that may go on.
+/// An accepted write.
 pub struct Admitted {
     /// Its place in the pipeline.
     pub place: HopPosition,
@@ -22,7 +22,7 @@ pub struct Admitted {
     pub next: Option<Next>,
 }
 
-/// The member after us.
+/// The next member of the pipeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Next {
     /// The disk.

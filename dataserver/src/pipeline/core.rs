@@ -16,7 +16,7 @@ use quarry_common::{Code, Error, Result};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// What this hop is part of.
+/// This hop's position in a chunk's pipeline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HopPosition {
     /// The pool.
@@ -33,7 +33,7 @@ pub struct HopPosition {
     pub capacity: u32,
 }
 
-/// A point at which everything so far is to become durable.
+/// A flush or seal: all data up to this point must become durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SyncPoint {
     /// Bytes from the start of the chunk.
@@ -44,7 +44,7 @@ pub struct SyncPoint {
     pub seal: bool,
 }
 
-/// What the shell is to do, in this order.
+/// An action for the IO layer. Actions must be executed in order.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Hand the frame that was just received and checked to the disk.
@@ -71,11 +71,11 @@ pub enum Action {
     Finish,
 }
 
-/// The right to acknowledge at this moment: the key to sign with, if the dataserver has a lease and the
-/// chunk's epoch is still the newest that it knows of its group; else why not.
+/// The right to acknowledge at this moment. It holds the signing key if the dataserver has a lease
+/// and knows no newer epoch of the chunk's placement group, and otherwise the reason for refusing.
 pub type AckPermit = Result<Key>;
 
-/// A point on its way.
+/// A sync point in progress.
 #[derive(Debug)]
 struct Pending {
     point: SyncPoint,
@@ -84,7 +84,7 @@ struct Pending {
     words: Option<Vec<MemberMac>>,
 }
 
-/// The bookkeeping of one hop.
+/// The state machine of one hop.
 #[derive(Debug)]
 pub struct Core {
     place: HopPosition,

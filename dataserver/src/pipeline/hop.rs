@@ -21,28 +21,28 @@ use quarry_common::{Code, Error, Result};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// Data is passed on in pieces of so many bytes while the rest of its frame still arrives. The last one
-/// waits for the check of the frame, so that no damaged frame is ever passed on whole.
+/// Data is forwarded in slices of this size while the rest of its frame arrives. The last slice
+/// waits for the frame's checksum, so a damaged frame is never forwarded whole.
 const SLICE_LEN: usize = 256 << 10;
 
-/// Slices between the loop that reads and the one that passes on: with the disk's queue and the windows
-/// of the connections this bounds a stream to a few MiB.
+/// Limit on slices queued for forwarding. With the disk queue and the connection windows, this
+/// bounds a stream to a few MiB.
 const SLICES_WAITING: usize = 4;
 
-/// A point that is neither durable nor acknowledged for so long is given up.
+/// The timeout for a sync point to become durable and be acknowledged.
 const SYNC_WAIT: Duration = Duration::from_secs(30);
 
-/// How long the next member may take to be reached.
+/// The timeout for connecting to the next member.
 const CONNECT_WAIT: Duration = Duration::from_secs(3);
 
-/// What comes from the hop before.
+/// Input from the previous hop.
 enum Arrival {
     Head(Head, Vec<Crc>),
     /// A slice of the data of the frame whose head came last.
     Slice(Vec<Bytes>),
 }
 
-/// What the disk is to do.
+/// An operation for the disk.
 enum DiskWork {
     Append(Vec<Bytes>, Vec<Crc>),
     Sync(SyncPoint),
@@ -88,7 +88,7 @@ struct Downstream {
     writer: BulkWriter,
 }
 
-/// A hop that may begin.
+/// A hop that is ready to run.
 struct Hop {
     core: Core,
     disk: ChunkWriter,
@@ -292,7 +292,7 @@ async fn feed_disk(
     }
 }
 
-/// The loop that owns the bookkeeping.
+/// The loop that owns the state machine.
 struct Owner<'a> {
     node: &'a Node,
     core: Core,
@@ -307,7 +307,7 @@ struct Owner<'a> {
     frame: Incoming,
 }
 
-/// What hangs.
+/// The part that has stalled.
 enum Stalled {
     Disk,
     Next,

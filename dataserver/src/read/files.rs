@@ -24,10 +24,10 @@ use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio_util::task::TaskTracker;
 
-/// After a failure to accept (too many open files) the next caller waits this long.
+/// The pause after a failed accept, for example because of too many open files.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
-/// Where this dataserver hands out files, and to whom.
+/// The socket and the tickets for short-circuit reads.
 pub struct Files {
     /// Makes the name of the Unix socket.
     socket: Secret,

@@ -15,7 +15,7 @@ use quarry_common::wire::data::{
 };
 use quarry_common::{Code, Error, Result};
 
-/// What a disk is to a chunk's group.
+/// A disk's role in a chunk's placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Relation {
     /// A member that has everything.

@@ -12,7 +12,8 @@ use quarry_common::wire::data::{ReadChunk, ReadReply};
 use quarry_common::{Code, Error, Result};
 use std::time::Duration;
 
-/// A reader that does not take a frame within this time is given up: it holds two frames in memory.
+/// A reader that does not accept a frame within this time is dropped, because it holds two frames
+/// in memory.
 const READER_WAIT: Duration = Duration::from_secs(60);
 
 /// Serves one stream on which a chunk is read, after its header.

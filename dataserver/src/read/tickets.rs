@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
-/// What a ticket is good for.
+/// What a ticket grants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Granted {
     /// The disk.
@@ -20,7 +20,7 @@ pub struct Granted {
     pub proof: Secret,
 }
 
-/// The tickets that were given out and not redeemed yet, at most [`TICKETS_MAX`].
+/// Tickets that are issued and not yet redeemed, at most [`TICKETS_MAX`].
 #[derive(Default)]
 pub struct Tickets(Mutex<HashMap<Secret, (Granted, Instant)>>);
 

@@ -22,19 +22,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
-/// Bad copies that nothing woke are looked at this often.
+/// How often bad copies are checked without a trigger.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Chunks that a start found missing are asked about in groups of so many.
+/// How many missing chunks are checked with the metaservers in one batch.
 const MISSING_AT_ONCE: usize = 256;
 
-/// What could not be replaced now is tried again after so long, and twice as long each time.
+/// The initial retry delay for a failed repair. It doubles each time.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// And at most after so long.
+/// The maximum retry delay.
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(600);
 
-/// A disk without a place in the group is waited for so long, and all of them for so long.
+/// The timeouts for disks outside the placement group: for each one, and for all of them.
 const FORMER_ANSWERS_WITHIN: Duration = Duration::from_millis(500);
 const FORMER_ASKED_FOR: Duration = Duration::from_secs(5);
 
@@ -184,7 +184,7 @@ fn is_good(disk: &Disk, name: ChunkName, end: u32) -> Result<bool> {
     Ok(found.is_some_and(|found| found.len >= end))
 }
 
-/// What came of an attempt.
+/// The result of a repair attempt.
 enum RepairOutcome {
     /// The copy is good, or needs not be here.
     Done,

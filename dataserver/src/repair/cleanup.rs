@@ -21,13 +21,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Groups are looked at this often, and when the map changes.
+/// How often placement groups are checked, in addition to each map change.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Where something went wrong, or is still being written, it is looked again after so long.
+/// The retry delay after an error, or while a chunk is still being written.
 const LOOK_SOON: Duration = Duration::from_secs(2);
 
-/// A group in which something had to stay is looked at again after so long, if its row stays the same.
+/// The delay before rechecking an unchanged placement group in which chunks had to stay.
 const AGAIN_AFTER: Duration = Duration::from_secs(600);
 
 /// The row under which a disk may delete its chunks of a group: it has no place in it, every member has
@@ -155,7 +155,7 @@ async fn groups(map: &ClusterMap, disk: Disk) -> Result<Vec<Group>> {
     blocking(look).await
 }
 
-/// What was done in a group.
+/// The result of cleaning up one placement group.
 #[derive(Default)]
 struct CleanupStats {
     deleted: usize,
@@ -230,7 +230,7 @@ async fn blocking<T: Send + 'static>(
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }
 
-/// Walks through a member's list of a group, in the order of ours.
+/// Iterates over a member's listing of a placement group, in the same order as the local one.
 struct Cursor {
     group: Group,
     wanted: ListChunks,

@@ -14,16 +14,16 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::{Code, Error, Result};
 use std::time::Duration;
 
-/// Copies at a time that the metaservers wait for.
+/// Limit on concurrent copies that the metaservers wait for.
 pub const CONFIRMS_MAX: usize = 32;
 
-/// How long a write of an older epoch, which can not be acknowledged any more, may take to end here.
+/// How long to wait for a write of an older epoch to end. It can no longer be acknowledged.
 const END_WAIT: Duration = Duration::from_secs(3);
 
-/// How long a confirmation may keep others waiting: a disk or a source that hangs must not have all permits.
+/// The timeout of a confirmation, so that a hung disk or source cannot hold all permits.
 const CONFIRM_WAIT: Duration = Duration::from_secs(30);
 
-/// How often it is looked whether it has.
+/// How often to check whether that write has ended.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 
 /// Answers a [`quarry_common::wire::data::DataRequest::Confirm`]: our disk's word that it holds these bytes, which

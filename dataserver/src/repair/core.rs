@@ -21,37 +21,39 @@ use quarry_common::{Code, Error};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-/// A group of a pool.
+/// A placement group of a pool.
 pub type Group = (PoolId, PgId);
 
-/// Listings at a time.
+/// Limit on concurrent listings.
 const LISTS_MAX: usize = 4;
 
-/// Groups at a time of which the metaservers are asked what is referenced.
+/// Limit on placement groups whose referenced chunks are requested from the metaservers at once.
 const ASKS_MAX: usize = 4;
 
-/// Groups of one listing: what is common to two disks is listed together, and the first is done soon.
+/// Placement groups per listing. Groups that two disks share are listed together, but few enough
+/// that the first finishes soon.
 const GROUPS_PER_LIST: usize = 64;
 
-/// Copies at a time.
+/// Limit on concurrent copies.
 pub const COPIES_MAX: usize = 16;
 
-/// Chunks that wait to be copied; above this no further page is asked for, which may bring twice as many.
+/// Above this many queued copies, no further page is requested. A page may bring twice as many.
 const WAITING_MAX: usize = 8_192;
 
-/// With so many nobody is asked what else is referenced: some may wait for long, and finished groups are not to wait for them.
+/// Above this many queued copies, no further referenced chunks are requested. Some copies may wait
+/// for a long time, and must not hold up finished groups.
 const WAITING_IN_ALL_MAX: usize = 8 * WAITING_MAX;
 
-/// A source that did not answer is left alone for so long.
+/// How long a source is skipped after it fails to reply.
 const QUIET_FOR: Duration = Duration::from_secs(2);
 
-/// A copy that could not be made now is tried again after so long.
+/// The retry delay for a failed copy.
 const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// A report that changed nothing is sent again after so long.
+/// The delay before resending a report that had no effect.
 const REPORT_EVERY: Duration = Duration::from_secs(3);
 
-/// What the shell is to do; each ends with a call of the named function.
+/// An action for the IO layer. Each ends with a call to the function that it names.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Ask a source for a page, then [`Core::handle_page`] or [`Core::handle_list_failure`].
@@ -81,14 +83,14 @@ pub enum Action {
     Report(Vec<Complete>),
 }
 
-/// A listing on its way.
+/// A listing in progress.
 #[derive(Debug)]
 struct Listing {
     wanted: ListChunks,
     on_its_way: bool,
 }
 
-/// The groups that one disk fills.
+/// The backfill planner of one disk.
 #[derive(Debug)]
 pub struct Core {
     disk: DiskId,

@@ -16,13 +16,13 @@ use quarry_common::wire::data::{
 use quarry_common::{Code, Error, Kind, Result};
 use std::time::{Duration, Instant};
 
-/// A source that gives nothing for so long is left.
+/// The stall timeout for a source.
 const SOURCE_WAIT: Duration = Duration::from_secs(20);
 
-/// How long the end of an attempt may take.
+/// How long to wait for an earlier attempt to end.
 const BUSY_WAIT: Duration = Duration::from_secs(1);
 
-/// A chunk as it is to be had.
+/// The chunk to fetch, with its expected length and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ExpectedChunk {
     /// The pool.
@@ -35,7 +35,7 @@ pub struct ExpectedChunk {
     pub crc: Crc,
 }
 
-/// What came of an attempt to copy a chunk.
+/// The result of an attempt to copy a chunk.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     /// Our disk has it.
@@ -46,7 +46,7 @@ pub enum Outcome {
     Later(Error),
 }
 
-/// Why a source gave nothing.
+/// Why a copy from one source failed.
 enum Failure {
     /// It does not have it, or has it damaged.
     CanNot(Error),
@@ -191,7 +191,7 @@ pub async fn stat(
     }
 }
 
-/// Where the bytes come from.
+/// The source of the data.
 enum Feed {
     /// Another disk of this dataserver.
     Own(Disk),

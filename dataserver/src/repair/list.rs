@@ -9,7 +9,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::wire::data::{DataReply, ListChunks, ListedChunk};
 use quarry_common::{Code, Error, Result};
 
-/// Groups of one listing.
+/// Limit on placement groups per listing.
 pub const GROUPS_MAX: usize = 1_024;
 
 /// Chunks in one page: about 200 KiB.

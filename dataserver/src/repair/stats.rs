@@ -5,7 +5,7 @@ use quarry_common::wire::meta::DiskReport;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// What there is to report of each disk.
+/// Repair statistics for each disk.
 #[derive(Default)]
 pub struct RepairStats(Mutex<BTreeMap<DiskId, OfDisk>>);
 

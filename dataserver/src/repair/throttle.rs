@@ -4,14 +4,14 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Bytes a second that repair writes here while clients read or write: an eighth of what one disk takes, so that
-/// they hardly notice, and a terabyte is still copied within five hours.
+/// The repair rate while clients read or write. It is an eighth of one disk's bandwidth, so clients
+/// hardly notice, and a terabyte is still copied within five hours.
 const BYTES_PER_SECOND: u64 = 64 << 20;
 
-/// Clients count as being served for so long after they were last heard of.
+/// How long repair stays throttled after the last client request.
 const CLIENTS_FOR: Duration = Duration::from_secs(2);
 
-/// Shared by all that copies to the disks of a dataserver.
+/// Throttles all copies to a dataserver's disks.
 #[derive(Default)]
 pub struct RepairThrottle(Mutex<State>);
 

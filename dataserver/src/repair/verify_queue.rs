@@ -6,10 +6,10 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 
-/// Suspects that wait; more are forgotten, and come again with the next read.
+/// Limit on queued chunks. Others are dropped, and the next failed read queues them again.
 const WAITING_MAX: usize = 4_096;
 
-/// Chunks that are to be looked at, by disk.
+/// Chunks that are waiting for verification, by disk.
 #[derive(Default)]
 pub struct VerifyQueue {
     /// With the end of the bytes that were wanted.

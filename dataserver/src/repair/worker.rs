@@ -17,16 +17,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// What waits is looked at this often.
+/// How often waiting work is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// How long the metaservers may take for an answer.
+/// The timeout for a reply from the metaservers.
 const META_WAIT: Duration = Duration::from_secs(5);
 
-/// Chunks that our disk is asked for in one turn.
+/// How many chunks are looked up on the local disk in one operation.
 const LOOKED_AT: usize = 256;
 
-/// What ended.
+/// A completed action.
 enum Event {
     Page(u64, Result<LocalPage>),
     Copied(Group, Epoch, ExpectedChunk, Outcome),
@@ -34,13 +34,13 @@ enum Event {
     Reported(Result<()>),
 }
 
-/// A page with what our disk has of each chunk.
+/// A page of a listing, with the local state of each chunk.
 struct LocalPage {
     chunks: Vec<(PgId, ListedChunk, Option<ReplicaInfo>)>,
     next: Option<(PgId, ChunkId)>,
 }
 
-/// A page of the metaservers' list with whether our disk has each chunk.
+/// A page of the metaservers' listing, with whether the local disk has each chunk.
 struct Committed {
     chunks: Vec<(CommittedChunk, bool)>,
     next: Option<ChunkId>,
@@ -257,7 +257,7 @@ async fn report(node: &Node, metaservers: Metaservers, complete: Vec<Complete>) 
     }
 }
 
-/// What is told of the work in the log.
+/// Logs the progress of backfill.
 #[derive(Default)]
 struct Progress {
     filling: usize,
@@ -276,5 +276,5 @@ impl Progress {
     }
 }
 
-/// How often progress is told.
+/// How often progress is logged.
 const SAY_EVERY: Duration = Duration::from_secs(10);

@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
-/// The header of a bulk stream comes this soon after its first byte.
+/// The timeout for a bulk stream's header, from its first byte.
 const HEADER_WAIT: Duration = Duration::from_secs(10);
 
 /// Serves one connection until it ends; its streams are tasks of `tasks`, so that a stop can wait for them.

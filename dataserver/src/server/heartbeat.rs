@@ -17,24 +17,24 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Heartbeats that writers ask for come at least so far apart: a client with an invented epoch must not
-/// make us busy.
+/// The minimum interval between heartbeats that writers trigger, so that a client with a bogus
+/// epoch cannot cause a flood.
 const ASKED_FOR_EVERY: Duration = Duration::from_millis(50);
 
-/// An answer that takes longer is sought elsewhere: several tries fit into the lease.
+/// The timeout before trying another metaserver. Several attempts fit within the lease.
 const ANSWER_WAIT: Duration = Duration::from_millis(1_500);
 
-/// How long a look at the disks may take before what a disk said last is sent again: one that hangs
-/// must not silence the others.
+/// How long a heartbeat waits for disk probes before it reuses a disk's last report, so that a hung
+/// disk cannot silence the others.
 const REPORT_WAIT: Duration = Duration::from_millis(500);
 
-/// A disk that has not answered a look for so long has failed.
+/// A disk whose probe takes this long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
 
-/// How often silence is logged.
+/// How often failing heartbeats are logged.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
-/// A goodbye that takes longer is left unsaid: then our silence says it.
+/// The timeout for the shutdown notice. Without it, the metaservers notice the missing heartbeats.
 const GOODBYE_WAIT: Duration = Duration::from_millis(500);
 
 /// Sends heartbeats until all is to stop, and then says goodbye, so that others take our places at once.
@@ -94,7 +94,7 @@ fn note_metaservers(node: &Node, noted: &mut Option<BTreeMap<ServerId, String>>)
     }
 }
 
-/// Looks at the disks, at most one at a time at each.
+/// Probes the disks, with at most one probe in flight per disk.
 struct Probers(Vec<Prober>);
 
 struct Prober {

@@ -28,22 +28,22 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How often a registration is tried again.
+/// The retry interval for registration.
 const REGISTER_EVERY: Duration = Duration::from_millis(300);
 
-/// How long a registration may take: it is a command of the metaservers' log.
+/// The timeout for registration, which needs a write to the metaservers' log.
 const REGISTER_WAIT: Duration = Duration::from_secs(5);
 
-/// How often a dataserver that waits for the metaservers says so.
+/// How often waiting for the metaservers is logged.
 const LOG_EVERY: Duration = Duration::from_secs(3);
 
-/// How long a start waits for the first heartbeat's answer, without which no write is taken.
+/// How long startup waits for the first heartbeat reply, without which writes are refused.
 const FIRST_BEAT_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a stop waits for streams to end.
+/// How long shutdown waits for streams to end.
 const STOP_WAIT: Duration = Duration::from_secs(5);
 
-/// A dataserver that serves.
+/// A running dataserver.
 pub struct Dataserver {
     node: Arc<Node>,
     endpoint: Endpoint,

@@ -241,7 +241,7 @@ impl Found {
     }
 }
 
-/// What a directory is; the report of a disk that is broken.
+/// The result of inspecting a directory, or the report of a broken disk.
 type Inspection = Result<Found, DiskReport>;
 
 fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Inspection> {

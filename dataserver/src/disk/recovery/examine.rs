@@ -12,7 +12,7 @@ use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// What a chunk file turned out to be.
+/// The result of examining a chunk file.
 pub enum FileState {
     Sealed(Entry),
     /// More may have been acknowledged than the bytes up to a flush, which verify. The file is left as it is.

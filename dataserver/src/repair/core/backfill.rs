@@ -16,7 +16,7 @@ pub struct Source {
     pub out: bool,
 }
 
-/// What is done about a group.
+/// The current step of a placement group's backfill.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Step {
     /// Nothing is on its way.
@@ -56,7 +56,7 @@ pub struct MissingChunk {
     pub on_its_way: bool,
 }
 
-/// A group that is being filled.
+/// A placement group that is being backfilled.
 #[derive(Debug)]
 pub struct Backfill {
     pub epoch: Epoch,
