@@ -294,7 +294,10 @@ mod tests {
         assert_eq!(options.memory_max(), 64 << 20);
         assert_eq!(options.cache_dir.unwrap().size.unwrap(), 1 << 30);
         assert!(MountOptions::default().memory_max() <= MEMORY_MAX);
-        for (wrong, why) in [("cache=much", "'much'"), ("cache=256", "the minimum is 8M")] {
+        for (wrong, why) in [
+            ("cache=much", "invalid size 'much'"),
+            ("cache=256", "the minimum is 8M"),
+        ] {
             let error = self::parsed(wrong).unwrap_err();
             assert!(error.contains(why), "{error}");
         }
