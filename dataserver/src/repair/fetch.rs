@@ -88,12 +88,12 @@ pub async fn fetch(
     let others = sources.iter().filter(|source| **source != own);
     for (attempt, source) in others.enumerate() {
         // The copy of the attempt before has just been given up; who else has the chunk may take long.
-        let patience = if attempt == 0 {
+        let busy_timeout = if attempt == 0 {
             Duration::ZERO
         } else {
             BUSY_WAIT
         };
-        match copy(node, &map, disk, wanted, *source, (priority, patience)).await {
+        match copy(node, &map, disk, wanted, *source, (priority, busy_timeout)).await {
             Ok(()) => return Outcome::Stored,
             Err(Failure::Own(error)) => return Outcome::Later(error),
             Err(Failure::CanNot(error)) => {
@@ -213,10 +213,10 @@ async fn copy(
     disk: &Disk,
     wanted: ExpectedChunk,
     source: DiskId,
-    (priority, patience): (Priority, Duration),
+    (priority, busy_timeout): (Priority, Duration),
 ) -> Result<(), Failure> {
     let mut feed = open(node, map, wanted, source).await.map_err(of_source)?;
-    let mut writer = create(node, disk, wanted, patience)
+    let mut writer = create(node, disk, wanted, busy_timeout)
         .await
         .map_err(Failure::Own)?;
     let copied = take_all(node, &mut feed, wanted, &mut writer, priority).await;
@@ -242,7 +242,7 @@ async fn create(
     node: &Node,
     disk: &Disk,
     wanted: ExpectedChunk,
-    patience: Duration,
+    busy_timeout: Duration,
 ) -> Result<CopyWriter> {
     let ExpectedChunk {
         pool, chunk, len, ..
@@ -251,7 +251,7 @@ async fn create(
     loop {
         let create = move |disk: &Disk| disk.create_copy(pool, chunk, len);
         match node.turns.take(disk, create).await {
-            Err(error) if error.code == Code::Busy && began.elapsed() < patience => {
+            Err(error) if error.code == Code::Busy && began.elapsed() < busy_timeout => {
                 tokio::time::sleep(BUSY_WAIT / 100).await;
             }
             settled => return settled,
