@@ -341,7 +341,7 @@ mod tests {
             "both be at 127.0.0.1:7999",
             "both be at 127.0.0.1:7999",
             "replicas = 3: there are 2 dataservers",
-            "min_members = 3: writes go on with 1 to 2 copies",
+            "min_members = 3 is out of range: expected 1 to 2",
         ];
         for (init, said) in bad.iter().zip(said) {
             let error = init.run(&context()).unwrap_err();

@@ -144,17 +144,17 @@ mod tests {
             (
                 "metaserver-1/identity.pem",
                 "other/metaserver-1/identity.pem",
-                "whose authority it has",
+                "whose certificate authority it was given",
             ),
             (
                 "metaserver-1/authority.pem",
                 "other/metaserver-1/authority.pem",
-                "whose authority it has",
+                "whose certificate authority it was given",
             ),
             (
                 "metaserver-1/seed.toml",
                 "other/metaserver-1/seed.toml",
-                "the seed of cluster",
+                "the seed to cluster",
             ),
         ] {
             let (into, kept) = (at("ours").join(into), at("kept"));

@@ -113,18 +113,18 @@ fn invalid_names_and_paths_are_refused() -> Result<()> {
         (vec!["cat", "/d"], ["/d", "director"]),
         (vec!["cat", "/d/e/file/more"], ["/d/e/file", "director"]),
         (vec!["rmdir", "/d"], ["/d", "not empty"]),
-        (vec!["rmdir", "//"], ["/", "can not be removed"]),
+        (vec!["rmdir", "//"], ["/", "cannot remove /"]),
         (vec!["put", "", "/d/x"], ["empty name", "local file"]),
         (vec!["get", "/d/e/file", ""], ["empty name", "local file"]),
         (vec!["append", "/d/x", ""], ["empty name", "local file"]),
-        (vec!["truncate", "-s", "abc", "/d/x"], ["'abc'", "no size"]),
+        (vec!["truncate", "-s", "abc", "/d/x"], ["'abc'", "invalid size"]),
         (
             vec!["ls", "/d/no"],
             ["ls: /d/no: there is no 'no'", "'d'\n"],
         ),
         (
             vec!["mkdir", "/d/e"],
-            ["a 'e' in directory 'd' already", "/d/e"],
+            ["'e' already exists in directory 'd'", "/d/e"],
         ),
     ] {
         fails(dev.quarry(args), &parts)?;
@@ -385,7 +385,7 @@ fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
     let value = "x".repeat(60_000);
     let ended = || -> Result<Option<String>> {
         let log = fs::read_to_string(cluster.folder("metaserver-1").join("log"))?;
-        let mut ends = log.lines().filter(|line| line.contains("can not go on"));
+        let mut ends = log.lines().filter(|line| line.contains("cannot continue"));
         Ok(ends.next().map(str::to_owned))
     };
     let mut words = None;
@@ -458,7 +458,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     // Others at the address of the metaserver.
     let right = ClientFile::load(&cluster.client_file())?;
     for (id, folder, said) in [
-        (2, "metaserver-1", "/metaserver/2 was expected there"),
+        (2, "metaserver-1", "/metaserver/2, but the certificate belongs to"),
         (1, "dataserver-1", "wrong role: dataserver"),
     ] {
         let mut file = right.clone();
@@ -504,10 +504,10 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     run.arg("--identity")
         .arg(cluster.folder("dataserver-1").join("identity.pem"));
     run.arg("--disks").arg(at("fresh"));
-    fails(run, &["dataserver 1 runs already", "stop that one"])?;
+    fails(run, &["dataserver 1 is already running", "stop that process"])?;
     ensure!(!at("fresh").exists(), "a disk was made for it");
     let status = String::from_utf8(cluster.ok(["status"])?.stdout)?;
-    ensure!(status.contains("dataserver 1 runs already"), "{status}");
+    ensure!(status.contains("dataserver 1 is already running"), "{status}");
 
     // A state that is away: another one is not begun in its place.
     let state = cluster.folder("metaserver-1").join("state");
@@ -516,7 +516,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     fs::rename(&state, &away)?;
     fails(
         cluster.command("metaserver-1"),
-        &["holds no metaserver's state", "mount the disk", "begun-1"],
+        &["contains no metaserver state", "mount the disk", "begun-1"],
     )?;
     fs::remove_dir_all(&state).ok();
     fs::rename(&away, &state)?;
@@ -525,7 +525,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     // Ports and keys.
     fails(
         cluster.command("metaserver-1"),
-        &["can not listen on", "another port"],
+        &["cannot listen on", "another port"],
     )?;
     let config = cluster.folder("dataserver-2").join("dataserver.toml");
     let good = fs::read_to_string(&config)?;
@@ -559,7 +559,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     )?;
     fails(
         with_disk(&cluster, &at("copy")),
-        &["copy", "copied to a second server", "remove"],
+        &["copy", "copied or moved to a second server", "remove"],
     )?;
     other.kill("dataserver-2")?;
     let theirs = other.folder("dataserver-2").join("disk-1");
@@ -582,7 +582,7 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     fs::rename(&disk, at("away"))?;
     fails(
         cluster.command("dataserver-2"),
-        &["disk-1", "was there", "mount", "--replace-disk"],
+        &["disk-1", "it held disk", "mount", "--replace-disk"],
     )?;
     fs::remove_dir_all(&disk).ok();
     fs::create_dir(&disk)?;

@@ -125,7 +125,7 @@ fn files_stay_usable_while_servers_are_killed_paused_and_started() -> Result<()>
     ensure!(said.contains("dev --processes"), "{said}");
     dev.stop()?;
     let said = refused(&dev, &["kill", "data-1"])?;
-    ensure!(said.contains("no cluster runs"), "{said}");
+    ensure!(said.contains("no cluster is running"), "{said}");
 
     // And in processes again; they end with the one that started them, and are in nobody's way.
     dev.start_again_with(PROCESSES)?;
@@ -149,13 +149,13 @@ fn a_leader_dies_and_comes_back(dev: &Dev) -> Result<()> {
     ensure!(server(dev, &name)?["state"] == "dead");
     dev.ok(["mkdir", "/after-the-leader"])?;
     let said = refused(dev, &["kill", &name])?;
-    ensure!(said.contains("dead already"), "{said}");
+    ensure!(said.contains("already dead"), "{said}");
     let said = refused(dev, &["kill", "meta-9"])?;
     ensure!(said.contains("meta-1, meta-2, meta-3, data-1"), "{said}");
 
     dev.dev(&["start", &name])?;
     let said = refused(dev, &["start", &name])?;
-    ensure!(said.contains("running already"), "{said}");
+    ensure!(said.contains("already running"), "{said}");
     wait_until("the killed leader follows", || {
         let all = metaservers(dev)?;
         Ok(all
@@ -177,7 +177,7 @@ fn a_new_metaserver_gets_the_leaders_settings(dev: &Dev, scratch: &Path) -> Resu
     let taken = server(dev, "data-1")?["address"].clone();
     let (taken, out) = (taken.as_str().context("an address")?, format!("{out}-2"));
     let said = dev.refused(["metaserver", "add", taken, "--out", &out])?;
-    ensure!(said.contains("dataserver 1 is at"), "{said}");
+    ensure!(said.contains("dataserver 1 already uses"), "{said}");
     Ok(())
 }
 
@@ -202,7 +202,7 @@ fn a_dataserver_hangs(dev: &Dev, tree: &Path, scratch: &Path) -> Result<()> {
     ensure!(kernel_state(before) == Some('T'), "it goes on");
     ensure!(server(dev, "data-2")?["state"] == "paused");
     let said = refused(dev, &["pause", "data-2"])?;
-    ensure!(said.contains("paused already"), "{said}");
+    ensure!(said.contains("already paused"), "{said}");
     is_whole(dev, tree, scratch)?;
     dev.dev(&["resume", "data-2"])?;
     ensure!(matches!(kernel_state(before), Some('R' | 'S' | 'D')));
@@ -227,7 +227,7 @@ fn a_server_that_ends_by_itself_is_reported_and_not_started_again() -> Result<()
     let victim = dev.pid("data-1")?;
     kill_9(victim)?;
     wait_until("its end is reported", || {
-        Ok(log()?.contains("data-1 ended by itself (signal: 9 (SIGKILL))"))
+        Ok(log()?.contains("data-1 exited unexpectedly (signal: 9 (SIGKILL))"))
     })?;
     let file = dir.join("data-1.log");
     let file = file.to_str().context("utf-8")?;
@@ -243,7 +243,7 @@ fn a_server_that_ends_by_itself_is_reported_and_not_started_again() -> Result<()
     let output = dev.command(&["start", "data-1"]).output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.code() == Some(1), "{output:?}");
-    for part in ["data-1 has not started", "data-1.log", address] {
+    for part in ["data-1 failed to start", "data-1.log", address] {
         ensure!(said.contains(part), "'{part}' is missing: {said}");
     }
     // And so does the whole cluster, which leaves nothing behind.
@@ -251,7 +251,7 @@ fn a_server_that_ends_by_itself_is_reported_and_not_started_again() -> Result<()
     let output = dev.command(&["--processes", "--detach"]).output()?;
     let said = String::from_utf8_lossy(&output.stderr).into_owned();
     ensure!(output.status.code() == Some(1), "{output:?}");
-    for part in ["data-1 ended by itself", "data-1.log", address] {
+    for part in ["data-1 exited unexpectedly", "data-1.log", address] {
         ensure!(said.contains(part), "'{part}' is missing: {said}");
     }
     ensure!(processes_of(&dir)?.is_empty(), "{:?}", processes_of(&dir)?);
@@ -289,7 +289,7 @@ fn paused_servers_and_those_that_wait_stop_at_once() -> Result<()> {
     let cluster = &status["cluster"];
     ensure!(!leads && cluster["leader"].is_null(), "{status}");
     let problem = cluster["problems"][0].as_str().unwrap_or_default();
-    ensure!(problem.contains("0 of 3 metaservers answer"), "{problem}");
+    ensure!(problem.contains("0 of 3 metaservers are responding"), "{problem}");
     let begun = Instant::now();
     dev.run(&["stop"])?;
     ensure!(begun.elapsed() < PROMPT, "{:?}", begun.elapsed());
@@ -325,7 +325,7 @@ fn ctrl_c_stops_a_cluster_as_stop_does() -> Result<()> {
         ensure!(output.status.success(), "{}: {said}", output.status);
         ensure!(begun.elapsed() < PROMPT, "{:?}", begun.elapsed());
         ensure!(
-            !["was killed", "by itself", "stopped with", "ERROR"]
+            !["was killed", "exited unexpectedly", "stopped with", "ERROR"]
                 .iter()
                 .any(|word| said.contains(word)),
             "{said}"

@@ -202,7 +202,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
     let never = never.to_str().context("utf-8")?;
     for (at, out, said) in [
         (&address[..], never, "already"),
-        ("127.0.0.1:1", out, "is there already"),
+        ("127.0.0.1:1", out, "already exists"),
     ] {
         let refused = cluster
             .quarry(["metaserver", "add", at, "--out", out])
@@ -216,7 +216,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
     // A name may be known to the others alone.
     let invited = cluster.ok(["metaserver", "add", "nohost.invalid", "--out", never])?;
     let text = String::from_utf8_lossy(&invited.stderr);
-    ensure!(text.contains("nohost.invalid:7410 is not found"), "{text}");
+    ensure!(text.contains("cannot resolve nohost.invalid:7410"), "{text}");
     cluster.ok(["metaserver", "remove", "5"])?;
     cluster.start("metaserver-4")?;
     wait_until_whole(&cluster, 4).await?;
@@ -264,7 +264,7 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
         .output()?;
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     ensure!(
-        !refused.status.success() && said.contains("no majority"),
+        !refused.status.success() && said.contains("not a majority"),
         "{said}"
     );
     client.mkdir(b"/still", 0o755).await?;
@@ -294,7 +294,7 @@ async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<
     let listed = cluster.ok(["ls", "/"])?;
     let told = String::from_utf8_lossy(&listed.stderr);
     ensure!(
-        told.contains("of the 3 metaservers that it names 0 are left")
+        told.contains("0 of the 3 metaservers that it lists are still in the cluster")
             && told.contains("client.toml")
             && told.contains(&addresses[2]),
         "{told}"
@@ -355,10 +355,10 @@ fn status_without_a_quorum_lists_the_metaservers_that_answer() -> Result<()> {
     }
     // On a busy machine the third may be late as well.
     let until = Instant::now() + LONG;
-    let told = "1 of 3 metaservers answers, and a leader needs 2: start metaserver 1 or 2";
+    let told = "1 of 3 metaservers is responding, but a quorum needs 2: start metaserver 1 or 2";
     loop {
         let (said, _) = fails_soon(&cluster, &["metaserver", "status"])?;
-        if said.contains(told) && said.matches("nothing listens there").count() == 2 {
+        if said.contains(told) && said.matches("nothing is listening at this address").count() == 2 {
             break;
         }
         ensure!(Instant::now() < until, "{said}");
@@ -376,10 +376,10 @@ fn status_without_a_quorum_lists_the_metaservers_that_answer() -> Result<()> {
         "{said}"
     );
     let (said, _) = fails_soon(&cluster, &["status"])?;
-    ensure!(said.starts_with("no metaserver leads: "), "{said}");
+    ensure!(said.starts_with("the cluster has no leader: "), "{said}");
     for args in [["disk", "list"], ["pg", "list"]] {
         let (_, said) = fails_soon(&cluster, &args)?;
-        let told = format!("no metaserver leads: {told}");
+        let told = format!("the cluster has no leader: {told}");
         ensure!(said.contains(&told), "{args:?}: {said}");
     }
     Ok(())

@@ -99,7 +99,7 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     ensure!(said(&dev, &["ls", "/a/.snapshot"])? == "one\n");
     ensure!(
         dev.refused(["rm", "-r", "/a/.snapshot/one/odd"])?
-            .contains("never changed")
+            .contains("snapshots are read-only")
     );
     ensure!(
         dev.refused(["ls", "/a/.snapshot/two"])?
@@ -107,7 +107,7 @@ fn a_snapshot_survives_a_crash_and_is_restored() -> Result<()> {
     );
     ensure!(
         dev.refused(["mkdir", "/a/.snapshot"])?
-            .contains("never changed")
+            .contains("snapshots are read-only")
     );
 
     // It comes back whole, beside and in place; for what was never there nothing is made.
@@ -555,7 +555,7 @@ fn undelete_restores_every_version() -> Result<()> {
     ensure!(said(&dev, &["cat", "/g"])? == "first");
     ensure!(
         dev.refused(["undelete", "/nothing"])?
-            .contains("nothing of that name")
+            .contains("nothing to restore: no file of that name")
     );
 
     // Removed one by one, as rm(1) does on a mount and users do who are no admins.
@@ -578,14 +578,14 @@ fn undelete_restores_every_version() -> Result<()> {
     ensure!(below.iter().any(|one| one["path"] == "/t/u/b"), "{below:?}");
 
     let inherit = ["policy", "set", "/", "undelete=inherit"];
-    ensure!(dev.refused(inherit)?.contains("nothing above /"));
+    ensure!(dev.refused(inherit)?.contains("/ has no parent"));
 
     // Where nothing is kept nothing comes back.
     dev.ok(["policy", "set", "/t", "undelete=0"])?;
     dev.ok(["rm", "/t/a"])?;
     ensure!(
         dev.refused(["undelete", "/t/a"])?
-            .contains("nothing of that name")
+            .contains("nothing to restore: no file of that name")
     );
     Ok(())
 }
@@ -678,7 +678,7 @@ fn a_scheduled_backup_may_lack_a_file(dev: &Dev, scratch: &Path) -> Result<()> {
         wait_until("what it lacks is told", || {
             let told = json(dev, &["schedule", "list", "--json", "/lacks"])?;
             let told = told[0]["failed"].as_str().unwrap_or_default();
-            Ok(told.starts_with("its last backup lacks") && told.contains("/lacks/file"))
+            Ok(told.starts_with("the last backup omits") && told.contains("/lacks/file"))
         })?;
     }
     let create = dev
@@ -741,7 +741,7 @@ fn schedules_take_snapshots_and_keep_the_last() -> Result<()> {
     let relative = [
         "schedule", "add", "/s", "--every", "1h", "--backup", "there",
     ];
-    ensure!(dev.refused(relative)?.contains("begins with /"));
+    ensure!(dev.refused(relative)?.contains("an absolute path"));
     dev.ok(["schedule", "add", "/s", "--every", "365d", "--keep", "1h"])?;
     for _ in 0..3 {
         dev.ok(["schedule", "run", "/s"])?;

@@ -67,15 +67,15 @@ fn a_stalled_client_warns_once_and_then_continues() -> Result<()> {
     let back = back.to_str().context("utf-8")?;
     let up = Waiting::spawn(&cluster, &["put", "-r", tree, "/again"])?;
     let down = Waiting::spawn(&cluster, &["get", "-r", "/tree", back])?;
-    up.until_it_says("do not take the bytes yet")?;
-    down.until_it_says("no dataserver gives the bytes")?;
+    up.until_it_says("cannot write to the dataservers yet")?;
+    down.until_it_says("from any dataserver yet")?;
     cluster.start("dataserver-1")?;
     up.ends_well()?;
     down.ends_well()?;
 
     cluster.stop("metaserver-1")?;
     let list = Waiting::spawn(&cluster, &["ls", "-R", "/"])?;
-    list.until_it_says("no metaserver answers yet")?;
+    list.until_it_says("waiting for a metaserver to respond")?;
     cluster.start("metaserver-1")?;
     list.ends_well()
 }

@@ -245,7 +245,7 @@ fn what_is_in_it_is_listed(world: &World, id: &str) -> Result<()> {
     for path in ["/many/none", "/many/new/none"] {
         let said = world.dev.refused(["backup", "show", &target, path])?;
         ensure!(
-            said.contains(&format!("{path}: is not in the backup")),
+            said.contains(&format!("{path}: not in the backup")),
             "{said}"
         );
     }
@@ -327,7 +327,7 @@ fn damage(world: &World, first: &str) -> Result<()> {
     let name = pack.file_name();
     ensure!(output.status.code() == Some(1), "{found}");
     ensure!(
-        found.contains(text(name.as_ref())?) && found.contains("lacks 1 file"),
+        found.contains(text(name.as_ref())?) && found.contains("has lost 1 file"),
         "{found}"
     );
     // A drill finds it as well.
@@ -368,13 +368,13 @@ fn drills(world: &World, gone: &str) -> Result<()> {
     };
     let said = drill(world.backup(&["drill", &world.target]))?;
     ensure!(
-        said.contains("compared with its snapshot: all is as it was"),
+        said.contains("compared with its snapshot: no differences"),
         "{said}"
     );
     let mut alone = world.backup(&["drill", &world.target]);
     alone.env("QUARRY_CLUSTER", world.at("none")?);
     let said = drill(alone)?;
-    ensure!(said.contains("hashes alone"), "{said}");
+    ensure!(said.contains("hashes only"), "{said}");
     let forgotten = format!("{}:{gone}", world.target);
     let said = world.dev.refused(["backup", "drill", &forgotten])?;
     ensure!(said.contains("no such backup"), "{said}");
@@ -451,7 +451,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
     ok(&mut world.backup(&["restore", target, &to]))?;
     assert_same(&world.scratch.join("changed/names"), Path::new(&to))?;
     let refused = |args: &[&str]| world.dev.refused(["backup"].iter().chain(args));
-    ensure!(refused(&["create", "/backups", target])?.contains("is in /backups itself"));
+    ensure!(refused(&["create", "/backups", target])?.contains("is inside /backups,"));
     ok(&mut world.backup(&["create", "/shared", target]))?;
     let said = refused(&["restore", target, &to])?;
     ensure!(
@@ -530,7 +530,7 @@ fn a_key_opens_it(world: &World) -> Result<()> {
     ensure!(said.contains("--password-file"), "{said}");
     let init = ["backup", "init", "--new-key", &key, &world.at("another")?];
     let said = world.dev.refused(init)?;
-    ensure!(said.contains("is there already"), "{said}");
+    ensure!(said.contains("already exists"), "{said}");
     the_question_for_a_password_is_interrupted(world, &target)
 }
 
@@ -630,7 +630,7 @@ fn a_mount_of_the_directory_is_no_place_for_its_backups() -> Result<()> {
         ("/home/ann/backups", &world.target),
     ] {
         let said = world.dev.refused(["backup", "create", dir, target])?;
-        ensure!(said.contains(&format!("is in {dir} itself")), "{said}");
+        ensure!(said.contains(&format!("is inside {dir},")), "{said}");
     }
     for dir in ["/tree", "/home/ann/tree"] {
         ok(&mut world.backup(&["create", dir, &world.target]))?;

@@ -84,7 +84,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
         ["put", local, "/t/dangling"],
     ] {
         let refused = dev.refused(args)?;
-        let told = "/t/dangling: is a dangling link: not written through";
+        let told = "/t/dangling: cannot write through a dangling link";
         ensure!(refused.contains(told), "{refused}");
     }
     let links = said(dev, &["ls", "-l", "/t"])?;

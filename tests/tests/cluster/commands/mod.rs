@@ -165,7 +165,7 @@ fn contents(dev: &Dev, scratch: &Path) -> Result<()> {
         longer.as_os_str(),
     ])?;
     ensure!(
-        refused.contains("after 16777216 bytes were appended"),
+        refused.contains("stopped after appending 16777216 bytes"),
         "{refused}"
     );
     dev.ok(["rm", "/long"])?;
@@ -228,7 +228,7 @@ fn an_interrupted_append_tells_what_stays(dev: &Dev) -> Result<()> {
     let (code, _) = interrupt(&mut append)?;
     drop(input);
     let told = std::io::read_to_string(append.stderr.context("a pipe was asked for")?)?;
-    let what = "after 16777216 bytes were appended, which stay: interrupted";
+    let what = "stopped after appending 16777216 bytes, which remain in the file: interrupted";
     ensure!(code == Some(130) && told.contains(what), "{code:?}: {told}");
     dev.ok(["rm", "/pieces"])?;
     Ok(())
@@ -368,7 +368,7 @@ fn progress_is_shown_and_an_interrupt_leaves_no_partial_file() -> Result<()> {
     let mut errors = put.stderr.take().context("a pipe was asked for")?;
     errors.read_to_string(&mut told)?;
     ensure!(
-        told.contains("stored 0 files, ") && told.contains("; nothing half-done is visible"),
+        told.contains("stored 0 files, ") && told.contains("; no partial files are visible"),
         "{told}"
     );
     ensure!(said(&dev, &["ls", "/"])? == "home\npiped\nshown\n");
@@ -428,9 +428,9 @@ fn an_unreachable_cluster_is_reported_and_ctrl_c_ends_the_wait() -> Result<()> {
     let refused = dev.refused(["ls", "/"])?;
     let took = begun.elapsed();
     for part in [
-        "no metaserver answers yet",
+        "waiting for a metaserver to respond",
         &address,
-        "nothing listens there",
+        "nothing is listening at this address",
         "quarry dev --detach",
     ] {
         ensure!(refused.contains(part), "'{part}' is missing: {refused}");

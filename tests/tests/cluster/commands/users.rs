@@ -75,7 +75,7 @@ pub(super) fn lost_client_files(dev: &Dev, scratch: &Path) -> Result<()> {
     let (file, lost) = (scratch.join("carol.toml"), scratch.join("nothing"));
     fs::write(&lost, "a file")?;
     let failed = told(&["user", "add", "carol"], &lost.join("carol.toml"))?;
-    ensure!(failed.contains("can not be written"), "{failed}");
+    ensure!(failed.contains("cannot write"), "{failed}");
     ensure!(!said(dev, &["user", "list"])?.contains("carol"));
     dev.ok(["user", "add", "carol", "--uid", "1300"])?;
 

@@ -59,7 +59,7 @@ fn is_emptied(drill: &mut Drill, one: &str) -> Result<()> {
     fs::remove_dir_all(&disk)?;
     fs::create_dir(&disk)?;
     drill.say(&format!("the disk of {one} is emptied"));
-    start_is_refused(drill, one, "is empty, but disk")?;
+    start_is_refused(drill, one, "is empty, but it held disk")?;
     start_with_a_new_disk(drill, one)?;
     drill.wait_until_clean()
 }
@@ -78,8 +78,8 @@ fn are_swapped(drill: &mut Drill, one: &str, other: &str) -> Result<()> {
     };
     swap()?;
     drill.say(&format!("the disks of {one} and {other} are swapped"));
-    start_is_refused(drill, one, "copied to a second server or moved")?;
-    start_is_refused(drill, other, "copied to a second server or moved")?;
+    start_is_refused(drill, one, "copied or moved to a second server")?;
+    start_is_refused(drill, other, "copied or moved to a second server")?;
     swap()?;
     drill.cluster.start_several(&[one, other])?;
     drill.wait_until_clean()

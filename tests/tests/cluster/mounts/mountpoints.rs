@@ -225,11 +225,11 @@ pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
     let there = path("second")?;
     for (args, wanted) in [
         (vec!["mount", &none], "mkdir -p"),
-        (vec!["mount", &file], "is no directory"),
+        (vec!["mount", &file], "not a directory"),
         (vec!["mount", &there], "quarry umount"),
         (
             vec!["mount", "-o", "frobnicate", &place],
-            "there are: ro, allow_other",
+            "valid options: ro, allow_other",
         ),
         (
             vec!["mount", "--subdir", "/not/there", &place],
@@ -238,7 +238,7 @@ pub fn what_stands_in_the_way_is_told(dev: &Dev, scratch: &Path) -> Result<()> {
         (vec!["mount", "--subdir", "sub", &place], "begin with '/'"),
         (
             vec!["mount", "--cluster", &none, &place],
-            "there is no client file",
+            "no client file found",
         ),
         (vec!["umount", &place], "nothing is mounted there"),
         (vec!["umount", "/proc"], "use umount(8)"),

@@ -338,9 +338,9 @@ fn paused_mount(dev: &Dev, one: &Path, scratch: &Path) -> Result<()> {
     mount.end()?;
     let log = fs::read_to_string(log)?;
     for said in [
-        "its locks were lost with the session",
-        "others have written meanwhile",
-        "it was removed, and is gone",
+        "locks were lost when the session expired",
+        "another client has since written",
+        "the file was deleted, and was purged",
     ] {
         ensure!(log.contains(said), "{said}: {log}");
     }
