@@ -158,7 +158,7 @@ fn default_down_after_seconds() -> u64 {
 }
 
 fn default_flap_wait_seconds() -> u64 {
-    10
+    crate::controller::FLAP_WAIT.as_secs()
 }
 
 fn default_cache_mib() -> u64 {

@@ -8,7 +8,7 @@ use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::limits::kept_from_clients;
 use quarry_common::map::DiskState;
-use quarry_common::wire::meta::{DiskStatus, ServerStatus, Serves, Status};
+use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde_json::{Value, json};
 
 /// Inspect the cluster's disks
@@ -80,10 +80,10 @@ fn state(server: &ServerStatus, disk: &DiskStatus) -> String {
     }
     let serves = match (&disk.report.failed, disk.serves, disk.returns_in_ms) {
         (Some(_), ..) => "failed".to_owned(),
-        (None, Serves::Up, _) => "up".to_owned(),
-        (None, Serves::Unknown, _) => "unknown".to_owned(),
-        (None, Serves::Down, Some(ms)) => format!("up in {} s", ms.div_ceil(1000)),
-        (None, Serves::Down, None) => "down".to_owned(),
+        (None, Liveness::Up, _) => "up".to_owned(),
+        (None, Liveness::Unknown, _) => "unknown".to_owned(),
+        (None, Liveness::Down, Some(ms)) => format!("up in {} s", ms.div_ceil(1000)),
+        (None, Liveness::Down, None) => "down".to_owned(),
     };
     match disk.state {
         DiskState::In => serves,
@@ -137,7 +137,7 @@ fn json(status: &Status) -> Value {
             "server": server.server,
             "host": server.host,
             "address": server.address,
-            "up": disk.serves == Serves::Up,
+            "up": disk.serves == Liveness::Up,
             "state": state(server, disk),
             "returns_in_ms": disk.returns_in_ms,
             "failed": disk.report.failed,

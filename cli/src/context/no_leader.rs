@@ -138,7 +138,10 @@ mod tests {
         let no_leader = NoLeader(QuorumProbe(result.collect()));
         let text = no_leader.text();
         let lines: Vec<&str> = text.lines().collect();
-        assert!(lines[0].contains("1 of 3 metaservers is responding"), "{text}");
+        assert!(
+            lines[0].contains("1 of 3 metaservers is responding"),
+            "{text}"
+        );
         assert!(lines[0].contains("start metaserver 1 or 2"), "{text}");
         assert!(
             lines[3].ends_with("not responding              nothing listens there"),

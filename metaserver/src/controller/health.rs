@@ -2,15 +2,18 @@
 
 use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
-use quarry_common::limits::kept_from_clients;
+use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
 use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
-use quarry_common::wire::meta::{DiskReport, DiskStatus, ServerStatus, Serves};
+use quarry_common::wire::meta::{DiskReport, DiskStatus, Liveness, ServerStatus};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 /// The leader pings a dataserver that was reported unreachable once it has been silent this long, about one missed
 /// heartbeat.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+
+/// The default of [`DiskTimeouts::flap_wait`].
+pub const FLAP_WAIT: Duration = Duration::from_secs(10);
 
 /// The wait of a flapping disk grows to at most this many times [`DiskTimeouts::flap_wait`].
 const FLAP_FACTOR_MAX: u32 = 30;
@@ -146,8 +149,18 @@ impl DiskHistory {
 }
 
 impl Health {
-    /// That of a leader that begins now.
-    pub fn new(timeouts: DiskTimeouts, now: Instant) -> Health {
+    /// The view of a leader that starts at `now`, with the default down and flap timeouts.
+    pub fn new(out_after: Duration, now: Instant) -> Health {
+        let timeouts = DiskTimeouts {
+            down_after: DOWN_AFTER,
+            out_after,
+            flap_wait: FLAP_WAIT,
+        };
+        Health::with_timeouts(timeouts, now)
+    }
+
+    /// The view of a leader that starts at `now`.
+    pub fn with_timeouts(timeouts: DiskTimeouts, now: Instant) -> Health {
         Health {
             began_at: now,
             timeouts,
@@ -165,7 +178,7 @@ impl Health {
     /// This metaserver begins to lead: nothing that was heard before counts but what was noted of the time for which
     /// disks were down.
     pub fn reset(&mut self, noted: impl IntoIterator<Item = (DiskId, Duration)>, now: Instant) {
-        *self = Health::new(self.timeouts, now);
+        *self = Health::with_timeouts(self.timeouts, now);
         self.noted = noted.into_iter().collect();
         self.down_before.clone_from(&self.noted);
     }
@@ -333,33 +346,33 @@ impl Health {
 
     /// Whether a disk serves. Of one that this leader has not heard of yet, what the leaders before it knew counts: that it was
     /// down, or out.
-    pub fn serves(&self, id: DiskId, disk: &Disk) -> Serves {
+    pub fn serves(&self, id: DiskId, disk: &Disk) -> Liveness {
         match self.liveness(id) {
-            DiskLiveness::Up => Serves::Up,
-            DiskLiveness::Down | DiskLiveness::Returning => Serves::Down,
-            DiskLiveness::Unheard if disk.state == DiskState::Out => Serves::Down,
-            DiskLiveness::Unheard if self.down_before.contains_key(&id) => Serves::Down,
-            DiskLiveness::Unheard => Serves::Unknown,
+            DiskLiveness::Up => Liveness::Up,
+            DiskLiveness::Down | DiskLiveness::Returning => Liveness::Down,
+            DiskLiveness::Unheard if disk.state == DiskState::Out => Liveness::Down,
+            DiskLiveness::Unheard if self.down_before.contains_key(&id) => Liveness::Down,
+            DiskLiveness::Unheard => Liveness::Unknown,
         }
     }
 
     /// Whether chunks are read from a disk, as far as anything is known: who is not heard yet serves, and so does who waits to
     /// take part again.
     pub fn is_read(&self, id: DiskId, disk: &Disk) -> bool {
-        self.liveness(id) == DiskLiveness::Returning || self.serves(id, disk) != Serves::Down
+        self.liveness(id) == DiskLiveness::Returning || self.serves(id, disk) != Liveness::Down
     }
 
     /// Whether a server answers.
-    fn answers(&self, map: &ClusterMap, server: ServerId, now: Instant) -> Serves {
+    fn answers(&self, map: &ClusterMap, server: ServerId, now: Instant) -> Liveness {
         let mut disks = map.disks_of(server).peekable();
         let is_gone =
             self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
-        let was_down = |(id, disk): (DiskId, &Disk)| self.serves(id, disk) == Serves::Down;
+        let was_down = |(id, disk): (DiskId, &Disk)| self.serves(id, disk) == Liveness::Down;
         match (is_gone, self.heard.contains_key(&server)) {
-            (true, _) => Serves::Down,
-            (false, true) => Serves::Up,
-            (false, false) if disks.peek().is_some() && disks.all(was_down) => Serves::Down,
-            (false, false) => Serves::Unknown,
+            (true, _) => Liveness::Down,
+            (false, true) => Liveness::Up,
+            (false, false) if disks.peek().is_some() && disks.all(was_down) => Liveness::Down,
+            (false, false) => Liveness::Unknown,
         }
     }
 

@@ -10,6 +10,7 @@ mod simulation;
 
 pub use crate::deprecated::controller::*;
 pub use counts::count;
+pub(crate) use health::FLAP_WAIT;
 pub use health::{DiskTimeouts, Health};
 pub use liveness::DiskLiveness;
 pub use plan::{Placement, Planner};

@@ -127,7 +127,7 @@ impl Service {
         // A full lease for everybody; and the silence of dataservers counts from now, beside what was noted of it.
         let sessions = blocking(|| session::all(&*self.kv))?.into_iter();
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
-        *self.leases() = Leases::new(self.settings.session_lease, sessions, now);
+        *self.leases() = Leases::with_length(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
         self.set_serving(true);
         Ok(())
@@ -137,7 +137,7 @@ impl Service {
         self.set_serving(false);
         self.invalidations.table().end_all();
         let now = Instant::now();
-        *self.leases() = Leases::new(self.settings.session_lease, [], now);
+        *self.leases() = Leases::with_length(self.settings.session_lease, [], now);
         self.forget_locks();
         self.health().reset([], now);
     }

@@ -1,7 +1,7 @@
 //! Session leases and the files that each session has open. This is soft state of the leader.
 
 use quarry_common::ids::{InodeId, SessionId};
-use quarry_common::limits::SESSIONS_PER_CERTIFICATE_MAX;
+use quarry_common::limits::{SESSION_LEASE, SESSIONS_PER_CERTIFICATE_MAX};
 use quarry_common::{Code, Error, Result};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -35,8 +35,16 @@ struct Lease {
 }
 
 impl Leases {
-    /// Gives each of `sessions` a lease of `length` from `now` on.
+    /// Gives each of `sessions` a lease of the default length from `now` on.
     pub fn new(
+        sessions: impl IntoIterator<Item = (SessionId, Certificate)>,
+        now: Instant,
+    ) -> Leases {
+        Leases::with_length(SESSION_LEASE, sessions, now)
+    }
+
+    /// Gives each of `sessions` a lease of `length` from `now` on.
+    pub fn with_length(
         length: Duration,
         sessions: impl IntoIterator<Item = (SessionId, Certificate)>,
         now: Instant,
@@ -166,15 +174,25 @@ impl Leases {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::limits::SESSION_LEASE;
 
     const ONE: Certificate = [1; 32];
+
+    #[test]
+    fn a_configured_lease_applies_to_expiry_and_purging() {
+        let (start, length) = (Instant::now(), Duration::from_secs(5));
+        let leases = Leases::with_length(length, [(SessionId(1), ONE)], start);
+        assert_eq!(leases.expired(start + length, 9), []);
+        assert_eq!(leases.held(start + length), None);
+        let over = start + length + Duration::from_millis(1);
+        assert_eq!(leases.expired(over, 9), [SessionId(1)]);
+        assert_eq!(leases.held(over), Some(HashSet::new()));
+    }
 
     #[test]
     fn a_session_expires_one_lease_after_its_last_renewal() {
         let start = Instant::now();
         let sessions = [1, 2, 3].map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(SESSION_LEASE, sessions, start);
+        let mut leases = Leases::new(sessions, start);
         let later = start + SESSION_LEASE;
         assert_eq!(leases.expired(later, 9), []);
         assert_eq!(leases.handle_renewal(SessionId(1), vec![], later), Ok(true));
@@ -194,7 +212,7 @@ mod tests {
     #[test]
     fn an_open_orphan_and_a_new_leader_hold_purging_back() {
         let start = Instant::now();
-        let mut leases = Leases::new(SESSION_LEASE, [(SessionId(1), ONE)], start);
+        let mut leases = Leases::new([(SessionId(1), ONE)], start);
         let (soon, later) = (
             start + Duration::from_secs(1),
             start + SESSION_LEASE + Duration::from_secs(1),
@@ -210,7 +228,7 @@ mod tests {
     fn a_certificate_has_so_many_sessions_and_no_more() {
         let now = Instant::now();
         let before = (1..=10).map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(SESSION_LEASE, before, now);
+        let mut leases = Leases::new(before, now);
         for session in 11..=SESSIONS_PER_CERTIFICATE_MAX as u64 {
             leases.begin_opening(ONE).unwrap();
             leases.handle_opened(SessionId(session), ONE, now);
@@ -233,7 +251,7 @@ mod tests {
     fn all_sessions_together_hold_so_many_inodes() {
         let now = Instant::now();
         let sessions = [1, 2].map(|session| (SessionId(session), ONE));
-        let mut leases = Leases::new(SESSION_LEASE, sessions, now);
+        let mut leases = Leases::new(sessions, now);
         let inodes = |count: usize| (0..count as u64).map(InodeId).collect::<Vec<_>>();
         let (some, rest) = (1_000, OPEN_INODES_IN_ALL_MAX - 1_000);
         let renew = |leases: &mut Leases, session, count| {

@@ -4,7 +4,7 @@ use quarry_client::Client;
 use quarry_common::error::Result;
 use quarry_common::limits::CLIENT_FREE_PERCENT;
 use quarry_common::map::DiskState;
-use quarry_common::wire::meta::{DiskStatus, Serves, Status};
+use quarry_common::wire::meta::{DiskStatus, Liveness, Status};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
@@ -56,7 +56,7 @@ impl Space {
             let serving = server
                 .disks
                 .iter()
-                .filter(|disk| disk.serves != Serves::Down && disk.state == DiskState::In);
+                .filter(|disk| disk.serves != Liveness::Down && disk.state == DiskState::In);
             for DiskStatus { report, .. } in serving {
                 // Clients cannot use the reserve.
                 let kept = report.total / 100 * u64::from(CLIENT_FREE_PERCENT);

@@ -16,7 +16,7 @@ use anyhow::{Context, Result, bail, ensure};
 use quarry_client::ClientFile;
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::telemetry;
-use quarry_common::wire::meta::{DiskStatus, MetaserverStatus, Serves, Status};
+use quarry_common::wire::meta::{DiskStatus, Liveness, MetaserverStatus, Status};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use rustix::process::{Pid, Signal, kill_process};
@@ -242,9 +242,12 @@ impl Drill {
             let status = self.status()?;
             let mut servers = status.servers.iter();
             let found = servers.find(|one| format!("dataserver-{}", one.server) == server);
-            if found
-                .is_some_and(|server| server.disks.iter().all(|disk| disk.serves == Serves::Down))
-            {
+            if found.is_some_and(|server| {
+                server
+                    .disks
+                    .iter()
+                    .all(|disk| disk.serves == Liveness::Down)
+            }) {
                 self.say(&format!("{server} is down for the leader"));
                 return Ok(());
             }
@@ -447,7 +450,7 @@ impl Drill {
             let mut servers = status.servers.iter();
             let server = servers.find(|one| format!("dataserver-{}", one.server) == name);
             let up = |disk: &DiskStatus| {
-                disk.serves == Serves::Up
+                disk.serves == Liveness::Up
                     && disk.state == DiskState::In
                     && disk.returns_in_ms.is_none()
             };

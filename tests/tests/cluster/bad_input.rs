@@ -117,7 +117,10 @@ fn invalid_names_and_paths_are_refused() -> Result<()> {
         (vec!["put", "", "/d/x"], ["empty name", "local file"]),
         (vec!["get", "/d/e/file", ""], ["empty name", "local file"]),
         (vec!["append", "/d/x", ""], ["empty name", "local file"]),
-        (vec!["truncate", "-s", "abc", "/d/x"], ["'abc'", "invalid size"]),
+        (
+            vec!["truncate", "-s", "abc", "/d/x"],
+            ["'abc'", "invalid size"],
+        ),
         (
             vec!["ls", "/d/no"],
             ["ls: /d/no: there is no 'no'", "'d'\n"],
@@ -458,7 +461,11 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     // Others at the address of the metaserver.
     let right = ClientFile::load(&cluster.client_file())?;
     for (id, folder, said) in [
-        (2, "metaserver-1", "/metaserver/2, but the certificate belongs to"),
+        (
+            2,
+            "metaserver-1",
+            "/metaserver/2, but the certificate belongs to",
+        ),
         (1, "dataserver-1", "wrong role: dataserver"),
     ] {
         let mut file = right.clone();
@@ -504,10 +511,16 @@ fn misconfigured_servers_do_not_start() -> Result<()> {
     run.arg("--identity")
         .arg(cluster.folder("dataserver-1").join("identity.pem"));
     run.arg("--disks").arg(at("fresh"));
-    fails(run, &["dataserver 1 is already running", "stop that process"])?;
+    fails(
+        run,
+        &["dataserver 1 is already running", "stop that process"],
+    )?;
     ensure!(!at("fresh").exists(), "a disk was made for it");
     let status = String::from_utf8(cluster.ok(["status"])?.stdout)?;
-    ensure!(status.contains("dataserver 1 is already running"), "{status}");
+    ensure!(
+        status.contains("dataserver 1 is already running"),
+        "{status}"
+    );
 
     // A state that is away: another one is not begun in its place.
     let state = cluster.folder("metaserver-1").join("state");

@@ -289,7 +289,10 @@ fn paused_servers_and_those_that_wait_stop_at_once() -> Result<()> {
     let cluster = &status["cluster"];
     ensure!(!leads && cluster["leader"].is_null(), "{status}");
     let problem = cluster["problems"][0].as_str().unwrap_or_default();
-    ensure!(problem.contains("0 of 3 metaservers are responding"), "{problem}");
+    ensure!(
+        problem.contains("0 of 3 metaservers are responding"),
+        "{problem}"
+    );
     let begun = Instant::now();
     dev.run(&["stop"])?;
     ensure!(begun.elapsed() < PROMPT, "{:?}", begun.elapsed());

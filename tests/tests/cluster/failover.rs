@@ -216,7 +216,10 @@ async fn a_metaserver_is_added_and_the_leader_removed_with_the_command_line_whil
     // A name may be known to the others alone.
     let invited = cluster.ok(["metaserver", "add", "nohost.invalid", "--out", never])?;
     let text = String::from_utf8_lossy(&invited.stderr);
-    ensure!(text.contains("cannot resolve nohost.invalid:7410"), "{text}");
+    ensure!(
+        text.contains("cannot resolve nohost.invalid:7410"),
+        "{text}"
+    );
     cluster.ok(["metaserver", "remove", "5"])?;
     cluster.start("metaserver-4")?;
     wait_until_whole(&cluster, 4).await?;
@@ -358,7 +361,8 @@ fn status_without_a_quorum_lists_the_metaservers_that_answer() -> Result<()> {
     let told = "1 of 3 metaservers is responding, but a quorum needs 2: start metaserver 1 or 2";
     loop {
         let (said, _) = fails_soon(&cluster, &["metaserver", "status"])?;
-        if said.contains(told) && said.matches("nothing is listening at this address").count() == 2 {
+        if said.contains(told) && said.matches("nothing is listening at this address").count() == 2
+        {
             break;
         }
         ensure!(Instant::now() < until, "{said}");

@@ -3,7 +3,7 @@
 use super::directory::Topology;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
-use quarry_common::wire::meta::{Serves, Status};
+use quarry_common::wire::meta::{Liveness, Status};
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to become ready.
@@ -45,7 +45,7 @@ pub fn missing(status: &Status, topology: &Topology) -> Option<String> {
         return Some("not all dataservers have registered".into());
     }
     let mut disks = status.servers.iter().flat_map(|server| &server.disks);
-    if !disks.any(|disk| disk.serves == Serves::Up) {
+    if !disks.any(|disk| disk.serves == Liveness::Up) {
         return Some("no disk is up".into());
     }
     let unplaced = |(id, pool, counts): &(

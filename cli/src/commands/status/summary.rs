@@ -9,7 +9,7 @@ use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::meta::admin::PgCounts;
 use quarry_common::wire::meta::{
-    DiskStatus, MetaserverStatus, ServerStatus, Serves, Standing, Status as Report,
+    DiskStatus, Liveness, MetaserverStatus, ServerStatus, Standing, Status as Report,
 };
 use serde::Serialize;
 
@@ -263,12 +263,12 @@ fn server_state(server: &ServerStatus) -> State {
     state(server.serves, is_out)
 }
 
-fn state(serves: Serves, is_out: bool) -> State {
+fn state(serves: Liveness, is_out: bool) -> State {
     match (serves, is_out) {
-        (Serves::Up, _) => State::Up,
-        (Serves::Unknown | Serves::Down, true) => State::Out,
-        (Serves::Unknown, false) => State::Unknown,
-        (Serves::Down, false) => State::Down,
+        (Liveness::Up, _) => State::Up,
+        (Liveness::Unknown | Liveness::Down, true) => State::Out,
+        (Liveness::Unknown, false) => State::Unknown,
+        (Liveness::Down, false) => State::Down,
     }
 }
 
@@ -362,7 +362,7 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
     // Disks that are out are being, or have been, rebuilt. The PG counts cover them.
     for (server, disk) in disks(report).filter(|(_, disk)| !is_out(disk)) {
         let name = disk_named(server, disk);
-        let is_up = disk.serves == Serves::Up;
+        let is_up = disk.serves == Liveness::Up;
         if let Some(why) = &disk.report.failed {
             found.push(format!("{name} has failed: {why}"));
         } else if let Some(ms) = disk.returns_in_ms {
@@ -370,7 +370,7 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
                 "{name} is flapping (it went down repeatedly) and will rejoin in {} s: check the server's log",
                 ms.div_ceil(1000)
             ));
-        } else if disk.serves == Serves::Down && server.serves == Serves::Up {
+        } else if disk.serves == Liveness::Down && server.serves == Liveness::Up {
             found.push(format!(
                 "{name} is down although its server is up: check the server's log"
             ));
@@ -481,7 +481,8 @@ fn notices(report: &Report) -> Vec<String> {
             continue;
         }
         // A disk that is up again is about to rejoin.
-        let is_away = |disk: &DiskStatus| disk.serves != Serves::Up && disk.returns_in_ms.is_none();
+        let is_away =
+            |disk: &DiskStatus| disk.serves != Liveness::Up && disk.returns_in_ms.is_none();
         let gone = server.disks.iter().filter(|disk| is_out(disk));
         for disk in gone.filter(|disk| is_away(disk) && !is_replaced(server, disk)) {
             let why = match &disk.report.failed {
@@ -526,7 +527,7 @@ struct Averages {
 
 impl Averages {
     fn of(report: &Report) -> Averages {
-        let up = || disks(report).filter(|(_, disk)| disk.serves == Serves::Up);
+        let up = || disks(report).filter(|(_, disk)| disk.serves == Liveness::Up);
         let pool = report.pools.first();
         let replicas = pool.map_or(1, |(_, pool, _)| pool.redundancy.members() as u64);
         Averages {

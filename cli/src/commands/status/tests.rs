@@ -7,7 +7,7 @@ use quarry_common::map::{DiskState, Redundancy};
 use quarry_common::map::{FailureDomain, Pool};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::wire::meta::admin::PgCounts;
-use quarry_common::wire::meta::{DiskStatus, ServerStatus, Serves, Standing};
+use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Standing};
 use std::collections::BTreeMap;
 
 /// A healthy cluster of one server with one disk.
@@ -30,11 +30,11 @@ pub fn healthy() -> ClusterReport {
         server: ServerId(1),
         address: "127.0.0.1:1".into(),
         host: "dev-1".into(),
-        serves: Serves::Up,
+        serves: Liveness::Up,
         heard_ms_ago: Some(300),
         disks: vec![DiskStatus {
             disk: DiskId(1),
-            serves: Serves::Up,
+            serves: Liveness::Up,
             groups: 64,
             report,
             state: DiskState::In,
@@ -130,8 +130,8 @@ fn json(cluster: &ClusterReport) -> Value {
 /// Marks a server as down, with its last heartbeat `heard_ms_ago`.
 fn mark_down(server: &mut ServerStatus, heard_ms_ago: u64) {
     server.heard_ms_ago = Some(heard_ms_ago);
-    server.serves = Serves::Down;
-    server.disks[0].serves = Serves::Down;
+    server.serves = Liveness::Down;
+    server.disks[0].serves = Liveness::Down;
 }
 
 #[test]
@@ -287,8 +287,8 @@ fn server_unknown_to_a_new_leader_is_not_a_problem() {
     let report = &mut cluster.report;
     report.leads_for_ms = 400;
     for server in &mut report.servers[1..] {
-        (server.heard_ms_ago, server.serves) = (None, Serves::Unknown);
-        server.disks[0].serves = Serves::Unknown;
+        (server.heard_ms_ago, server.serves) = (None, Liveness::Unknown);
+        server.disks[0].serves = Liveness::Unknown;
         let report = &mut server.disks[0].report;
         (report.total, report.free, report.chunks) = (0, 0, 0);
     }
@@ -342,7 +342,7 @@ fn out_server_is_reported_safe_only_after_the_rebuild() {
     );
     // A new leader knows that it is out, even without a heartbeat.
     let gone = &mut cluster.report.servers[3];
-    (gone.heard_ms_ago, gone.serves) = (None, Serves::Unknown);
+    (gone.heard_ms_ago, gone.serves) = (None, Liveness::Unknown);
     assert_eq!(json(&cluster)["servers"][3]["state"], "out");
     let copies = &mut cluster.report.pools[0].2.copies;
     (copies[2], copies[3]) = (30, 34);
@@ -353,9 +353,9 @@ fn out_server_is_reported_safe_only_after_the_rebuild() {
     );
     // One disk of a server that is up.
     let server = &mut cluster.report.servers[3];
-    (server.heard_ms_ago, server.serves) = (Some(300), Serves::Up);
+    (server.heard_ms_ago, server.serves) = (Some(300), Liveness::Up);
     let disk: DiskStatus = DiskStatus {
-        serves: Serves::Up,
+        serves: Liveness::Up,
         state: DiskState::In,
         ..server.disks[0].clone()
     };
@@ -411,7 +411,7 @@ fn replaced_or_rejoining_disk_needs_no_repair() {
     let mut cluster = several(5);
     let server = &mut cluster.report.servers[3];
     let mut old = server.disks[0].clone();
-    (old.state, old.serves) = (DiskState::Out, Serves::Down);
+    (old.state, old.serves) = (DiskState::Out, Liveness::Down);
     server.disks[0].disk = DiskId(9);
     server.disks[0].report.path = "/elsewhere".into();
     server.disks.push(old);
@@ -446,7 +446,7 @@ fn the_disks_of_a_server_that_does_not_answer_are_not_blamed() {
         found[0].contains("dataserver 2 (dev-2, 127.0.0.1:1) is down, last heartbeat 1.7 s ago")
     );
     assert_eq!(json(&cluster)["servers"][1]["state"], "down");
-    cluster.report.servers[1].serves = Serves::Up;
+    cluster.report.servers[1].serves = Liveness::Up;
     let found = problems(&cluster);
     assert!(
         found[0].contains("is down although its server is up"),

@@ -4,11 +4,6 @@ use super::*;
 use crate::controller::counts::tests::cluster;
 use quarry_common::ids::OpenNumber;
 
-const TIMEOUTS: DiskTimeouts = DiskTimeouts {
-    down_after: quarry_common::limits::DOWN_AFTER,
-    out_after: OUT_AFTER,
-    flap_wait: Duration::from_secs(10),
-};
 const OUT_AFTER: Duration = Duration::from_secs(600);
 
 fn secs(seconds: u64) -> Duration {
@@ -44,7 +39,7 @@ impl Leader {
         let now = Instant::now();
         Leader {
             map: cluster(servers),
-            health: Health::new(TIMEOUTS, now),
+            health: Health::new(OUT_AFTER, now),
             now,
         }
     }
@@ -138,6 +133,28 @@ fn silence_counts_from_the_leaders_own_start() {
 }
 
 #[test]
+fn the_down_and_flap_timeouts_are_configurable() {
+    let mut leader = Leader::new(1);
+    let timeouts = DiskTimeouts {
+        down_after: secs(8),
+        out_after: OUT_AFTER,
+        flap_wait: secs(2),
+    };
+    leader.health = Health::with_timeouts(timeouts, leader.now);
+    for _ in 0..2 {
+        leader.second([1]);
+        (0..7).for_each(|_| leader.second([]));
+        assert_eq!(leader.lives(), [Up]);
+        leader.second([]);
+        assert_eq!(leader.lives(), [Down]);
+    }
+    (0..2).for_each(|_| leader.second([1]));
+    assert_eq!(leader.lives(), [Returning]);
+    leader.second([1]);
+    assert_eq!(leader.lives(), [Up]);
+}
+
+#[test]
 fn who_says_goodbye_is_down_at_once() {
     let mut leader = Leader::new(3);
     leader.second([1, 2, 3]);
@@ -179,7 +196,7 @@ fn who_is_reported_is_asked_after_a_second_and_believed_if_it_answers_or_is_hear
 }
 
 /// How servers and their disks are shown.
-fn shown(leader: &Leader) -> Vec<(Serves, Serves)> {
+fn shown(leader: &Leader) -> Vec<(Liveness, Liveness)> {
     let servers = leader.health.servers(&leader.map, leader.now);
     let shown = |server: &ServerStatus| (server.serves, server.disks[0].serves);
     servers.iter().map(shown).collect()
@@ -187,9 +204,9 @@ fn shown(leader: &Leader) -> Vec<(Serves, Serves)> {
 
 #[test]
 fn who_is_not_heard_yet_is_unknown_unless_a_leader_before_found_it_down() {
-    const UP: (Serves, Serves) = (Serves::Up, Serves::Up);
-    const UNKNOWN: (Serves, Serves) = (Serves::Unknown, Serves::Unknown);
-    const DOWN: (Serves, Serves) = (Serves::Down, Serves::Down);
+    const UP: (Liveness, Liveness) = (Liveness::Up, Liveness::Up);
+    const UNKNOWN: (Liveness, Liveness) = (Liveness::Unknown, Liveness::Unknown);
+    const DOWN: (Liveness, Liveness) = (Liveness::Down, Liveness::Down);
     let mut leader = Leader::new(4);
     leader.health.reset([(DiskId(3), secs(90))], leader.now);
     let out = leader.map.topology.disks.get_mut(&DiskId(4)).unwrap();
@@ -234,13 +251,13 @@ fn a_server_is_down_when_it_said_goodbye_or_did_not_answer_and_not_when_only_its
     leader
         .health
         .handle_heartbeat(&map, ServerId(3), failed, leader.now);
-    let down = (Serves::Down, Serves::Down);
-    assert_eq!(shown(&leader), [down, down, (Serves::Up, Serves::Down)]);
+    let down = (Liveness::Down, Liveness::Down);
+    assert_eq!(shown(&leader), [down, down, (Liveness::Up, Liveness::Down)]);
     leader.second([1, 2, 3]);
     assert!(
         shown(&leader)
             .iter()
-            .all(|(server, _)| *server == Serves::Up)
+            .all(|(server, _)| *server == Liveness::Up)
     );
 }
 
