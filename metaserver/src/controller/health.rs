@@ -4,6 +4,7 @@ use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
 use quarry_common::map::{ClusterMap, Disk, DiskState, Server};
+use quarry_common::retry::Backoff;
 use quarry_common::wire::meta::{DiskReport, DiskStatus, Liveness, ServerStatus};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
@@ -119,7 +120,9 @@ impl DiskHistory {
     fn wait(&self, flap_wait: Duration) -> Duration {
         match self.downs.checked_sub(2) {
             None => Duration::ZERO,
-            Some(more) => flap_wait.saturating_mul(FLAP_FACTOR_MAX.min(1 << more.min(16))),
+            Some(more) => {
+                Backoff::new(flap_wait, flap_wait.saturating_mul(FLAP_FACTOR_MAX)).delay_at(more)
+            }
         }
     }
 
