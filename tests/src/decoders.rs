@@ -1,8 +1,7 @@
-//! Every decoder of what arrives from the network, from disks and from people's files, in one table:
-//! with bytes that it accepts, the types that it reads, and what pins its format.
+//! A table of every decoder of network messages, stored data and user-supplied files, each with valid
+//! samples, the types that it reads, and its golden bytes.
 //!
-//! The formats of a disk's chunks and segments are private to the dataserver, which mutates them in
-//! its own tests.
+//! The chunk and segment formats are private to the dataserver, which fuzzes them in its own tests.
 
 use crate::annotate::{annotate, hex};
 use crate::sampler::Sampler;

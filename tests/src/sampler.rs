@@ -1,5 +1,5 @@
-//! Samples of any type that serde can read: every variant of every enum in it, and the names of all
-//! types that were met on the way.
+//! Generates sample values of any deserializable type, covering every variant of every nested enum,
+//! and records the names of the types that it visits.
 
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};

@@ -68,7 +68,7 @@ async fn metaservers_that_answer_and_do_not_lead_are_told_apart_from_silence() {
     };
     let error = fake.try_client(soon()).await.err().unwrap();
     assert_eq!(error.code, Code::Unreachable, "{error}");
-    assert!(error.text.contains("no metaserver has led"), "{error}");
+    assert!(error.text.contains("have had no leader for"), "{error}");
     assert!(
         error.text.contains("the only metaserver is responding"),
         "{error}"
