@@ -3,7 +3,7 @@
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
 use quarry_common::limits::{
-    CHUNK_LEN_MAX, DOOM_GRACE, DOWN_AFTER, PG_COUNT_MAX, REPLICAS_MAX, SESSION_LEASE,
+    CHUNK_LEN_MAX, DELETE_GRACE, DOWN_AFTER, PG_COUNT_MAX, REPLICAS_MAX, SESSION_LEASE,
 };
 use quarry_common::map::{FailureDomain, Pool, Redundancy};
 use quarry_common::wire::meta::User;
@@ -146,7 +146,7 @@ fn refuse(text: String) -> Result<()> {
 }
 
 fn default_doom_grace_seconds() -> u64 {
-    DOOM_GRACE.as_secs()
+    DELETE_GRACE.as_secs()
 }
 
 fn default_session_lease_seconds() -> u64 {

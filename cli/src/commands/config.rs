@@ -6,7 +6,7 @@ use crate::parse::path::json_object;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use quarry_client::ClientFile;
-use quarry_common::given_file;
+use quarry_common::input_file;
 use serde_json::json;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};

@@ -4,9 +4,9 @@
 use quarry_common::config::values;
 use quarry_common::durable;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::given_file;
 use quarry_common::identity::{Identity, Role};
 use quarry_common::ids::{ClusterId, ServerId};
+use quarry_common::input_file;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -185,7 +185,7 @@ impl ClientFile {
         static WARNED: Once = Once::new();
         // Only warn: who may read the key is the user's decision.
         if let Some(open) =
-            file.key_is_open(format_args!("the client file {}", path.display()), path)
+            file.key_permission_error(format_args!("the client file {}", path.display()), path)
         {
             WARNED.call_once(|| tracing::warn!("{open}"));
         }

@@ -5,7 +5,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::time::Nanos;
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, SetAttr};
 
 /// Extracts the attributes from a mutation's reply.
@@ -83,7 +83,7 @@ impl RequestContext {
         &self,
         inode: InodeId,
         want: u8,
-    ) -> Result<(Attr, Option<Opening>)> {
+    ) -> Result<(Attr, Option<OpenFileToken>)> {
         let view = self.view();
         match self.read(Read::Open { view, inode, want }).await? {
             ReadReply::Opened { attr, opening } => Ok((attr, opening)),
@@ -94,7 +94,7 @@ impl RequestContext {
     /// Renews this context's tokens that are past half of their lifetime. A token that cannot be renewed stays valid until it expires.
     pub async fn renew_tokens(&self) {
         let now = Nanos::now().parts().0.max(0).unsigned_abs();
-        for Opening { inode, may, .. } in self.tokens.due(now) {
+        for OpenFileToken { inode, may, .. } in self.tokens.due(now) {
             match self.open_token(inode, may).await {
                 Ok((_, Some(new))) => self.tokens.add(new),
                 Ok((_, None)) => {}

@@ -19,7 +19,7 @@ use crate::meta::tokens::{Credentials, OpenFileTokens};
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, Version};
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, View};
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
@@ -126,7 +126,7 @@ impl RequestContext {
         Instant::now() + self.shared.options.meta_deadline
     }
 
-    fn credentials<'a>(&'a self, opened: &'a [Opening]) -> Credentials<'a> {
+    fn credentials<'a>(&'a self, opened: &'a [OpenFileToken]) -> Credentials<'a> {
         Credentials {
             act_as: self.act_as.as_deref(),
             opened,

@@ -7,7 +7,7 @@ use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::ids::{FileOffset, InodeId, Version};
-use quarry_common::limits::DOOM_GRACE;
+use quarry_common::limits::DELETE_GRACE;
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, Read, ReadReply};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -22,7 +22,7 @@ pub const TTL: Duration = Duration::from_secs(2);
 /// and the old ones are deleted after a grace period.
 const TTL_WITH_INVALIDATIONS: Duration = Duration::from_secs(60);
 
-const _: () = assert!(TTL_WITH_INVALIDATIONS.as_secs() * 2 < DOOM_GRACE.as_secs());
+const _: () = assert!(TTL_WITH_INVALIDATIONS.as_secs() * 2 < DELETE_GRACE.as_secs());
 
 /// A contiguous part of a file with a single source.
 #[derive(Clone, Debug)]

@@ -5,7 +5,7 @@ use super::MetaLink;
 use super::cache::InvalidationHandler;
 use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::limits::{WATCH_LEASE, WATCH_PING_EVERY};
+use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
 use quarry_common::wire::meta::{Push, PushReply};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ async fn follow(
     } = stream;
     meta.cache
         .entries_mut()
-        .handle_opened(asked_at + WATCH_LEASE);
+        .handle_opened(asked_at + INVALIDATION_LEASE);
     tracing::debug!(server = %peer.server, "opened the invalidation stream");
 
     let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);
@@ -106,7 +106,7 @@ async fn follow(
                     if let Some((_, asked_at)) = pings.front().filter(|(ping, _)| *ping == number) {
                         meta.cache
                             .entries_mut()
-                            .handle_alive(*asked_at + WATCH_LEASE);
+                            .handle_alive(*asked_at + INVALIDATION_LEASE);
                     }
                 }
                 Push::Changed { number, changes } => {
@@ -131,7 +131,7 @@ async fn follow(
         Ok(())
     };
     let writing = async {
-        let mut due = tokio::time::interval(WATCH_PING_EVERY);
+        let mut due = tokio::time::interval(INVALIDATION_PING_INTERVAL);
         due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         for ping in 1.. {
             loop {

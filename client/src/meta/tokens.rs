@@ -1,34 +1,34 @@
 //! Open-file tokens, issued by the metaserver. They let an open file be read and written even if its mode changes
 //! later.
 
-use quarry_common::limits::OPENING_LIFE;
-use quarry_common::token::Opening;
+use quarry_common::limits::OPEN_FILE_TOKEN_LIFETIME;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Caller;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The tokens of one open file, shared by all of its handles.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct OpenFileTokens(Arc<Mutex<Vec<Opening>>>);
+pub(crate) struct OpenFileTokens(Arc<Mutex<Vec<OpenFileToken>>>);
 
 impl OpenFileTokens {
-    fn lock(&self) -> MutexGuard<'_, Vec<Opening>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<OpenFileToken>> {
         self.0.lock().expect("no holder of this lock panics")
     }
 
     /// Returns all tokens.
-    pub fn all(&self) -> Vec<Opening> {
+    pub fn all(&self) -> Vec<OpenFileToken> {
         self.lock().clone()
     }
 
     /// Adds a token, replacing tokens for the same inode that grant no additional access.
-    pub fn add(&self, new: Opening) {
+    pub fn add(&self, new: OpenFileToken) {
         let mut all = self.lock();
         all.retain(|old| old.inode != new.inode || old.may | new.may != new.may);
         all.push(new);
     }
 
     /// Adds a token if there is one.
-    pub fn add_all(&self, new: Option<Opening>) {
+    pub fn add_all(&self, new: Option<OpenFileToken>) {
         new.into_iter().for_each(|new| self.add(new));
     }
 
@@ -39,8 +39,10 @@ impl OpenFileTokens {
     }
 
     /// Returns the tokens that are due for renewal at `now`, in seconds since the Unix epoch.
-    pub fn due(&self, now: u64) -> Vec<Opening> {
-        let due = |opening: &&Opening| opening.expires_at < now + OPENING_LIFE.as_secs() / 2;
+    pub fn due(&self, now: u64) -> Vec<OpenFileToken> {
+        let due = |opening: &&OpenFileToken| {
+            opening.expires_at < now + OPEN_FILE_TOKEN_LIFETIME.as_secs() / 2
+        };
         self.lock().iter().filter(due).cloned().collect()
     }
 }
@@ -51,7 +53,7 @@ pub struct Credentials<'a> {
     /// The user that an administrator acts as.
     pub act_as: Option<&'a Caller>,
     /// Tokens for the open files that the request concerns.
-    pub opened: &'a [Opening],
+    pub opened: &'a [OpenFileToken],
 }
 
 impl<'a> From<Option<&'a Caller>> for Credentials<'a> {
@@ -68,17 +70,17 @@ mod tests {
     use super::*;
     use quarry_common::ids::InodeId;
 
-    fn opening(may: u8, expires_at: u64) -> Opening {
-        Opening {
+    fn opening(may: u8, expires_at: u64) -> OpenFileToken {
+        OpenFileToken {
             expires_at,
-            ..Opening::unsigned(InodeId(7), may)
+            ..OpenFileToken::unsigned(InodeId(7), may)
         }
     }
 
     #[test]
     fn a_file_has_one_opening_for_each_thing_and_renews_the_old_ones() {
         let tokens = OpenFileTokens::default();
-        let life = OPENING_LIFE.as_secs();
+        let life = OPEN_FILE_TOKEN_LIFETIME.as_secs();
         tokens.add(opening(4, life));
         tokens.add(opening(2, life + 100));
         assert_eq!(tokens.all().len(), 2);

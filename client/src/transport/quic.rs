@@ -10,7 +10,7 @@ use quarry_common::codec;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{ClusterId, ServerId};
-use quarry_common::limits::WATCH_PING_EVERY;
+use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::net::{self, BulkReader, BulkWriter, Endpoint, Peers, StreamType};
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
@@ -263,7 +263,8 @@ struct Pushes {
 }
 
 /// Every ping is answered, so a metaserver that is silent for longer than this may have stopped.
-const SILENT_AFTER: Duration = Duration::from_millis(WATCH_PING_EVERY.as_millis() as u64 + 100);
+const SILENT_AFTER: Duration =
+    Duration::from_millis(INVALIDATION_PING_INTERVAL.as_millis() as u64 + 100);
 
 impl PushSource for Pushes {
     fn next(&mut self) -> Pending<'_, Push> {

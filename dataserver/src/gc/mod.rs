@@ -12,7 +12,7 @@ use crate::disk::{ChunkState, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
-use quarry_common::limits::COLLECT_CHUNKS_MAX;
+use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::pg_of;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
@@ -231,7 +231,7 @@ impl Collector {
     ) -> Result<Option<ChunkId>> {
         let pg_count = self.node.membership.map().pool(pool)?.pg_count;
         let page = blocking(&self.disk, move |disk| {
-            disk.group(pool, (pg, pg_count), from, COLLECT_CHUNKS_MAX)
+            disk.group(pool, (pg, pg_count), from, GC_CHUNKS_MAX)
         })
         .await?;
         let complete = |state| match state {

@@ -14,7 +14,7 @@ mod backfill;
 use self::backfill::{Backfill, Choice, MissingChunk, Step, complete, sources};
 use super::fetch::{ExpectedChunk, Outcome};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::{ClusterMap, MemberState, fill};
+use quarry_common::map::{ClusterMap, MemberState, backfill};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo};
 use quarry_common::wire::meta::{CommittedChunk, Complete};
 use quarry_common::{Code, Error};
@@ -140,7 +140,7 @@ impl Core {
                 let Some(own) = own.filter(|own| own.state == MemberState::Filling) else {
                     continue;
                 };
-                if !fill::may_fill(map, group.0, group.1, self.disk) {
+                if !fill::may_backfill(map, group.0, group.1, self.disk) {
                     continue;
                 }
                 let known = before.remove(&group);

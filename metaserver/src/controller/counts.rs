@@ -2,7 +2,7 @@
 
 use crate::state::map_state::place::is_clean;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::fill::{covers, may_fill};
+use quarry_common::map::fill::{covers, may_backfill};
 use quarry_common::map::{ClusterMap, EpochRange, MemberState, Pool, Row};
 use quarry_common::wire::meta::admin::PgCounts;
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ pub fn count(map: &ClusterMap, id: PoolId, pool: &Pool, up: impl Fn(DiskId) -> b
         counts.degraded += u32::from(disks.len() < pool.redundancy.members());
         let mut members = row.members.iter().flatten();
         counts.filling += u32::from(members.any(|member| member.state == MemberState::Filling));
-        counts.rebuilding += u32::from(disks.iter().any(|disk| may_fill(map, id, pg, *disk)));
+        counts.rebuilding += u32::from(disks.iter().any(|disk| may_backfill(map, id, pg, *disk)));
         // Every member of the chain must take a write, and there must be enough of them.
         let writable =
             disks.len() >= pool.redundancy.min_members() && disks.iter().all(|disk| up(*disk));

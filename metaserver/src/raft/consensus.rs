@@ -4,7 +4,7 @@ use super::types::Pending;
 use bytes::Bytes;
 use quarry_common::Error;
 use quarry_common::ids::ServerId;
-use quarry_common::wire::meta::{self as wire, Standing};
+use quarry_common::wire::meta::{self as wire, RaftProgress};
 use tokio::sync::watch;
 
 /// The id and address of the leader.
@@ -97,7 +97,7 @@ pub trait Consensus: Send + Sync + 'static {
     fn settle_members(&self) -> Pending<'_, ()>;
 
     /// How far each member is that answers within a second.
-    fn standings(&self) -> Pending<'_, Vec<(ServerId, Standing)>>;
+    fn standings(&self) -> Pending<'_, Vec<(ServerId, RaftProgress)>>;
 
     /// Whether this metaserver leads and has applied what its predecessors agreed on. Without a
     /// barrier it may have lost that by the time the caller looks.

@@ -21,7 +21,7 @@ use openraft::error::{ClientWriteError, InitializeError, RaftError};
 use openraft::{BasicNode, RaftMetrics, SnapshotPolicy};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::Standing;
+use quarry_common::wire::meta::RaftProgress;
 use quarry_common::{Code, Error, Result};
 use rand::seq::IndexedRandom;
 use std::collections::BTreeMap;
@@ -536,7 +536,7 @@ impl Consensus for Raft {
         Box::pin(self.settle())
     }
 
-    fn standings(&self) -> Pending<'_, Vec<(ServerId, Standing)>> {
+    fn standings(&self) -> Pending<'_, Vec<(ServerId, RaftProgress)>> {
         Box::pin(async { Ok(self.ask_progress().await) })
     }
 

@@ -11,7 +11,7 @@ use super::{Consensus, GroupMember, Leader, Raft};
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
 use openraft::{BasicNode, ChangeMembers, RaftMetrics};
 use quarry_common::ids::ServerId;
-use quarry_common::wire::meta::Standing;
+use quarry_common::wire::meta::RaftProgress;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -132,9 +132,9 @@ impl Raft {
     }
 
     /// How far this member is.
-    pub(super) fn progress(&self) -> Standing {
+    pub(super) fn progress(&self) -> RaftProgress {
         let metrics = self.metrics_now();
-        Standing {
+        RaftProgress {
             term: metrics.current_term,
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
@@ -144,7 +144,7 @@ impl Raft {
     }
 
     /// Asks all members at once.
-    pub(super) async fn ask_progress(&self) -> Vec<(ServerId, Standing)> {
+    pub(super) async fn ask_progress(&self) -> Vec<(ServerId, RaftProgress)> {
         let mut asked = tokio::task::JoinSet::new();
         for (id, address) in self.others() {
             let (network, shard) = (self.network.clone(), self.shard);

@@ -10,7 +10,7 @@ use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, V
 use quarry_common::Result;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ServerId, ShardId};
-use quarry_common::wire::meta::Standing;
+use quarry_common::wire::meta::RaftProgress;
 use serde::{Deserialize, Serialize};
 
 /// A request to another member of a group.
@@ -59,7 +59,7 @@ pub(crate) enum RaftReply {
         members: Vec<ServerId>,
     },
     /// To `Standing`.
-    Standing(Standing),
+    Standing(RaftProgress),
     /// To `Moved`.
     Done,
     /// To `WouldVote`.

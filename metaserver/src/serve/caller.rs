@@ -5,10 +5,10 @@ use crate::session::InvalidationStreamId;
 use crate::state::map_state::users;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::{InodeId, ServerId, Uid};
-use quarry_common::limits::{OPENING_LIFE, OPENINGS_MAX};
+use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
 use quarry_common::net::Connection;
 use quarry_common::time::Nanos;
-use quarry_common::token::{CertificateHash, Opening};
+use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
 use std::sync::OnceLock;
@@ -102,7 +102,7 @@ impl Service {
         &self,
         peer: &Peer,
         act_as: Option<Caller>,
-        opened: &[Opening],
+        opened: &[OpenFileToken],
     ) -> Result<Caller> {
         let user = self.user(peer)?;
         let own = Caller {
@@ -128,9 +128,9 @@ impl Service {
     }
 
     /// What a peer has open. An opening that is not good counts for nothing: the mode decides then.
-    fn opened(&self, peer: &Peer, openings: &[Opening]) -> Vec<(InodeId, u8)> {
+    fn opened(&self, peer: &Peer, openings: &[OpenFileToken]) -> Vec<(InodeId, u8)> {
         let now = now_in_seconds();
-        let good = openings.iter().take(OPENINGS_MAX).filter(|opening| {
+        let good = openings.iter().take(OPEN_FILE_TOKENS_MAX).filter(|opening| {
             let is_good = opening.is_good(&self.opening_key, &peer.certificate, now);
             if !is_good {
                 tracing::debug!(inode = %opening.inode, peer = %peer.name, "invalid open-file token");
@@ -141,8 +141,8 @@ impl Service {
     }
 
     /// Signs an opening for a peer.
-    pub(super) fn sign(&self, peer: &Peer, opening: Opening) -> Opening {
-        let expires_at = now_in_seconds() + OPENING_LIFE.as_secs();
+    pub(super) fn sign(&self, peer: &Peer, opening: OpenFileToken) -> OpenFileToken {
+        let expires_at = now_in_seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
         opening.signed(&self.opening_key, &peer.certificate, expires_at)
     }
 

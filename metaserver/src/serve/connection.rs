@@ -1,6 +1,6 @@
 //! Accepts connections and dispatches their streams, with one task per connection and per stream.
 
-use super::Serving;
+use super::Service;
 use super::caller::Peer;
 use crate::raft::Raft;
 use quarry_common::limits::REQUESTS_IN_FLIGHT_MAX;
@@ -10,14 +10,14 @@ use quarry_common::{Code, Error};
 use std::sync::Arc;
 
 /// Accepts connections until the endpoint is closed.
-pub async fn accept_loop(serving: Arc<Serving>, raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
+pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
     while let Some(connection) = endpoint.accept().await {
         let (serving, raft, streams) = (Arc::clone(&serving), Arc::clone(&raft), stop.clone());
         stop.spawn_cancellable("connection", serve(serving, raft, connection, streams));
     }
 }
 
-async fn serve(serving: Arc<Serving>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
+async fn serve(serving: Arc<Service>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
     let peer = Arc::new(Peer::new(connection.clone()));
     loop {
         let (kind, send, receive) = match connection.accept().await {

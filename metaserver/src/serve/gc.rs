@@ -11,7 +11,7 @@ use crate::state::gc::{self, ChunkPage, ChunkStatus};
 use crate::state::keys::SystemKey;
 use crate::state::session::OpenRanges;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
-use quarry_common::limits::COLLECT_CHUNKS_MAX;
+use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::MetaReply;
 use quarry_common::{Code, Error, Result};
@@ -107,10 +107,9 @@ impl Service {
     /// A dataserver speaks for its own disks alone, and of so many chunks.
     fn check_disk(&self, peer: &Peer, disk: DiskId, chunks: usize) -> Result<()> {
         let server = peer.dataserver()?;
-        if chunks > COLLECT_CHUNKS_MAX {
-            let text = format!(
-                "too many chunks in one request: {chunks}, the limit is {COLLECT_CHUNKS_MAX}"
-            );
+        if chunks > GC_CHUNKS_MAX {
+            let text =
+                format!("too many chunks in one request: {chunks}, the limit is {GC_CHUNKS_MAX}");
             return Err(Error::malformed(text));
         }
         match self.map().topology.disks.get(&disk) {

@@ -4,7 +4,7 @@ use super::Service;
 use super::caller::Peer;
 use crate::session::{InvalidationStreamId, InvalidationTable};
 use crate::state::apply::{AppliedCommand, Listener};
-use quarry_common::limits::WATCH_PATIENCE;
+use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::net::{BulkReader, BulkWriter, RecvStream, SendStream};
 use quarry_common::wire::meta::PushReply;
 use quarry_common::{Code, Error, Result};
@@ -66,7 +66,7 @@ impl Service {
         let reading = async {
             loop {
                 let next = reader.read_message::<PushReply>("an invalidation stream message");
-                let next = tokio::time::timeout(WATCH_PATIENCE, next).await;
+                let next = tokio::time::timeout(INVALIDATION_TIMEOUT, next).await;
                 let next = next.map_err(|_| ended("the client timed out"))??;
                 let reply = next.ok_or_else(|| ended("the client disconnected"))?;
                 if let PushReply::Ping(number) = reply {

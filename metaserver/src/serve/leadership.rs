@@ -14,7 +14,7 @@ use crate::state::command::{Action, Bootstrap};
 use crate::state::map_state::downs;
 use crate::state::session;
 use quarry_common::ids::{KeyNumber, ServerId};
-use quarry_common::limits::WATCH_LEASE;
+use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
 use quarry_common::token::Key;
 use quarry_common::{Error, Result};
@@ -101,7 +101,8 @@ pub async fn lead(
 /// majority gave its votes to this metaserver, which takes those who heard no leader for openraft's lease; or it was this
 /// metaserver before it was started again.
 async fn outlast(service: Arc<Service>, elected_at: Instant) {
-    let until = (elected_at + WATCH_LEASE - OPENRAFT_LEASE).max(service.began_at + WATCH_LEASE);
+    let until = (elected_at + INVALIDATION_LEASE - OPENRAFT_LEASE)
+        .max(service.began_at + INVALIDATION_LEASE);
     tokio::time::sleep_until((until + DROPPED_WITHIN).into()).await;
     service.invalidations.table().handle_last_leader_over();
 }

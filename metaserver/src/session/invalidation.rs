@@ -9,7 +9,7 @@ use crate::state::apply::AppliedCommand;
 use crate::state::keys;
 use crate::state::txn::Touched;
 use quarry_common::ids::{InodeId, RequestNumber, SessionId};
-use quarry_common::limits::{WATCH_PATIENCE, WATCHED_IN_ALL_MAX, WATCHED_MAX};
+use quarry_common::limits::{INVALIDATION_TIMEOUT, WATCHED_IN_ALL_MAX, WATCHED_MAX};
 use quarry_common::wire::meta::{Changes, FileKind, Push, PushReply, Shown, Watched};
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
@@ -110,7 +110,7 @@ impl InvalidationStream {
     fn is_overdue(&self, now: Instant) -> bool {
         let sent = self.unacked.front().map(|unacked| unacked.sent_at);
         let oldest = sent.or(self.out_since);
-        oldest.is_some_and(|since| now.saturating_duration_since(since) > WATCH_PATIENCE)
+        oldest.is_some_and(|since| now.saturating_duration_since(since) > INVALIDATION_TIMEOUT)
     }
 }
 

@@ -5,7 +5,7 @@ use super::ledger::{Change, Ledger};
 use super::meter::{Kind, Outcome};
 use super::worker::{Worker, folder_faults};
 use anyhow::Result;
-use quarry_client::{Client, SnapshotWanted};
+use quarry_client::{Client, SnapshotSelector};
 use quarry_common::wire::meta::SnapshotChange;
 
 /// Snapshots that a worker keeps of its folder.
@@ -31,7 +31,7 @@ impl Worker {
             return;
         };
         let delete = || async {
-            let wanted = SnapshotWanted::named(oldest.as_str());
+            let wanted = SnapshotSelector::named(oldest.as_str());
             let snapshot = self.client.snapshot(self.path.as_bytes(), &wanted).await?;
             let change = SnapshotChange::Delete;
             self.client.change_snapshot(&snapshot, change).await
@@ -58,7 +58,7 @@ impl Worker {
 pub async fn faults(client: &Client, path: &str, ledger: &Ledger) -> Result<Vec<String>> {
     let mut faults = Vec::new();
     for (name, then) in ledger.snapshots() {
-        let wanted = SnapshotWanted::named(name.as_str());
+        let wanted = SnapshotSelector::named(name.as_str());
         let past = client.at(path.as_bytes(), &wanted).await?;
         let found = folder_faults(&past, path, then).await?;
         faults.extend(

@@ -206,9 +206,9 @@ fn json(metaserver: &MetaserverStatus) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::wire::meta::Standing;
+    use quarry_common::wire::meta::RaftProgress;
 
-    fn metaserver(id: u32, standing: Option<Standing>) -> MetaserverStatus {
+    fn metaserver(id: u32, standing: Option<RaftProgress>) -> MetaserverStatus {
         MetaserverStatus {
             id: ServerId(id),
             address: format!("meta-{id}:7410"),
@@ -220,7 +220,7 @@ mod tests {
 
     #[test]
     fn table_shows_roles_and_lag() {
-        let at = |last_log, applied| Standing {
+        let at = |last_log, applied| RaftProgress {
             term: 4,
             last_log: Some(last_log),
             applied: Some(applied),

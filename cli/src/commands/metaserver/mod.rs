@@ -27,7 +27,7 @@ enum Action {
     /// Flags override environment variables, which override the configuration file.
     /// Relative paths in the file are resolved from the file's directory.
     #[command(verbatim_doc_comment)]
-    Run(Run),
+    Run(Box<Run>),
     /// Add a metaserver to the cluster and generate its configuration
     ///
     /// Copy DIR to the new machine and run this in it:

@@ -9,7 +9,7 @@ use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::wire::meta::admin::PgCounts;
 use quarry_common::wire::meta::{
-    DiskStatus, Liveness, MetaserverStatus, ServerStatus, Standing, Status as Report,
+    DiskStatus, Liveness, MetaserverStatus, RaftProgress, ServerStatus, Status as Report,
 };
 use serde::Serialize;
 
@@ -200,7 +200,9 @@ impl Role {
             (None, _, true) => Role::Unresponsive,
             (None, _, false) => Role::InvitedUnresponsive,
             (Some(_), true, _) => Role::Leader,
-            (Some(Standing { is_new: true, .. }), _, _) | (Some(_), _, false) => Role::CatchingUp,
+            (Some(RaftProgress { is_new: true, .. }), _, _) | (Some(_), _, false) => {
+                Role::CatchingUp
+            }
             (Some(_), false, true) => Role::Follower,
         }
     }

@@ -7,7 +7,7 @@ use quarry_common::map::{DiskState, Redundancy};
 use quarry_common::map::{FailureDomain, Pool};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::wire::meta::admin::PgCounts;
-use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Standing};
+use quarry_common::wire::meta::{DiskStatus, Liveness, RaftProgress, ServerStatus};
 use std::collections::BTreeMap;
 
 /// A healthy cluster of one server with one disk.
@@ -94,7 +94,7 @@ fn metaserver(id: u32, answers: bool) -> MetaserverStatus {
         address: format!("127.0.0.1:{}", id + 1),
         votes: true,
         leads: id == 1,
-        standing: answers.then(Standing::default),
+        standing: answers.then(RaftProgress::default),
     }
 }
 

@@ -6,7 +6,7 @@ use crate::context::locks::PAUSE;
 use crate::context::{RequestContext, Shared};
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::InodeId;
-use quarry_common::limits::OPENING_LIFE;
+use quarry_common::limits::OPEN_FILE_TOKEN_LIFETIME;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ const STAT_BATCH: usize = 1_000;
 /// Interval between checks for tokens that are past half of their lifetime.
 const RENEW_EVERY: Duration = Duration::from_secs(3600);
 
-const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPENING_LIFE.as_secs());
+const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPEN_FILE_TOKEN_LIFETIME.as_secs());
 
 /// Starts the task that moves open files and locks to a new session whenever a session is lost.
 pub(crate) fn spawn_session_recovery(shared: &Arc<Shared>, table: &Arc<SharedFiles>) {

@@ -35,6 +35,6 @@ async fn a_current_client_connects_to_a_released_server() {
     };
     let client = client().offering(Revision::LATEST);
     let connect = client.connect(released.local_addr().unwrap(), &name);
-    let (ours, _theirs) = soon(async { tokio::join!(connect, welcome) }).await;
+    let (ours, _theirs) = Box::pin(soon(async { tokio::join!(connect, welcome) })).await;
     assert_eq!(ours.unwrap().revision(), Revision::V1);
 }

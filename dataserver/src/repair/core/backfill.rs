@@ -3,7 +3,7 @@
 use crate::repair::fetch::is_out;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId};
-use quarry_common::map::{ClusterMap, EpochRange, MemberState, Row, fill};
+use quarry_common::map::{ClusterMap, EpochRange, MemberState, Row, backfill};
 use quarry_common::wire::data::{ListedChunk, ReplicaInfo, ReplicaState};
 use std::collections::BTreeMap;
 use std::time::Duration;

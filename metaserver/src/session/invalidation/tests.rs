@@ -202,7 +202,7 @@ fn a_watch_that_is_asked_and_does_not_say_that_it_was_told_ends() {
     let told = world.run(None, 1, &[Touched::Inode(InodeId(7))]).unwrap();
     changed(world.watches.next(watch, world.now));
     let ping = PushReply::Ping(1);
-    let soon = world.now + WATCH_PATIENCE;
+    let soon = world.now + INVALIDATION_TIMEOUT;
     assert!(world.watches.handle_reply(watch, ping, soon));
     let late = soon + Duration::from_millis(1);
     assert!(!world.watches.handle_reply(watch, ping, late));

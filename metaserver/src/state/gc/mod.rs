@@ -24,7 +24,7 @@ use super::session::OpenRanges;
 use super::txn::{Txn, load};
 use crate::kv::Family;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
-use quarry_common::limits::COLLECT_CHUNKS_MAX;
+use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::{Row, Topology, pg_of};
 use quarry_common::{Error, Result};
 use std::collections::BTreeSet;
@@ -80,7 +80,7 @@ pub fn mark_for_deletion(txn: &mut Txn<'_>, chunks: &[(PoolId, ChunkId)]) -> OpR
     let topology = map_state::topology(txn)?;
     let open = OpenRanges::of(txn.state());
     let mut nobodys = BTreeSet::new();
-    for (pool, chunk) in chunks.iter().take(COLLECT_CHUNKS_MAX) {
+    for (pool, chunk) in chunks.iter().take(GC_CHUNKS_MAX) {
         let chunk_status = chunk_status(&topology, &open, *pool, *chunk);
         if chunk_status.map_err(OpError::Broken)? == ChunkStatus::Nobodys {
             nobodys.insert((*pool, *chunk));
@@ -109,7 +109,7 @@ pub fn gone(
 ) -> OpResult<Reply> {
     let topology = map_state::topology(txn)?;
     let mut forgotten = 0;
-    for (pool, chunk) in chunks.iter().take(COLLECT_CHUNKS_MAX) {
+    for (pool, chunk) in chunks.iter().take(GC_CHUNKS_MAX) {
         let key = keys::doomed(*pool, *chunk);
         let Some(mut record) = txn.get::<DoomedRecord>(Family::Doomed, &key)? else {
             continue;

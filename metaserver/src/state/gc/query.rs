@@ -7,7 +7,7 @@ use crate::state::keys;
 use crate::state::records::Record;
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, Version};
-use quarry_common::limits::COLLECT_CHUNKS_MAX;
+use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::{ClusterMap, Row, pg_of};
 use std::ops::ControlFlow;
 
@@ -56,7 +56,7 @@ impl Pager {
             if is_wanted {
                 self.page.chunks.push(chunk);
             }
-            if self.page.chunks.len() < COLLECT_CHUNKS_MAX && self.looked_at < LOOKED_AT_MAX {
+            if self.page.chunks.len() < GC_CHUNKS_MAX && self.looked_at < LOOKED_AT_MAX {
                 return Ok(ControlFlow::Continue(()));
             }
             self.page.next = Some(chunk);

@@ -298,7 +298,7 @@ fn pages_have_everything_once_whatever_the_group() {
     let session = world.session;
     world.end_session(session);
     let all: Vec<ChunkId> = (0..3_000).map(|at| ChunkId(first.0 + at)).collect();
-    for part in all.chunks(COLLECT_CHUNKS_MAX) {
+    for part in all.chunks(GC_CHUNKS_MAX) {
         assert_eq!(world.doom(part), part.len() as u32);
     }
     let (map, disk) = (world.map(), DiskId(1));
@@ -312,7 +312,7 @@ fn pages_have_everything_once_whatever_the_group() {
             break;
         }
     }
-    assert!(pages.iter().all(|page| page.len() <= COLLECT_CHUNKS_MAX));
+    assert!(pages.iter().all(|page| page.len() <= GC_CHUNKS_MAX));
     let mut found: Vec<ChunkId> = pages.concat().iter().map(|(_, chunk)| *chunk).collect();
     found.sort();
     assert_eq!(found, all);

@@ -18,7 +18,7 @@ use crate::state::session;
 use crate::state::txn::{Actor, Txn, load, stale};
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
-use quarry_common::token::{Opening, Receipt};
+use quarry_common::token::{OpenFileToken, Receipt};
 use quarry_common::wire::meta::{FileKind, NewExtent, Source, View};
 use quarry_common::{Code, Error, Result};
 
@@ -33,7 +33,7 @@ pub fn readable(
         return readable_then(txn, actor, (dir, at), inode);
     }
     let record = file(txn, actor, inode)?;
-    if !actor.caller.has_open(inode, Opening::READ) {
+    if !actor.caller.has_open(inode, OpenFileToken::READ) {
         acls::check(txn, actor, inode, &record, AccessMask::READ)?;
     }
     Ok(record)
@@ -67,7 +67,7 @@ fn readable_then(
 /// Who has it open may, whatever its mode, and its owner always, as on NFS: it could change the mode.
 pub fn writable(txn: &mut Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<InodeRecord> {
     let mut record = file(txn, actor, inode)?;
-    if !access::owns(actor.caller, &record) && !actor.caller.has_open(inode, Opening::WRITE) {
+    if !access::owns(actor.caller, &record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
         acls::check(txn, actor, inode, &record, AccessMask::WRITE)?;
     }
     if record.links > 0 {

@@ -5,7 +5,7 @@ use crate::state::op_error::OpResult;
 use crate::state::text::quoted;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 use quarry_common::{Code, Error};
 
@@ -49,7 +49,10 @@ pub fn create(
 pub fn opened(actor: &Actor<'_>, made: OpReply) -> OpReply {
     match made {
         OpReply::Attr(attr) if !actor.caller.superuser => OpReply::Made {
-            opening: Opening::unsigned(attr.inode, Opening::READ | Opening::WRITE),
+            opening: OpenFileToken::unsigned(
+                attr.inode,
+                OpenFileToken::READ | OpenFileToken::WRITE,
+            ),
             attr,
         },
         other => other,

@@ -9,7 +9,7 @@ use crate::state::text::quoted;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
 use quarry_common::{Code, Error};
 
@@ -152,7 +152,7 @@ fn readable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<Option
     let record = txn.find_inode(inode)?;
     if let Some(record) = &record
         && !access::owns(actor.caller, record)
-        && !actor.caller.has_open(inode, Opening::WRITE)
+        && !actor.caller.has_open(inode, OpenFileToken::WRITE)
     {
         acls::check(txn, actor, inode, record, AccessMask::READ)?;
     }

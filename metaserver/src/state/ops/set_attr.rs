@@ -13,7 +13,7 @@ use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, OpReply, SetAttr, SetTime};
 use quarry_common::{Code, Error, Result};
 
@@ -169,7 +169,7 @@ fn check_size(
             return Err(Error::new(Code::Invalid, text).into());
         }
     }
-    if !access::owns(actor.caller, record) && !actor.caller.has_open(inode, Opening::WRITE) {
+    if !access::owns(actor.caller, record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
         acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
     }
     if size > FILE_LEN_MAX {

@@ -8,7 +8,7 @@ use crate::state::records::{DentryRecord, Record};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{DirEntry, Page};
 use std::ops::ControlFlow;
 
@@ -22,7 +22,7 @@ impl Reader<'_> {
         with_attrs: bool,
     ) -> Result<Page> {
         let record = self.directory(dir)?;
-        if !self.caller.has_open(dir, Opening::READ) {
+        if !self.caller.has_open(dir, OpenFileToken::READ) {
             self.check(dir, &record, AccessMask::READ)?;
         }
         let with_attrs = with_attrs && self.permits(dir, &record, AccessMask::SEARCH)?;

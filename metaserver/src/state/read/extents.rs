@@ -10,7 +10,7 @@ use crate::state::ops::contents::check_file;
 use crate::state::records::{self, ChunkRecord};
 use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId};
-use quarry_common::token::{Capability, Opening};
+use quarry_common::token::{Capability, OpenFileToken};
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource};
 use quarry_common::{Error, Result};
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ impl Reader<'_> {
     ) -> Result<ExtentPage> {
         let file = self.inode(inode)?;
         check_file(inode, &file)?;
-        if !self.caller.has_open(inode, Opening::READ) {
+        if !self.caller.has_open(inode, OpenFileToken::READ) {
             self.check(inode, &file, AccessMask::READ)?;
         }
         let span = Span {

@@ -3,7 +3,7 @@
 use super::Reader;
 use crate::state::access::{AccessMask, shown};
 use quarry_common::ids::InodeId;
-use quarry_common::token::Opening;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, ReadReply};
 use quarry_common::{Code, Error, Result};
 
@@ -14,7 +14,7 @@ impl Reader<'_> {
     pub(super) fn open(&self, inode: InodeId, want: u8) -> Result<ReadReply> {
         let record = self.inode(inode)?;
         let want = want & 7;
-        if self.snapshot.is_some() && want & Opening::WRITE != 0 {
+        if self.snapshot.is_some() && want & OpenFileToken::WRITE != 0 {
             let text = format!("{} is in a snapshot, which is read-only", shown(&record));
             return Err(Error::new(Code::ReadOnly, text));
         }
@@ -33,7 +33,7 @@ impl Reader<'_> {
         let needs_one = is_live && is_read && may != 0 && !self.caller.superuser;
         Ok(ReadReply::Opened {
             attr: self.attr(inode, &record)?,
-            opening: needs_one.then(|| Opening::unsigned(inode, may)),
+            opening: needs_one.then(|| OpenFileToken::unsigned(inode, may)),
         })
     }
 }
@@ -45,7 +45,12 @@ mod tests {
     use quarry_common::ids::FileOffset;
     use quarry_common::wire::meta::{Caller, CloneRange, Op, OpReply, Read, SetAttr, View};
 
-    fn open(world: &World, caller: &Caller, inode: InodeId, want: u8) -> Result<Option<Opening>> {
+    fn open(
+        world: &World,
+        caller: &Caller,
+        inode: InodeId,
+        want: u8,
+    ) -> Result<Option<OpenFileToken>> {
         let view = View::Live;
         match world.read(caller, Read::Open { view, inode, want })? {
             ReadReply::Opened { opening, .. } => Ok(opening),
@@ -70,7 +75,7 @@ mod tests {
             };
             let ann = user(1000, &[1000]);
             world.op(&root(), mode(0o646)).unwrap();
-            let both = Opening::READ | Opening::WRITE;
+            let both = OpenFileToken::READ | OpenFileToken::WRITE;
             let opening = open(world, &ann, file, both).unwrap().unwrap();
             assert_eq!((opening.inode, opening.may), (file, both));
             assert_eq!(open(world, &root(), file, both), Ok(None));
@@ -112,8 +117,8 @@ mod tests {
             for (caller, reads, writes) in [
                 (having(vec![]), false, false),
                 (having(vec![(own, both)]), false, false),
-                (having(vec![(file, Opening::READ)]), true, false),
-                (having(vec![(file, Opening::WRITE)]), false, true),
+                (having(vec![(file, OpenFileToken::READ)]), true, false),
+                (having(vec![(file, OpenFileToken::WRITE)]), false, true),
                 (having(vec![(file, 4), (file, 2)]), true, true),
             ] {
                 let read = world.read(&caller, extents.clone());
@@ -181,7 +186,7 @@ mod tests {
                 with_attrs: false,
             };
             assert!(world.read(&ann, list.clone()).is_err());
-            let opened = vec![(dir, Opening::READ)];
+            let opened = vec![(dir, OpenFileToken::READ)];
             assert!(world.read(&Caller { opened, ..ann }, list).is_ok());
         });
     }
