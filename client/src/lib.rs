@@ -60,6 +60,11 @@
 //! | [`transport`] | The network interface and its QUIC implementation |
 //! | `config` | [`ClientFile`] and [`Options`] |
 
+/// Compiles the examples of the manual as documentation tests.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/library.md")]
+struct ManualExamples;
+
 mod client;
 mod config;
 mod context;

@@ -52,7 +52,7 @@ impl Config {
 /// # Errors
 /// The file, or a file that it refers to, is invalid.
 pub fn check(path: &Path) -> Result<&'static str> {
-    let file = given_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let file = input_file::read(path).with_context(|| format!("cannot read {}", path.display()))?;
     let table: toml::Table = match file.text.parse() {
         Ok(table) => table,
         Err(error) => bail!(

@@ -170,7 +170,7 @@ impl ClientFile {
     /// # Errors
     /// `Configuration`. The message names the file and says what to do.
     pub fn load(path: &Path) -> Result<ClientFile> {
-        let file = given_file::read(path).map_err(|error| {
+        let file = input_file::read(path).map_err(|error| {
             let remedy = if error.kind() == std::io::ErrorKind::NotFound {
                 "no client file found: start your own cluster with 'quarry dev', or ask an admin for a client \
                  file ('quarry user add NAME' prints one)"

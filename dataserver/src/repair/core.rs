@@ -14,7 +14,8 @@ mod backfill;
 use self::backfill::{Backfill, Choice, MissingChunk, Step, complete, sources};
 use super::fetch::{ExpectedChunk, Outcome};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::{ClusterMap, MemberState, backfill};
+use quarry_common::map::backfill::{covers, may_backfill};
+use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo};
 use quarry_common::wire::meta::{CommittedChunk, Complete};
 use quarry_common::{Code, Error};
@@ -140,7 +141,7 @@ impl Core {
                 let Some(own) = own.filter(|own| own.state == MemberState::Filling) else {
                     continue;
                 };
-                if !fill::may_backfill(map, group.0, group.1, self.disk) {
+                if !may_backfill(map, group.0, group.1, self.disk) {
                     continue;
                 }
                 let known = before.remove(&group);
@@ -148,7 +149,7 @@ impl Core {
                 let known = known.filter(|known| known.epoch == row.epoch);
                 let mut fill = known.unwrap_or_else(|| Backfill::new(row.epoch, own.since));
                 fill.live = complete(row);
-                fill.own = fill::covers(row, self.disk);
+                fill.own = covers(row, self.disk);
                 fill.sources = sources(map, row, self.disk, group.1);
                 self.fills.insert(group, fill);
             }

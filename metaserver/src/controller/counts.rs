@@ -2,7 +2,7 @@
 
 use crate::state::map_state::place::is_clean;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::fill::{covers, may_backfill};
+use quarry_common::map::backfill::{covers, may_backfill};
 use quarry_common::map::{ClusterMap, EpochRange, MemberState, Pool, Row};
 use quarry_common::wire::meta::admin::PgCounts;
 use std::collections::BTreeSet;

@@ -201,7 +201,7 @@ impl DevDir {
     /// `dev.toml` is unreadable or invalid.
     pub fn topology(&self) -> Result<Option<Topology>> {
         let path = self.dir.join("dev.toml");
-        let file = match given_file::read(&path) {
+        let file = match input_file::read(&path) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
             other => other.with_context(|| format!("cannot read {}", path.display()))?,
         };

@@ -202,7 +202,7 @@ impl Run {
 /// # Errors
 /// The file is unreadable or invalid.
 fn read_seed(path: &std::path::Path) -> Result<ClusterSeed> {
-    let file = given_file::read(path)
+    let file = input_file::read(path)
         .with_context(|| format!("cannot read the cluster seed {}", path.display()))?;
     toml::from_str(&file.text).with_context(|| format!("invalid cluster seed {}", path.display()))
 }

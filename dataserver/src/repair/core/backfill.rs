@@ -138,8 +138,8 @@ impl Backfill {
 
     /// Whether our own disk together with others covers every epoch before it joined.
     fn is_all_with<'a>(&'a self, others: impl Iterator<Item = &'a EpochRange>) -> bool {
-        let all = fill::merged(self.own.iter().chain(others).copied().collect());
-        fill::all_before(&all, self.since)
+        let all = backfill::merged(self.own.iter().chain(others).copied().collect());
+        backfill::all_before(&all, self.since)
     }
 
     pub fn choose(&self, quiet_until: &BTreeMap<DiskId, Duration>) -> Choice {
@@ -173,7 +173,7 @@ impl Backfill {
 
 const ALL: EpochRange = EpochRange {
     first: Epoch::ZERO,
-    last: fill::NOW,
+    last: backfill::NOW,
 };
 
 /// Every other disk that may have chunks of a row: complete members first, those that are out last.
@@ -184,7 +184,7 @@ pub fn sources(map: &ClusterMap, row: &Row, own: DiskId, pg: PgId) -> Vec<Source
         .filter(|disk| *disk != own && map.topology.disks.contains_key(disk))
         .map(|disk| Source {
             disk,
-            covers: fill::covers(row, disk),
+            covers: backfill::covers(row, disk),
             out: is_out(map, disk),
         })
         .collect();

@@ -1,7 +1,7 @@
 //! Simulated backfill: a new member lists chunks, fetches them, and completes or fails.
 
 use super::*;
-use quarry_common::map::fill::{all_before, covers, merged};
+use quarry_common::map::backfill::{all_before, covers, merged};
 
 impl Group {
     /// Since when a disk is a filling member, by its own map.

@@ -1,7 +1,7 @@
 //! Applies the controller's placement decisions to the rows of the cluster map.
 
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::fill::merged;
+use quarry_common::map::backfill::merged;
 use quarry_common::map::{
     DiskState, EpochRange, Holder, Member, MemberState, Pool, Row, Topology, placement,
 };
