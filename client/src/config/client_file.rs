@@ -346,7 +346,10 @@ mod tests {
     fn what_is_no_file_is_no_client_file() {
         let folder = tempfile::tempdir().unwrap();
         let error = ClientFile::load(folder.path()).unwrap_err();
-        assert!(error.text.contains("a directory, and a file"), "{error}");
+        assert!(
+            error.text.contains("a directory, not a regular file"),
+            "{error}"
+        );
         let error = ClientFile::load(Path::new("/dev/zero")).unwrap_err();
         assert!(error.text.contains("a device"), "{error}");
     }

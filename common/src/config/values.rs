@@ -195,7 +195,7 @@ mod tests {
         for bad in ["", " ", "a b", "a/b", "a\tb", "a\u{a0}b", "a\0"] {
             let text = check_label("rack", bad).unwrap_err().text;
             assert!(
-                text.contains("rack = '") && text.contains("no '/'"),
+                text.contains("rack = '") && text.contains("without white space or '/'"),
                 "{text}"
             );
         }

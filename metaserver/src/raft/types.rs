@@ -110,6 +110,6 @@ mod tests {
         }
         let broken = Error::new(Code::Io, "a disk").with_source(std::io::Error::other("is broken"));
         let words = exit_message(Path::new("/"), &broken);
-        assert_eq!(words, "this metaserver can not go on: a disk: is broken");
+        assert_eq!(words, "this metaserver cannot continue: a disk: is broken");
     }
 }

@@ -102,7 +102,7 @@ async fn old_backups_go_after_a_new_one_and_that_they_do_not_is_told() {
         assert!(since.elapsed() < Duration::from_secs(20));
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
-    assert_eq!(why, "its old backups were not removed: no way");
+    assert_eq!(why, "cannot remove old backups: no way");
     // The backup is there, and is not made again for this.
     tokio::time::sleep(Duration::from_secs(3)).await;
     let told = std::fs::read_to_string(dir.path().join("told")).unwrap();

@@ -135,7 +135,7 @@ async fn who_knows_of_the_newest_change_says_which_metaservers_there_are() {
     assert!(!called.has_majority(), "{called:?}");
     assert_eq!(
         called.verdict(),
-        "1 of 3 metaservers is responding, and a leader needs 2: start metaserver 6 or 7"
+        "1 of 3 metaservers is responding, but a quorum needs 2: start metaserver 6 or 7"
     );
     fake.state().faults.meta_refused = [ServerId(1), ServerId(6)].into();
     fake.state().faults.followers.insert(ServerId(7));

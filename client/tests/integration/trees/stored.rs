@@ -75,7 +75,7 @@ async fn a_file_by_itself_goes_where_a_link_leads_and_in_a_tree_it_takes_its_pla
     client.symlink(b"nowhere", b"/dangling").await.unwrap();
     let refused = put_file(&client, &local, b"/dangling", &transfer).await;
     let text = refused.unwrap_err().text;
-    assert_eq!(text, "/dangling: is a dangling link: not written through");
+    assert_eq!(text, "/dangling: cannot write through a dangling link");
 
     let report = put_tree(&client, folder.path(), b"/", &transfer).await;
     assert_eq!(failed(&report.unwrap()), []);

@@ -449,7 +449,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
     ok(&mut world.backup(&["verify", "--deep", target]))?;
     let to = world.at("names")?;
     ok(&mut world.backup(&["restore", target, &to]))?;
-    assert_same(&world.scratch.join("changed/names"), Path::new(&to))?;
+    assert_same(&world.scratch.join("tree/names"), Path::new(&to))?;
     let refused = |args: &[&str]| world.dev.refused(["backup"].iter().chain(args));
     ensure!(refused(&["create", "/backups", target])?.contains("is inside /backups,"));
     ok(&mut world.backup(&["create", "/shared", target]))?;
