@@ -17,7 +17,7 @@ const LOOKED_AT_MAX: usize = 20_000;
 /// A page of chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ChunkPage {
-    /// At most [`COLLECT_CHUNKS_MAX`] of them.
+    /// At most [`GC_CHUNKS_MAX`] of them.
     pub chunks: Vec<(PoolId, ChunkId)>,
     /// The next page comes after this one, if there is one.
     pub next: Option<(PoolId, ChunkId)>,
