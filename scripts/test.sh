@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs the tests. Those of whole clusters need root.
 #
-#   scripts/test.sh                     unit tests, cluster tests and a short drill of each kind of fault
-#   scripts/test.sh --full              also the remaining drills, pjdfstest, fsx, and git, SQLite and tar on a mount
+#   scripts/test.sh                     unit tests, cluster tests and three short fault drills
+#   scripts/test.sh --full              also the other drills, more fuzzing, pjdfstest, fsx, and git, SQLite and tar on a mount
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
 #
@@ -39,6 +39,7 @@ if $needs_binary; then
   cargo build --locked --workspace --bins
 fi
 
+if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
 export NEXTEST_PROFILE=$profile
 runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/isolate.sh'"
 cargo nextest run --locked --config "$runner" "${packages[@]}" "${arguments[@]}"

@@ -50,7 +50,10 @@ impl Processes {
                 "CPU: the client and all servers, {} processes on this machine",
                 self.pids.len()
             ),
-            false => "CPU: the client and those servers that run on this machine as the same user; others are not counted".into(),
+            false => {
+                "CPU: the client, and only the servers that run on this machine as the same user"
+                    .into()
+            }
         }
     }
 

@@ -46,7 +46,7 @@ impl Stream {
             notes: vec![
                 "best here: the sequential write of the same bytes, shared by all copies".into(),
                 bed.processes.note(),
-                "p50, p99, max: a whole file, until every copy of it is synced and it has its name"
+                "p50, p99, max: a whole file, until all replicas are synced and the file is published"
                     .into(),
             ],
         })
@@ -78,11 +78,13 @@ impl Stream {
         let before = bed.client.same_host_len();
         let on_host = self.read_files(bed, bed.client, name, best).await?;
         let note = match bed.client.same_host_len() - before {
-            0 => "read on this host: no dataserver is here, so that all is read over QUIC".into(),
+            0 => {
+                "read on this host: no dataserver runs here, so all data was read over QUIC".into()
+            }
             len => {
                 figures.push(on_host);
                 format!(
-                    "read on this host: {} came from the chunk files, past the network",
+                    "read on this host: {} was read directly from the chunk files",
                     human(len)
                 )
             }

@@ -1,3 +1,5 @@
+//! Tests of the cached attributes and directory entries.
+
 use super::*;
 use std::time::Duration;
 
