@@ -1,7 +1,6 @@
 //! Starts, runs and stops a metaserver.
 
 use crate::config::{ClusterSeed, MetaserverConfig};
-use crate::controller::DiskTimeouts;
 use crate::kv::{Kv, Rocks, RocksOptions, warning};
 use crate::raft::{Consensus, Network, Raft, RaftOptions};
 use crate::serve::{
@@ -95,11 +94,9 @@ impl Metaserver {
             dataservers_wanted: seed.as_ref().map_or(0, |seed| seed.dataservers as usize),
             doom_grace: Duration::from_secs(config.doom_grace_seconds),
             session_lease: Duration::from_secs(config.session_lease_seconds),
-            disks: DiskTimeouts {
-                down_after: Duration::from_secs(config.down_after_seconds),
-                out_after: Duration::from_secs(config.out_after_seconds),
-                flap_wait: Duration::from_secs(config.flap_wait_seconds),
-            },
+            down_after: Duration::from_secs(config.down_after_seconds),
+            out_after: Duration::from_secs(config.out_after_seconds),
+            flap_wait: Duration::from_secs(config.flap_wait_seconds),
             dir: config.dir.clone(),
             program: config.program.clone(),
         };

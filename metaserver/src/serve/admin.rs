@@ -37,7 +37,7 @@ impl Service {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Settings(Settings {
                     doom_grace_seconds: self.settings.doom_grace.as_secs(),
-                    out_after_seconds: self.settings.disks.out_after.as_secs(),
+                    out_after_seconds: self.settings.out_after.as_secs(),
                 }))
             }
             AdminOp::Pgs { pool, from } => {

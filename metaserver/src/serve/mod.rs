@@ -51,6 +51,14 @@ use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 impl Settings {
+    fn disk_timeouts(&self) -> DiskTimeouts {
+        DiskTimeouts {
+            down_after: self.down_after,
+            out_after: self.out_after,
+            flap_wait: self.flap_wait,
+        }
+    }
+
     /// The interval at which the leader renews the sessions that it opens for itself.
     fn renew_every(&self) -> Duration {
         self.session_lease / 6
@@ -66,8 +74,12 @@ pub struct Settings {
     pub doom_grace: Duration,
     /// A session that is not renewed for this long ends.
     pub session_lease: Duration,
-    /// When disks are down, out and up again.
-    pub disks: DiskTimeouts,
+    /// A disk is down after this long without a heartbeat.
+    pub down_after: Duration,
+    /// A disk that was down for this long is out.
+    pub out_after: Duration,
+    /// The first wait of a disk that fails repeatedly, before it is up again.
+    pub flap_wait: Duration,
     /// The directory of the state.
     pub dir: PathBuf,
     /// The program that makes backups.
@@ -124,7 +136,7 @@ impl Service {
                 secret: authority.secret("quarry openings of files 1"),
             },
             authority,
-            health: Mutex::new(Health::with_timeouts(settings.disks, now)),
+            health: Mutex::new(Health::with_timeouts(settings.disk_timeouts(), now)),
             leases: Mutex::new(Leases::with_length(settings.session_lease, [], now)),
             settings,
             began_at: now,
