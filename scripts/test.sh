@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs what is missing and runs the tests. Those of whole clusters need root.
 #
-#   scripts/test.sh                     unit tests, cluster tests and three short fault drills
+#   scripts/test.sh                     unit tests, cluster tests and two short fault drills
 #   scripts/test.sh --full              also the other drills, more fuzzing, pjdfstest, fsx, and git, SQLite and tar on a mount
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
