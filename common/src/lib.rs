@@ -1,7 +1,7 @@
 //! Code shared by all of Quarry's roles: ids, limits, errors, the codec and wire messages, the cluster map
 //! and placement, capabilities and receipts, identities, retries and the QUIC transport.
 //!
-//! The modules are layered: `ids, limits, error` ← `locks, codec, checksum, acl` ← `wire, map, token` ←
+//! The modules are layered: `ids, limits, error` ← `version, locks, codec, checksum, acl` ← `wire, map, token` ←
 //! `input_file, retry` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
 
 pub mod acl;
@@ -26,6 +26,7 @@ pub mod task;
 pub mod telemetry;
 pub mod time;
 pub mod token;
+pub mod version;
 pub mod wire;
 
 #[allow(deprecated)]

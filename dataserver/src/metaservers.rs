@@ -1,12 +1,11 @@
 //! Sends a dataserver's requests to the current metaserver leader.
 
-use bytes::Bytes;
 use quarry_common::identity::PeerName;
-use quarry_common::ids::{ClusterId, ServerAddress, ServerId, ShardId, Version};
-use quarry_common::net::Dial;
+use quarry_common::ids::{ClusterId, ServerAddress, ServerId};
+use quarry_common::net::{Dial, MetaCall};
 use quarry_common::retry::LeaderTracker;
-use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
-use quarry_common::{Code, Error, Kind, Result, codec};
+use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply};
+use quarry_common::{Code, Error, Kind, Result};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -63,13 +62,7 @@ impl Metaservers {
     /// The leader's error. If no leader was reached, the last transient failure (`Unreachable`, `Disconnected`,
     /// `NotLeader`); a rejected connection such as `Configuration` only if no failure was transient.
     pub async fn call(&self, body: MetaBody, wait: Duration) -> Result<MetaReply> {
-        let request = Bytes::from(codec::encode(&MetaRequest {
-            shard: ShardId::FIRST,
-            seen: Version(0),
-            act_as: None,
-            opened: Vec::new(),
-            body,
-        }));
+        let request = MetaCall::of(body);
         let mut search = self.tracker().search();
         let mut failed: Option<Error> = None;
         loop {
@@ -100,12 +93,17 @@ impl Metaservers {
     }
 
     /// Sends the request to one metaserver. An error means that no reply arrived.
-    async fn ask(&self, to: &ServerAddress, request: &Bytes, wait: Duration) -> Result<MetaAnswer> {
+    async fn ask(
+        &self,
+        to: &ServerAddress,
+        request: &MetaCall,
+        wait: Duration,
+    ) -> Result<MetaAnswer> {
         let name = PeerName::metaserver(self.cluster, to.server);
         let address = &to.address;
         let asking = async {
             let peer = self.dial.get(&name, address).await?;
-            peer.requests.call(request.clone(), wait).await
+            request.send(&peer, wait).await
         };
         let late = |_| {
             Err(Error::new(
@@ -113,10 +111,9 @@ impl Metaservers {
                 format!("no answer from {address} within {wait:?}"),
             ))
         };
-        let answer = tokio::time::timeout(wait, asking)
+        tokio::time::timeout(wait, asking)
             .await
-            .unwrap_or_else(late)?;
-        MetaAnswer::decode(&answer)
+            .unwrap_or_else(late)
     }
 }
 

@@ -13,6 +13,7 @@ use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
+use quarry_common::wire::Revision;
 use quarry_common::{Code, Error, Result};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -82,7 +83,7 @@ impl Metaserver {
         check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
         let founders = seed.iter().flat_map(|seed| seed.metaservers.clone());
         let options = RaftOptions {
-            network: Network::over(endpoint.clone()),
+            network: Network::over(endpoint.offering(Revision::LATEST)),
             told_of: founders.chain(config.metaservers).collect(),
             ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
         };

@@ -6,6 +6,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{PgId, PoolId, ServerId};
 use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::servers::Servers;
 use quarry_common::wire::meta::{
     AdminOp, MetaserverStatus, NewMetaserver, PgStatus, Settings, Status, User,
 };
@@ -30,6 +31,17 @@ impl Client {
         match self.admin(AdminOp::Warnings).await? {
             AdminReply::Warnings(warnings) => Ok(warnings),
             _ => Err(unexpected("the warnings")),
+        }
+    }
+
+    /// Returns the feature level, and the version, certificate and clock of every server.
+    ///
+    /// # Errors
+    /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
+    pub async fn servers(&self) -> Result<Servers> {
+        match self.admin(AdminOp::Servers).await? {
+            AdminReply::Servers(servers) => Ok(servers),
+            _ => Err(unexpected("the servers")),
         }
     }
 

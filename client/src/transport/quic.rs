@@ -11,7 +11,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
-use quarry_common::net::{self, BulkReader, BulkWriter, Endpoint, Peers, StreamType};
+use quarry_common::net::{self, BulkReader, BulkWriter, Endpoint, MetaCall, Peers, StreamType};
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
 use quarry_common::wire::data::ticket::FileTicket;
@@ -83,24 +83,14 @@ impl Quic {
         Ok(peer)
     }
 
-    async fn ask<A>(
+    async fn ask<A, F: Future<Output = Result<A>>>(
         &self,
         role: Role,
         to: Peer,
-        request: Vec<u8>,
         timeout: Duration,
-        decode: fn(&[u8]) -> Result<A>,
+        call: impl FnOnce(net::Peer) -> F,
     ) -> Result<A> {
-        let asked = async {
-            let peer = self.peer(role, &to).await?;
-            let asked = peer.requests.call(Bytes::from(request), timeout);
-            let answer = match role {
-                Role::Dataserver => peer.while_alive(DataRequest::ping(), asked).await?,
-                // The metaserver link detects an unresponsive leader itself.
-                _ => asked.await?,
-            };
-            decode(&answer)
-        };
+        let asked = async { call(self.peer(role, &to).await?).await };
         // The timeout includes the handshake.
         let answer = tokio::time::timeout(timeout, asked).await;
         answer.unwrap_or_else(|_| {
@@ -155,14 +145,10 @@ async fn resolve(address: &str) -> Result<Vec<SocketAddr>> {
 
 impl Transport for Quic {
     fn meta(&self, to: &Peer, request: &MetaRequest, timeout: Duration) -> Pending<'_, MetaAnswer> {
-        let request = codec::encode(request);
-        Box::pin(self.ask(
-            Role::Metaserver,
-            to.clone(),
-            request,
-            timeout,
-            MetaAnswer::decode,
-        ))
+        let request = MetaCall::new(request);
+        // The metaserver link detects an unresponsive leader itself.
+        let call = move |peer| async move { request.send(&peer, timeout).await };
+        Box::pin(self.ask(Role::Metaserver, to.clone(), timeout, call))
     }
 
     fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream> {
@@ -181,15 +167,13 @@ impl Transport for Quic {
     }
 
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
-        let (to, request) = (to.clone(), codec::encode(request));
-        Box::pin(async move {
-            let answer: Result<DataReply> = self
-                .ask(Role::Dataserver, to, request, timeout, |bytes| {
-                    codec::decode("a dataserver reply", bytes)
-                })
-                .await?;
-            answer
-        })
+        let request = Bytes::from(codec::encode(request));
+        let call = move |peer: net::Peer| async move {
+            let asked = peer.requests.call(request, timeout);
+            let answer = peer.while_alive(DataRequest::ping(), asked).await?;
+            codec::decode::<Result<DataReply>>("a dataserver reply", &answer)?
+        };
+        Box::pin(self.ask(Role::Dataserver, to.clone(), timeout, call))
     }
 
     fn write(&self, to: &Peer, header: WriteChunk) -> Pending<'_, WriteStream> {

@@ -1,13 +1,16 @@
 //! The cluster's certificate authority (CA). Its private key is stored on the metaservers.
 
-use super::certificate::Identity;
+use super::certificate::{CERTIFICATE_BEGIN, CERTIFICATE_END, Identity};
+use super::credential::{BACKDATED, Credential, issued_name, renews_name};
 use super::name::{PeerName, Role};
 use crate::error::{Code, Error, Result};
 use crate::ids::ClusterId;
 use crate::input_file;
+use crate::time::Nanos;
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, SanType, date_time_ymd,
+    Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
+    SignatureAlgorithm, date_time_ymd,
 };
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
@@ -28,9 +31,6 @@ pub const JOIN_VALID: Duration = Duration::from_secs(3600);
 /// How long the authority's own certificate is valid.
 const AUTHORITY_VALID: Duration = DAY.saturating_mul(365 * 30);
 
-/// Certificates are valid a little before they were made: clocks differ.
-const BACKDATED: Duration = Duration::from_secs(10 * 60);
-
 /// Signs the certificates of one cluster.
 pub struct Authority {
     cluster: ClusterId,
@@ -47,7 +47,7 @@ impl Authority {
     pub fn create(cluster: ClusterId, now: SystemTime) -> Result<Authority> {
         let key = KeyPair::generate().map_err(can_not_make)?;
         let mut params = authority_params(cluster)?;
-        set_validity(&mut params, AUTHORITY_VALID, now)?;
+        set_validity(&mut params, backdated(now), now, AUTHORITY_VALID)?;
         let certificate = params.self_signed(&key).map_err(can_not_make)?;
         Ok(Authority {
             cluster,
@@ -144,36 +144,110 @@ impl Authority {
     /// # Errors
     /// `Configuration`: the name is of another cluster, or the validity is beyond the calendar.
     pub fn issue(&self, name: &PeerName, valid: Duration, now: SystemTime) -> Result<Identity> {
+        self.issue_after(name, valid, now, None)
+    }
+
+    /// Like [`Authority::issue`], but the certificate counts as issued after `revoked_until` whatever the clock says,
+    /// so that an earlier revocation does not cover it.
+    ///
+    /// # Errors
+    /// As [`Authority::issue`].
+    pub fn issue_after(
+        &self,
+        name: &PeerName,
+        valid: Duration,
+        now: SystemTime,
+        revoked_until: Option<Nanos>,
+    ) -> Result<Identity> {
+        let earliest = revoked_until.map_or(0, |until| until.0.saturating_add(1));
+        let issued = Nanos::from(now).max(Nanos(earliest));
+        let key = KeyPair::generate().map_err(can_not_make)?;
+        let mut params = peer_params(name, vec![issued_name(issued, valid)])?;
+        set_validity(&mut params, backdated(now), now, valid)?;
+        Identity::from_pem(&format!(
+            "{}{}{}",
+            self.sign(name, &params, &key)?,
+            key.serialize_pem(),
+            self.certificate_pem
+        ))
+    }
+
+    /// A certificate in PEM for the key of `old`, valid for the same lifetime from `now`. The caller must have
+    /// authenticated `old`. Sessions, capabilities and revocations of `old` also apply to the new certificate.
+    ///
+    /// # Errors
+    /// `Configuration`: `old` is of another cluster, or has an unsupported key.
+    pub fn renew(&self, old: &Credential, now: SystemTime) -> Result<String> {
+        let key = P256Key::from_info(&old.public_key).ok_or_else(|| {
+            let text = format!("the certificate of {} has no P-256 key", old.name);
+            Error::new(Code::Configuration, text)
+        })?;
+        let names = vec![issued_name(old.issued, old.lifetime), renews_name(old.hash)];
+        let mut params = peer_params(&old.name, names)?;
+        // The start stays: if this clock is ahead, a later one would lock the holder out.
+        set_validity(&mut params, old.not_before, now, old.lifetime)?;
+        self.sign(&old.name, &params, &key)
+    }
+
+    fn sign(
+        &self,
+        name: &PeerName,
+        params: &CertificateParams,
+        key: &impl PublicKeyData,
+    ) -> Result<String> {
         if name.cluster != self.cluster {
             return Err(Error::new(
                 Code::Configuration,
                 format!("{name} does not belong to cluster {}", self.cluster),
             ));
         }
-        let key = KeyPair::generate().map_err(can_not_make)?;
-        let mut params = CertificateParams::default();
-        params.distinguished_name = DistinguishedName::new();
-        let uri = name.to_string().try_into().map_err(can_not_make)?;
-        params.subject_alt_names = vec![SanType::URI(uri)];
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![
-            ExtendedKeyUsagePurpose::ServerAuth,
-            ExtendedKeyUsagePurpose::ClientAuth,
-        ];
-        set_validity(&mut params, valid, now)?;
         let issuer = Issuer::new(authority_params(self.cluster)?, &self.key);
-        let certificate = params.signed_by(&key, &issuer).map_err(can_not_make)?;
-        Identity::from_pem(&format!(
-            "{}{}{}",
-            certificate.pem(),
-            key.serialize_pem(),
-            self.certificate_pem
-        ))
+        Ok(params.signed_by(key, &issuer).map_err(can_not_make)?.pem())
     }
 }
 
-const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
-const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
+/// An uncompressed P-256 point, the only kind of key that peers use.
+struct P256Key<'a>(&'a [u8]);
+
+impl<'a> P256Key<'a> {
+    const LEN: usize = 65;
+
+    /// Takes the point from the end of a DER `SubjectPublicKeyInfo`.
+    fn from_info(info: &'a [u8]) -> Option<P256Key<'a>> {
+        let key = P256Key(info.get(info.len().checked_sub(P256Key::LEN)?..)?);
+        (key.subject_public_key_info() == info).then_some(key)
+    }
+}
+
+impl PublicKeyData for P256Key<'_> {
+    fn der_bytes(&self) -> &[u8] {
+        self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
+/// The fields of a peer's certificate, apart from its validity. [`Credential`] explains the DNS names.
+fn peer_params(name: &PeerName, dns_names: Vec<String>) -> Result<CertificateParams> {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    // By default the serial number is derived from the key, which renewals share.
+    params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
+    let uri = name.to_string().try_into().map_err(can_not_make)?;
+    params.subject_alt_names = vec![SanType::URI(uri)];
+    for dns_name in dns_names {
+        let dns_name = dns_name.try_into().map_err(can_not_make)?;
+        params.subject_alt_names.push(SanType::DnsName(dns_name));
+    }
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ServerAuth,
+        ExtendedKeyUsagePurpose::ClientAuth,
+    ];
+    Ok(params)
+}
 
 /// What the authority's certificate says: all of it follows from the cluster, so that reading it
 /// back needs no second X.509 parser.
@@ -202,7 +276,17 @@ fn cluster_in(certificate: &CertificateDer<'_>) -> Result<ClusterId, String> {
         .ok_or_else(|| "its certificate names no cluster".to_owned())
 }
 
-fn set_validity(params: &mut CertificateParams, valid: Duration, now: SystemTime) -> Result<()> {
+fn backdated(now: SystemTime) -> SystemTime {
+    now.checked_sub(BACKDATED).unwrap_or(UNIX_EPOCH)
+}
+
+/// Makes the certificate valid from `from` until `valid` after `now`.
+fn set_validity(
+    params: &mut CertificateParams,
+    from: SystemTime,
+    now: SystemTime,
+    valid: Duration,
+) -> Result<()> {
     let beyond = || {
         Error::new(
             Code::Configuration,
@@ -210,7 +294,7 @@ fn set_validity(params: &mut CertificateParams, valid: Duration, now: SystemTime
         )
     };
     let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default();
-    let from = since_1970.saturating_sub(BACKDATED);
+    let from = from.duration_since(UNIX_EPOCH).unwrap_or_default();
     let until = since_1970.checked_add(valid).ok_or_else(beyond)?;
     // 9999 is the last year that X.509 can write.
     if until.as_secs() > 253_402_300_799 {

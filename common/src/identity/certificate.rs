@@ -1,7 +1,8 @@
 //! An identity: a certificate, its private key and the CA's certificate, in memory and as a PEM file.
 
+use super::credential::Credential;
 use super::name::PeerName;
-use super::verify::{Refusal, hash_of, name_in, text_of, verify};
+use super::verify::{Refusal, text_of, verify};
 use crate::durable;
 use crate::error::{Code, Error, Result};
 use crate::input_file;
@@ -11,13 +12,16 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime};
 use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+pub(super) const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
 /// Who this process is: what it shows in a handshake, and whom it believes.
 ///
 /// As text three PEM sections: certificate, private key, the authority's certificate.
 pub struct Identity {
-    name: PeerName,
+    credential: Credential,
     key: Arc<CertifiedKey>,
     authority: CertificateDer<'static>,
     pem: String,
@@ -42,7 +46,7 @@ impl Identity {
         })?;
         let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
             .map_err(|_| refuse("no readable private key found".to_owned()))?;
-        let name = name_in(&certificate)
+        let credential = Credential::parse(&certificate)
             .map_err(|refusal| refuse(format!("invalid identity: {refusal}")))?;
         let key = rustls::crypto::aws_lc_rs::sign::any_ecdsa_type(&key).map_err(|_| {
             refuse("the private key is damaged or of an unsupported type".to_owned())
@@ -53,7 +57,7 @@ impl Identity {
         webpki::anchor_from_trusted_cert(&authority)
             .map_err(|_| refuse("the CA certificate is damaged or invalid".to_owned()))?;
         Ok(Identity {
-            name,
+            credential,
             key: Arc::new(key),
             authority,
             pem: pem.to_owned(),
@@ -107,12 +111,42 @@ impl Identity {
 
     /// The name in the certificate.
     pub fn name(&self) -> &PeerName {
-        &self.name
+        &self.credential.name
     }
 
-    /// The BLAKE3 hash of the certificate, which capabilities are bound to.
+    /// What the certificate says.
+    pub fn credential(&self) -> &Credential {
+        &self.credential
+    }
+
+    /// The hash that capabilities are bound to; see [`hash_of`](super::hash_of).
     pub fn hash(&self) -> [u8; 32] {
-        hash_of(self.certificate())
+        self.credential.hash
+    }
+
+    /// This identity with a renewed certificate, in PEM, for the same key.
+    ///
+    /// # Errors
+    /// `Configuration`: the certificate is for another key or name, or this identity's CA did not sign it.
+    pub fn with_certificate(&self, certificate: &str) -> Result<Identity> {
+        let (before, rest) = self.pem.split_once(CERTIFICATE_BEGIN).unwrap_or_default();
+        let (_, after) = rest.split_once(CERTIFICATE_END).unwrap_or_default();
+        let renewed = Identity::from_pem(&format!("{before}{}{after}", certificate.trim()))?;
+        if renewed.name() != self.name() {
+            let (new, own) = (renewed.name(), self.name());
+            let text = format!("the renewed certificate names {new} instead of {own}");
+            return Err(Error::new(Code::Configuration, text));
+        }
+        renewed.check_signature()?;
+        Ok(renewed)
+    }
+
+    /// The private key in DER, from which a process derives secrets that outlast restarts and renewals.
+    pub(crate) fn key_der(&self) -> Vec<u8> {
+        let key = PrivateKeyDer::from_pem_slice(self.pem.as_bytes());
+        key.expect("from_pem has parsed the key")
+            .secret_der()
+            .to_vec()
     }
 
     /// The certificate, DER.
@@ -143,15 +177,9 @@ impl Identity {
     /// Until when the certificate is valid, to the second.
     ///
     /// # Errors
-    /// `Configuration`: the authority in this identity did not sign it.
+    /// Never fails.
     pub fn expires_at(&self) -> Result<SystemTime> {
-        // webpki tells the end of the validity to those who come too late, and to nobody else.
-        match self.verify_at(UnixTime::since_unix_epoch(Duration::from_secs(1 << 40)))? {
-            Err(webpki::Error::CertExpired { not_after, .. }) => {
-                Ok(UNIX_EPOCH + Duration::from_secs(not_after.as_secs()))
-            }
-            Ok(()) | Err(_) => Err(self.not_signed()),
-        }
+        Ok(self.credential.not_after)
     }
 
     /// Finds out before anybody is dialled that all would refuse the certificate at `now`. One that is
@@ -165,7 +193,7 @@ impl Identity {
         let usage = webpki::KeyUsage::client_auth();
         let why = match verify(
             &self.anchor()?,
-            self.name.cluster,
+            self.name().cluster,
             self.certificate(),
             usage,
             now,
@@ -177,7 +205,7 @@ impl Identity {
             ),
             Err(refusal) => format!("cannot be used ({refusal}): have a new one issued"),
         };
-        let text = format!("the certificate of {} {why}", self.name);
+        let text = format!("the certificate of {} {why}", self.name());
         Err(Error::new(Code::Configuration, text))
     }
 
@@ -192,7 +220,7 @@ impl Identity {
     fn not_signed(&self) -> Error {
         let text = format!(
             "the certificate of {} was not signed by the CA certificate that accompanies it",
-            self.name
+            self.name()
         );
         Error::new(Code::Configuration, text)
     }
@@ -219,6 +247,6 @@ impl Identity {
 impl fmt::Debug for Identity {
     /// Without the key.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Identity({})", self.name)
+        write!(f, "Identity({})", self.name())
     }
 }

@@ -3,7 +3,9 @@
 
 mod authority;
 mod certificate;
+mod credential;
 mod name;
+mod revocation;
 pub mod tls;
 mod verify;
 
@@ -12,5 +14,7 @@ mod tests;
 
 pub use authority::{Authority, JOIN_VALID, SERVER_VALID, USER_VALID};
 pub use certificate::Identity;
+pub use credential::{Credential, hash_of};
 pub use name::{PeerName, Role};
-pub use verify::{Refusal, hash_of, name_in, verify};
+pub use revocation::Revocations;
+pub use verify::{Refusal, name_in, verify};

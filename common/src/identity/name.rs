@@ -17,7 +17,7 @@ pub enum Role {
     Dataserver,
     /// A person or a program; its id is the user's name.
     User,
-    /// May do nothing but have a signing request signed.
+    /// Holds a join token, and may only exchange it for a server's identity.
     Join,
 }
 

@@ -70,11 +70,6 @@ pub(super) fn text_of(duration: Duration) -> String {
     format!("{count} {unit}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The BLAKE3 hash of a certificate's DER: what capabilities and revocations refer to.
-pub fn hash_of(certificate: &CertificateDer<'_>) -> [u8; 32] {
-    *blake3::hash(certificate).as_bytes()
-}
-
 /// The name in a certificate **whose signature was not checked**.
 ///
 /// # Errors

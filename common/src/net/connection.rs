@@ -1,14 +1,17 @@
 //! An authenticated connection to one peer, and the types of its streams.
 
+use super::hello::Hello;
 use crate::error::{Code, Error, Result};
-use crate::identity::{PeerName, tls};
+use crate::identity::{Credential, PeerName, tls};
 use crate::ids::ProcessNumber;
+use crate::time::Nanos;
+use crate::version::Build;
 use crate::wire::Revision;
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ConnectionError, RecvStream, SendStream, VarInt};
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
@@ -100,8 +103,9 @@ pub struct Connection {
 
 struct Inner {
     quic: quinn::Connection,
-    peer: PeerName,
-    peer_hash: [u8; 32],
+    credential: Credential,
+    build: Build,
+    clock_ahead_ms: Option<i64>,
     peer_process: Option<ProcessNumber>,
     revision: Revision,
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
@@ -109,21 +113,32 @@ struct Inner {
     arriving: Mutex<JoinSet<Option<Arrived>>>,
 }
 
+/// A reference that does not keep a connection open.
+pub(super) struct WeakConnection(Weak<Inner>);
+
+impl WeakConnection {
+    pub(super) fn upgrade(&self) -> Option<Connection> {
+        self.0.upgrade().map(|inner| Connection { inner })
+    }
+}
+
 type Arrived = (StreamType, SendStream, RecvStream);
 
 impl Connection {
     pub(super) fn new(
         quic: quinn::Connection,
-        peer: PeerName,
-        peer_hash: [u8; 32],
+        credential: Credential,
+        hello: Option<Hello>,
         peer_process: Option<ProcessNumber>,
     ) -> Connection {
+        let ahead = |hello: &Hello| hello.clock.0.saturating_sub(Nanos::now().0) / 1_000_000;
         Connection {
             inner: Arc::new(Inner {
-                revision: negotiated_revision(&quic).unwrap_or(Revision::V1),
+                revision: negotiated_revision(&quic),
                 quic,
-                peer,
-                peer_hash,
+                credential,
+                clock_ahead_ms: hello.as_ref().map(ahead),
+                build: hello.map_or_else(Build::first_release, |hello| hello.build),
                 peer_process,
                 arriving: Mutex::default(),
             }),
@@ -132,12 +147,28 @@ impl Connection {
 
     /// The name in the peer's certificate.
     pub fn peer(&self) -> &PeerName {
-        &self.inner.peer
+        &self.inner.credential.name
     }
 
-    /// The BLAKE3 hash of the peer's certificate, which capabilities are bound to.
+    /// The hash of the peer's certificate, which capabilities are bound to.
     pub fn peer_hash(&self) -> [u8; 32] {
-        self.inner.peer_hash
+        self.inner.credential.hash
+    }
+
+    /// What the certificate says that the peer showed in the handshake.
+    pub fn peer_credential(&self) -> &Credential {
+        &self.inner.credential
+    }
+
+    /// The peer's version. On a [`Revision::V1`] connection it counts as the first release.
+    pub fn peer_build(&self) -> &Build {
+        &self.inner.build
+    }
+
+    /// How many milliseconds the peer's clock was ahead of ours during the handshake, too low by the one-way delay.
+    /// `None` on a [`Revision::V1`] connection.
+    pub fn peer_clock_ahead_ms(&self) -> Option<i64> {
+        self.inner.clock_ahead_ms
     }
 
     /// Which process of that name was dialled, if it said so; nobody knows it of who dialled us.
@@ -212,7 +243,7 @@ impl Connection {
                 // Bounded by the number of streams that the peer may have open.
                 opened = self.inner.quic.accept_bi() => {
                     let (send, recv) = opened.map_err(|error| self.lost(error))?;
-                    arriving.spawn(first_byte(self.inner.peer.clone(), send, recv));
+                    arriving.spawn(first_byte(self.peer().clone(), send, recv));
                 }
             }
         }
@@ -234,6 +265,16 @@ impl Connection {
         self.inner
             .quic
             .close(EndCode::Done.into(), reason.as_bytes());
+    }
+
+    /// Ends it because the peer is not allowed here. `reason` is shown to the peer's user.
+    pub(super) fn refuse(&self, reason: &str) {
+        let code = EndCode::NotAllowed.into();
+        self.inner.quic.close(code, reason.as_bytes());
+    }
+
+    pub(super) fn downgrade(&self) -> WeakConnection {
+        WeakConnection(Arc::downgrade(&self.inner))
     }
 
     /// For measurements: round-trip time, losses, the size of datagrams.
@@ -271,9 +312,12 @@ impl fmt::Debug for Connection {
     }
 }
 
-fn negotiated_revision(quic: &quinn::Connection) -> Option<Revision> {
-    let handshake = quic.handshake_data()?.downcast::<HandshakeData>().ok()?;
-    Revision::from_alpn(handshake.protocol.as_deref()?)
+pub(super) fn negotiated_revision(quic: &quinn::Connection) -> Revision {
+    let handshake = quic.handshake_data();
+    let handshake = handshake.and_then(|data| data.downcast::<HandshakeData>().ok());
+    let protocol = handshake.and_then(|handshake| handshake.protocol);
+    let revision = protocol.as_deref().and_then(Revision::from_alpn);
+    revision.unwrap_or(Revision::V1)
 }
 
 /// An IPv4 address as such, however the socket writes it.

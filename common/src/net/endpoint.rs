@@ -4,15 +4,18 @@
 //! the server, after checking name and revocation, opens a unidirectional stream and sends its protocol
 //! version. The client waits for that byte, and [`Endpoint::connect`] returns a rejection as an error with
 //! its reason. The server's process number follows the version, to tell apart processes that share a copied
-//! certificate.
+//! certificate. From [`Revision::V2`] on, the client sends a [`Hello`] on a unidirectional stream of its own, and the
+//! server's follows the process number.
 
-use super::connection::{Connection, EndCode, canonical, why};
+use super::admission::{Admission, Gate};
+use super::connection::{Connection, EndCode, canonical, negotiated_revision, why};
+use super::hello::Hello;
 use super::probe::{ASK_EVERY, Listener, who_listens};
 use super::profile::{DATAGRAM_LEN_MAX, LinkProfile};
 use super::reset_key::{RandomIds, ResetKey};
 use super::socket;
 use crate::error::{Code, Error, Result};
-use crate::identity::{Identity, PeerName, hash_of, name_in, tls};
+use crate::identity::{Credential, Identity, PeerName, tls};
 use crate::ids::ProcessNumber;
 use crate::wire::Revision;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
@@ -60,6 +63,7 @@ pub struct Endpoint {
 struct Inner {
     process: ProcessNumber,
     settings: Arc<RwLock<Settings>>,
+    gate: Arc<Gate>,
     /// The socket that was asked for; a client has none.
     listening: Option<Listening>,
     /// Sockets to dial from, made when first needed: IPv4, IPv6.
@@ -118,7 +122,7 @@ impl Settings {
 
 impl Endpoint {
     /// Listens on `listen` and lets in those of the cluster whom `allow` allows, by name and
-    /// certificate hash: the place for revocation, and for roles that have no business here.
+    /// certificate hash. [`Endpoint::set_admission`] adds rules that also end open connections.
     ///
     /// `allow` is asked once for each connection, from within a task: it must not block. Needs a
     /// tokio runtime. Port 0 takes a free one: see [`Endpoint::local_addr`].
@@ -133,7 +137,7 @@ impl Endpoint {
         let settings = Settings::new(identity)?;
         let socket = socket::bind(listen)?;
         let address = socket.local_addr().map_err(socket_failed)?;
-        let key = ResetKey::derive(settings.identity.to_pem().as_bytes());
+        let key = ResetKey::derive(&settings.identity.key_der());
         let mut config = EndpointConfig::new(Arc::new(key));
         config
             .max_udp_payload_size(DATAGRAM_LEN_MAX)
@@ -149,11 +153,13 @@ impl Endpoint {
         let settings = Arc::new(RwLock::new(settings));
         let process = ProcessNumber(rand::random());
         let (finished, accepted) = mpsc::channel(ACCEPTED_MAX);
+        let gate = Arc::<Gate>::default();
         let acceptor = tokio::spawn(accept_all(
             quic.clone(),
             process,
             settings.clone(),
             Arc::new(allow),
+            gate.clone(),
             finished,
         ));
         Ok(Endpoint {
@@ -161,6 +167,7 @@ impl Endpoint {
             inner: Arc::new(Inner {
                 process,
                 settings,
+                gate,
                 listening: Some(Listening {
                     quic,
                     address,
@@ -182,6 +189,7 @@ impl Endpoint {
             inner: Arc::new(Inner {
                 process: ProcessNumber(rand::random()),
                 settings: Arc::new(RwLock::new(Settings::new(identity)?)),
+                gate: Arc::default(),
                 listening: None,
                 dialling: Mutex::default(),
             }),
@@ -227,6 +235,11 @@ impl Endpoint {
             .write()
             .unwrap_or_else(|poisoned| poisoned.into_inner()) = settings;
         Ok(())
+    }
+
+    /// Applies new rules to all connections in both directions, and closes the open ones that they refuse.
+    pub fn set_admission(&self, admission: Admission) {
+        self.inner.gate.set(admission);
     }
 
     /// Where it listens; a client that has not dialled is at no address.
@@ -306,7 +319,12 @@ impl Endpoint {
             None => refused_by_peer(error),
         };
         let quic = connecting.await.map_err(failed)?;
-        let (name, hash) = peer_of(&quic)?;
+        let credential = peer_of(&quic)?;
+        let greets = negotiated_revision(&quic) >= Revision::V2;
+        if greets {
+            // A failure means that the server has closed the connection. Reading the welcome reports why.
+            let _closed = send_greeting(&quic, &Hello::now().encode()).await;
+        }
         let mut welcome = quic.accept_uni().await.map_err(failed)?;
         let mut version = [0];
         if let Err(error) = welcome.read_exact(&mut version).await {
@@ -332,7 +350,13 @@ impl Endpoint {
         let mut process = [0; 8];
         let told = welcome.read_exact(&mut process).await.is_ok();
         let process = told.then(|| ProcessNumber(u64::from_le_bytes(process)));
-        Ok(Connection::new(quic, name, hash, process))
+        let hello = match greets {
+            true => Some(Hello::read(&mut welcome).await?),
+            false => None,
+        };
+        let connection = Connection::new(quic, credential, hello, process);
+        self.inner.gate.admit(&connection)?;
+        Ok(connection)
     }
 
     /// The listening socket where it can reach the address, else one to dial from.
@@ -435,8 +459,22 @@ fn socket_failed(error: std::io::Error) -> Error {
     .with_source(error)
 }
 
-/// Name and certificate hash of an authenticated peer.
-fn peer_of(quic: &quinn::Connection) -> Result<(PeerName, [u8; 32])> {
+/// Sends one message on a unidirectional stream.
+async fn send_greeting(quic: &quinn::Connection, bytes: &[u8]) -> Result<()> {
+    let lost = |error: &dyn fmt::Display| {
+        let text = format!("the peer disconnected during the handshake ({error})");
+        Error::new(Code::Disconnected, text)
+    };
+    let mut stream = quic.open_uni().await.map_err(refused_by_peer)?;
+    stream
+        .write_all(bytes)
+        .await
+        .map_err(|error| lost(&error))?;
+    stream.finish().map_err(|error| lost(&error))
+}
+
+/// The certificate of an authenticated peer.
+fn peer_of(quic: &quinn::Connection) -> Result<Credential> {
     let certificates = quic
         .peer_identity()
         .and_then(|any| any.downcast::<Vec<CertificateDer<'static>>>().ok())
@@ -444,9 +482,8 @@ fn peer_of(quic: &quinn::Connection) -> Result<(PeerName, [u8; 32])> {
     let certificate = certificates
         .first()
         .ok_or_else(|| Error::bug("a peer without a certificate passed the handshake"))?;
-    let name = name_in(certificate)
-        .map_err(|refusal| Error::new(Code::Configuration, refusal.to_string()))?;
-    Ok((name, hash_of(certificate)))
+    Credential::parse(certificate)
+        .map_err(|refusal| Error::new(Code::Configuration, refusal.to_string()))
 }
 
 fn refused_by_us(refusal: &crate::identity::Refusal) -> Error {
@@ -513,6 +550,7 @@ async fn accept_all(
     process: ProcessNumber,
     settings: Arc<RwLock<Settings>>,
     allow: Arc<impl Fn(&PeerName, &[u8; 32]) -> bool + Send + Sync + 'static>,
+    gate: Arc<Gate>,
     finished: mpsc::Sender<Connection>,
 ) {
     let trusted = Arc::new(Semaphore::new(HANDSHAKES_TRUSTED));
@@ -535,10 +573,10 @@ async fn accept_all(
             oldest.abort();
         }
         let settings = settings_of(&settings);
-        let (allow, finished) = (allow.clone(), finished.clone());
+        let (allow, gate, finished) = (allow.clone(), gate.clone(), finished.clone());
         let task = tokio::spawn(async move {
             let remote = canonical(incoming.remote_address());
-            let welcomed = welcome(incoming, process, &settings, &*allow);
+            let welcomed = welcome(incoming, process, &settings, &*allow, &gate);
             let result = tokio::time::timeout(CONNECT_TIMEOUT, welcomed).await;
             drop(permit);
             match result {
@@ -560,6 +598,7 @@ async fn welcome(
     process: ProcessNumber,
     settings: &Settings,
     allow: &(impl Fn(&PeerName, &[u8; 32]) -> bool + Sync),
+    gate: &Gate,
 ) -> Result<Connection> {
     let profile = LinkProfile::of_incoming(incoming.remote_address().ip(), incoming.local_ip());
     let quic = incoming
@@ -567,27 +606,25 @@ async fn welcome(
         .map_err(refused_by_peer)?
         .await
         .map_err(refused_by_peer)?;
-    let (name, hash) = peer_of(&quic)?;
-    if !allow(&name, &hash) {
+    let credential = peer_of(&quic)?;
+    let name = &credential.name;
+    if !allow(name, &credential.hash) {
         let text = format!(
             "{name} is not allowed here: its certificate is revoked, or its role may not connect to this server"
         );
         quic.close(EndCode::NotAllowed.into(), text.as_bytes());
         return Err(Error::new(Code::WrongRole, text));
     }
-    let mut welcome = quic.open_uni().await.map_err(refused_by_peer)?;
-    let greet = |error: &dyn fmt::Display| {
-        Error::new(
-            Code::Disconnected,
-            format!("{name} disconnected during the handshake ({error})"),
-        )
-    };
-    let mut said = vec![WELCOME];
-    said.extend_from_slice(&process.0.to_le_bytes());
-    welcome
-        .write_all(&said)
-        .await
-        .map_err(|error| greet(&error))?;
-    welcome.finish().map_err(|error| greet(&error))?;
-    Ok(Connection::new(quic, name, hash, None))
+    let mut greeting = vec![WELCOME];
+    greeting.extend_from_slice(&process.0.to_le_bytes());
+    let mut hello = None;
+    if negotiated_revision(&quic) >= Revision::V2 {
+        let mut stream = quic.accept_uni().await.map_err(refused_by_peer)?;
+        hello = Some(Hello::read(&mut stream).await?);
+        greeting.extend(Hello::now().encode());
+    }
+    let connection = Connection::new(quic.clone(), credential, hello, None);
+    gate.admit(&connection)?;
+    send_greeting(&quic, &greeting).await?;
+    Ok(connection)
 }

@@ -5,13 +5,16 @@
 //! requests share one long-lived stream ([`Requests`], [`serve`]), which measured 2.5 times as fast as one
 //! stream per request. Each chunk transfer has its own stream ([`BulkReader`], [`BulkWriter`]).
 
+mod admission;
 mod bulk;
 mod connection;
 mod dial;
 mod endpoint;
 mod frames;
+mod hello;
 mod liveness;
 mod message;
+mod meta_call;
 mod peers;
 mod probe;
 mod profile;
@@ -23,10 +26,12 @@ mod socket;
 #[cfg(test)]
 mod tests;
 
+pub use admission::Admission;
 pub use bulk::{BulkReader, BulkWriter, refuse_stream};
 pub use connection::{Connection, StreamType};
 pub use dial::Dial;
 pub use endpoint::{CONNECT_TIMEOUT, Endpoint};
+pub use meta_call::MetaCall;
 pub use peers::{Peer, Peers};
 pub use probe::nobody_there;
 pub use profile::{BUFFER_LEN, LinkProfile};

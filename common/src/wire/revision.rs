@@ -9,7 +9,8 @@
 pub enum Revision {
     /// The first release.
     V1,
-    /// A `NotLeader` reply carries the leader's address as a field.
+    /// Release 0.2.0: both ends announce their version, a `NotLeader` reply carries the leader's address as a field,
+    /// and the metaservers accept the requests from [`AdminOp::Servers`](super::meta::AdminOp::Servers) on.
     V2,
 }
 

@@ -20,8 +20,25 @@ use std::time::{Instant, SystemTime};
 
 impl Service {
     pub(super) async fn admin(&self, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
-        peer.user()?;
+        // These are also open to servers and join tokens, and check the peer themselves.
+        if !matches!(
+            op,
+            AdminOp::Account(_) | AdminOp::Certificate(_) | AdminOp::Join(_)
+        ) {
+            peer.user()?;
+        }
         match op {
+            AdminOp::Account(op) => self.account(peer, op).await.map(AdminReply::Account),
+            AdminOp::Certificate(op) => self
+                .certificate(peer, op)
+                .await
+                .map(AdminReply::Certificate),
+            AdminOp::Join(op) => self.join(peer, op).await.map(AdminReply::Join),
+            AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
+            AdminOp::Servers => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Servers(self.servers().await?))
+            }
             AdminOp::Status => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Status(Box::new(self.status()?)))

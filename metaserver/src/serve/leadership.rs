@@ -17,6 +17,7 @@ use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
 use quarry_common::token::Key;
+use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -117,7 +118,7 @@ impl Service {
         match (self.map().topology.pools.len(), &bootstrap_options.seed) {
             // Nobody has led before.
             (0, Some(seed)) => {
-                let begin = Action::Bootstrap(bootstrap(seed, members));
+                let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
                 self.change_map(begin).await?;
             }
             _ => self.invalidations.table().handle_lead(),

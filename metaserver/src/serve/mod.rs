@@ -3,13 +3,16 @@
 //! [`Service`] holds the state that they share. `requests` authenticates and dispatches each request. Mutations go
 //! through Raft, and reads through a read barrier and a view of the state.
 
+mod accounts;
 mod admin;
 mod backups;
 mod caller;
+mod certificates;
 mod connection;
 mod dataservers;
 mod gc;
 mod invalidation;
+mod join;
 mod leadership;
 mod locks;
 mod lookup;
@@ -20,6 +23,8 @@ mod publishing;
 mod requests;
 mod schedules;
 mod sessions;
+mod survey;
+mod upgrade;
 
 pub use crate::deprecated::serve::*;
 pub use connection::accept_loop;
@@ -37,12 +42,14 @@ use crate::kv::Kv;
 use crate::raft::Consensus;
 use crate::session::{ClientLiveness, Leases, LockQueues};
 use crate::state::command::{Action, Answer, Command, Reply};
-use crate::state::map_state;
+use crate::state::{level, map_state};
 use quarry_common::identity::{Authority, Identity};
 use quarry_common::ids::{KeyNumber, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::{Connection, Dial, Endpoint};
 use quarry_common::token::Key;
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -90,7 +97,9 @@ pub struct Settings {
 pub struct Service {
     consensus: Arc<dyn Consensus>,
     kv: Arc<dyn Kv>,
+    /// The identity at startup. The endpoint has the current certificate.
     identity: Arc<Identity>,
+    endpoint: Endpoint,
     authority: Authority,
     settings: Settings,
     /// When this process began: whoever led before it may have been it.
@@ -111,6 +120,7 @@ pub struct Service {
     /// The way to dataservers, for the leader's own questions.
     dial: Dial,
     introducing: dataservers::BeingIntroduced,
+    survey: Arc<survey::Survey>,
     /// Wakes the placement controller.
     map_changed: Notify,
 }
@@ -146,7 +156,9 @@ impl Service {
             waiting: Mutex::default(),
             client_liveness: Mutex::default(),
             invalidations,
-            dial: Dial::new(endpoint),
+            dial: Dial::new(endpoint.offering(Revision::LATEST)),
+            endpoint,
+            survey: survey::Survey::new(),
             introducing: Mutex::default(),
             map_changed: Notify::new(),
         }
@@ -161,8 +173,16 @@ impl Service {
         self.is_serving.load(Ordering::Acquire)
     }
 
+    /// The cluster's feature level.
+    pub(crate) fn level(&self) -> Result<FeatureLevel> {
+        level::load(&*self.kv)
+    }
+
     /// Proposes a command and returns its reply.
     pub(crate) async fn propose(&self, seen: Version, action: Action) -> Result<Reply> {
+        if action.level() > FeatureLevel::V1 {
+            self.level()?.require(action.level(), "this request")?;
+        }
         let bytes = codec::encode(&Command { seen, action });
         let answer = self.consensus.propose(bytes.into()).await?;
         codec::decode::<Answer>("a command's reply", &answer)?

@@ -2,7 +2,6 @@
 
 pub use crate::deprecated::state_apply::*;
 
-use super::atimes;
 use super::command::{Action, Answer, Command, Reply};
 use super::gc;
 use super::history::Table;
@@ -15,6 +14,7 @@ use super::purge;
 use super::schedules;
 use super::session::{self, Admission};
 use super::txn::{Actor, Touched, Txn};
+use super::{accounts, atimes, certificates, join, rotation};
 use crate::kv::{Batch, KvRead};
 use crate::raft::Apply;
 use crate::raft::entry::{Entry, encode_answers};
@@ -337,6 +337,11 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Merge { session, merged } => merge::merge(txn, session, &merged),
         Action::Whole(files) => merge::whole(txn, &files),
         Action::NoteRead { caller, read } => atimes::note(txn, &caller, &read),
+        Action::BootstrapAt(begin, level) => map_state::bootstrap::bootstrap_at(txn, begin, level),
+        Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
     }
 }
 

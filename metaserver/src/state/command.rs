@@ -3,7 +3,7 @@
 //! Applying must be deterministic, so it uses no clock, randomness or floating point. The leader puts such values into
 //! the command.
 
-use super::schedules;
+use super::{accounts, certificates, join, rotation, schedules};
 use quarry_common::Error;
 use quarry_common::ids::{
     ChunkId, ClusterId, DiskId, Epoch, FileOffset, InodeId, PgId, PoolId, RequestNumber, ServerId,
@@ -12,6 +12,7 @@ use quarry_common::ids::{
 use quarry_common::map::{DiskState, Pool};
 use quarry_common::time::Nanos;
 use quarry_common::token::{Key, Receipt};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Caller, Complete, Op, OpReply, Registration, User};
 use serde::{Deserialize, Serialize};
 
@@ -176,6 +177,28 @@ pub enum Action {
         /// The snapshot.
         backed_up: Result<Version, Error>,
     },
+    /// `Bootstrap` and `RaiseFeatureLevel` in one step: how a new cluster starts. → `Nothing`
+    BootstrapAt(Bootstrap, FeatureLevel),
+    /// Changes users, groups or revocations. → `Nothing`
+    Account(accounts::Change),
+    /// Records an issued certificate. → `Nothing`
+    Certificate(certificates::Change),
+    /// Redeems a join token. → `Nothing`
+    Join(join::Change),
+    /// Replaces capability and receipt keys. → `Nothing`
+    Rotate(rotation::Change),
+}
+
+impl Action {
+    /// The feature level from which this command may be proposed. A metaserver that cannot decode a command exits.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Action::Account(_) | Action::Certificate(_) | Action::Join(_) | Action::Rotate(_) => {
+                FeatureLevel::V2
+            }
+            _ => FeatureLevel::V1,
+        }
+    }
 }
 
 /// Ranges of a file that were merged into one chunk.

@@ -4,9 +4,11 @@
 //! [`records`] (the formats), [`txn`] (the state while an entry is applied) and [`access`] (permissions).
 
 pub mod access;
+pub mod accounts;
 pub mod acls;
 pub mod apply;
 pub mod atimes;
+pub mod certificates;
 pub mod chunks;
 pub mod command;
 pub mod data_records;
@@ -14,7 +16,9 @@ mod depth;
 pub mod extents;
 pub mod gc;
 pub mod history;
+pub mod join;
 pub mod keys;
+pub mod level;
 pub mod locks;
 pub mod map_state;
 pub mod merge;
@@ -24,6 +28,7 @@ pub mod purge;
 pub mod read;
 pub mod receipts;
 pub mod records;
+pub mod rotation;
 pub mod schedules;
 pub mod session;
 pub mod text;

@@ -146,6 +146,7 @@ impl Cluster {
         let identity = issue(&self.authority, &name, SERVER_VALID);
         let listen = "127.0.0.1:0".parse().unwrap();
         let endpoint = Endpoint::server(identity, listen, |_, _| true).unwrap();
+        let endpoint = endpoint.offering(quarry_common::wire::Revision::LATEST);
         let link = Link {
             peers: Peers::new(endpoint.clone()),
             address: self.address,

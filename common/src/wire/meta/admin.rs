@@ -1,9 +1,15 @@
 //! Messages that administrators and dataservers exchange with the metaservers.
 
+use super::account::{AccountOp, AccountReply};
+use super::certificate::{CertificateOp, CertificateReply};
+use super::join::{JoinOp, JoinReply};
+use super::servers::Servers;
+use super::upgrade::{UpgradeOp, UpgradeReply};
 use crate::ids::{ClusterId, DiskId, Epoch, Gid, OpenNumber, PgId, PoolId, ServerId, Uid};
 use crate::limits::REPLICAS_MAX;
 use crate::map::{DiskState, Holder, MapUpdate, MemberState, Pool};
 use crate::token::Key;
+use crate::wire::Revision;
 use serde::{Deserialize, Serialize};
 
 pub use crate::deprecated::admin::*;
@@ -40,6 +46,30 @@ pub enum AdminOp {
     Settings,
     /// The Raft membership as the receiver knows it; followers reply too. Open to all users. → `Members`
     Members,
+    /// The version, certificate and clock of every server. Open to all users. → `Servers`
+    Servers,
+    /// A request about the feature level. → `Upgrade`
+    Upgrade(UpgradeOp),
+    /// A request about users, groups or revocation. → `Account`
+    Account(AccountOp),
+    /// A request about certificates. → `Certificate`
+    Certificate(CertificateOp),
+    /// A request about join tokens. → `Join`
+    Join(JoinOp),
+}
+
+impl AdminOp {
+    /// The oldest protocol revision whose metaservers can decode this request.
+    pub fn revision(&self) -> Revision {
+        match self {
+            AdminOp::Servers
+            | AdminOp::Upgrade(_)
+            | AdminOp::Account(_)
+            | AdminOp::Certificate(_)
+            | AdminOp::Join(_) => Revision::V2,
+            _ => Revision::V1,
+        }
+    }
 }
 
 /// The reply to an admin's request.
@@ -70,6 +100,16 @@ pub enum AdminReply {
     Settings(Settings),
     /// The Raft membership.
     Members(Members),
+    /// All servers.
+    Servers(Servers),
+    /// To `Upgrade`.
+    Upgrade(UpgradeReply),
+    /// To `Account`.
+    Account(AccountReply),
+    /// To `Certificate`.
+    Certificate(CertificateReply),
+    /// To `Join`.
+    Join(JoinReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

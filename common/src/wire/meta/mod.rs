@@ -1,7 +1,10 @@
 //! Requests from clients and dataservers to the metaservers, and their replies.
 
+pub mod account;
 pub mod admin;
 pub mod attr;
+pub mod certificate;
+pub mod join;
 mod leader;
 pub mod lock;
 pub mod op;
@@ -9,7 +12,9 @@ pub mod push;
 pub mod read;
 mod removed;
 mod schedule;
+pub mod servers;
 pub mod snapshot;
+pub mod upgrade;
 
 pub use crate::deprecated::admin::*;
 pub use admin::{
@@ -32,7 +37,7 @@ pub use removed::{Policy, Removed};
 pub use schedule::{Plan, Schedule, ScheduleChange, When};
 pub use snapshot::{Settled, Snapshot, SnapshotChange, SnapshotUsage, Touched};
 
-use super::bounds;
+use super::{Revision, bounds};
 use crate::ids::{Epoch, InodeId, RequestNumber, ServerId, SessionId, ShardId, Version};
 use crate::limits::ACCESSED_MAX;
 use serde::{Deserialize, Serialize};
@@ -142,6 +147,16 @@ pub enum MetaBody {
         #[serde(deserialize_with = "bounds::at_most::<_, _, ACCESSED_MAX>")]
         Vec<(InodeId, crate::time::Nanos)>,
     ),
+}
+
+impl MetaBody {
+    /// The oldest protocol revision whose metaservers can decode this request.
+    pub fn revision(&self) -> Revision {
+        match self {
+            MetaBody::Admin(op) => op.revision(),
+            _ => Revision::V1,
+        }
+    }
 }
 
 /// Reports that a backfilling member has every chunk that was sealed in its group before it joined.

@@ -3,11 +3,13 @@
 use super::{homes, keys, put_topology, users};
 use crate::state::command::{Bootstrap, Reply};
 use crate::state::keys::SystemKey;
+use crate::state::level;
 use crate::state::op_error::OpResult;
 use crate::state::txn::Txn;
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, PG_COUNT_MAX, REPLICAS_MAX};
 use quarry_common::map::{Pool, Topology};
+use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result};
 
 /// `/`, `/home`, the hidden directory, the first pool, keys, metaservers, users; epoch 1. Does
@@ -29,7 +31,7 @@ pub fn bootstrap(txn: &mut Txn<'_>, begin: Bootstrap) -> OpResult<Reply> {
     };
     let first = Epoch::ZERO.next();
     txn.set_number(SystemKey::Epoch, first.0);
-    txn.set_number(SystemKey::FeatureLevel, super::FEATURE_LEVEL);
+    txn.set_number(SystemKey::FeatureLevel, FeatureLevel::V1.0.into());
     put_topology(txn, topology, first);
     keys::put_capability_key(txn, begin.capability_key);
     homes::make_first(txn, begin.undelete)?;
@@ -37,6 +39,15 @@ pub fn bootstrap(txn: &mut Txn<'_>, begin: Bootstrap) -> OpResult<Reply> {
         users::add_user(txn, user)?;
     }
     Ok(Reply::Nothing)
+}
+
+/// Like [`bootstrap`], for a cluster that starts at a higher feature level.
+pub fn bootstrap_at(txn: &mut Txn<'_>, begin: Bootstrap, at: FeatureLevel) -> OpResult<Reply> {
+    if super::current_epoch(txn)? != Epoch::ZERO {
+        return Ok(Reply::Nothing);
+    }
+    bootstrap(txn, begin)?;
+    level::raise(txn, at)
 }
 
 fn check_pool(id: PoolId, pool: &Pool) -> Result<()> {

@@ -22,13 +22,14 @@ use super::txn::{Txn, load as load_record};
 use crate::kv::{Family, KvRead, try_scan};
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, DiskState, Row, Topology};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Complete, Registration};
 use quarry_common::{Code, Error, Result};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 /// The highest feature level that this program can apply.
-pub const FEATURE_LEVEL: u64 = 1;
+pub const FEATURE_LEVEL: u64 = FeatureLevel::LATEST.0 as u64;
 
 /// The epoch of the map: what a server compares to know that the map changed.
 pub fn epoch(state: &dyn KvRead) -> Result<Epoch> {
@@ -281,19 +282,7 @@ pub fn set_in_use(txn: &mut Txn<'_>, pool: PoolId) -> OpResult<()> {
     Ok(())
 }
 
-/// `RaiseFeatureLevel`: never lowers it. A level that this program does not know ends it, since it
-/// could not apply what follows.
+/// `RaiseFeatureLevel`; see [`level::raise`](super::level::raise).
 pub fn raise_feature_level(txn: &mut Txn<'_>, level: u32) -> OpResult<Reply> {
-    let level = u64::from(level);
-    if level > FEATURE_LEVEL {
-        let text = format!(
-            "the cluster is moving to feature level {level}, but this program supports \
-             {FEATURE_LEVEL}: use a newer quarry"
-        );
-        return Err(OpError::Broken(Error::new(Code::TooNew, text)));
-    }
-    if level > txn.number(SystemKey::FeatureLevel)? {
-        txn.set_number(SystemKey::FeatureLevel, level);
-    }
-    Ok(Reply::Nothing)
+    super::level::raise(txn, FeatureLevel(level))
 }

@@ -1,0 +1,51 @@
+//! The list of revoked certificates.
+
+use super::credential::Credential;
+use super::name::Role;
+use crate::error::{Code, Error, Result};
+use crate::time::Nanos;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+/// For each revoked peer, the time up to which its certificates were issued. A certificate that is issued later is
+/// valid, and a renewal counts as issued when its first certificate was.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Revocations {
+    /// By `ROLE/ID`.
+    issued_until: BTreeMap<String, Nanos>,
+}
+
+impl Revocations {
+    /// Revokes the peer's certificates that were issued at or before `until`.
+    pub fn insert(&mut self, role: Role, id: &str, until: Nanos) {
+        let entry = self.issued_until.entry(format!("{role}/{id}"));
+        let known = entry.or_insert(until);
+        *known = until.max(*known);
+    }
+
+    /// The time up to which the peer's certificates are revoked, if any are.
+    pub fn get(&self, role: Role, id: &str) -> Option<Nanos> {
+        self.issued_until.get(&format!("{role}/{id}")).copied()
+    }
+
+    /// Checks that a certificate is not revoked.
+    ///
+    /// # Errors
+    /// `WrongRole`, with the way to get a new certificate.
+    pub fn check(&self, credential: &Credential) -> Result<()> {
+        let (role, id) = (credential.name.role, credential.name.id());
+        if self.get(role, id).is_none_or(|at| credential.issued > at) {
+            return Ok(());
+        }
+        let text = match role {
+            Role::User => format!(
+                "the certificate of user '{id}' was revoked: ask an admin for a new client file \
+                 ('quarry user renew {id}')"
+            ),
+            Role::Metaserver | Role::Dataserver | Role::Join => format!(
+                "the certificate of {role} {id} was revoked: issue a new one with 'quarry cert issue'"
+            ),
+        };
+        Err(Error::new(Code::WrongRole, text))
+    }
+}

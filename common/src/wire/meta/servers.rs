@@ -1,0 +1,64 @@
+//! What the leader knows about the program, certificate and clock of each server.
+
+use crate::ids::ServerId;
+use crate::time::Nanos;
+use crate::version::{Build, FeatureLevel};
+use serde::{Deserialize, Serialize};
+use std::fmt;
+
+/// All servers of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Servers {
+    /// The cluster's feature level.
+    pub level: FeatureLevel,
+    /// The leader's clock.
+    pub now: Nanos,
+    /// The metaservers, including learners, and then the dataservers.
+    pub servers: Vec<ServerInfo>,
+}
+
+/// The role of a server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum ServerRole {
+    /// A metaserver.
+    Metaserver,
+    /// A dataserver.
+    Dataserver,
+}
+
+impl fmt::Display for ServerRole {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            ServerRole::Metaserver => "metaserver",
+            ServerRole::Dataserver => "dataserver",
+        })
+    }
+}
+
+/// One server.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerInfo {
+    /// Its role.
+    pub role: ServerRole,
+    /// Its number among the servers of that role.
+    pub id: ServerId,
+    /// Its `host:port`.
+    pub address: String,
+    /// What the last successful handshake showed. `None` if this leader has never reached the server.
+    pub seen: Option<Handshake>,
+    /// Why the latest attempt to reach it failed. `None` if it succeeded.
+    pub error: Option<String>,
+}
+
+/// What a server showed in a handshake.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Handshake {
+    /// Its version.
+    pub build: Build,
+    /// When its certificate expires.
+    pub expires_at: Nanos,
+    /// When it is due to renew the certificate.
+    pub renews_at: Nanos,
+    /// How many milliseconds its clock is ahead of the leader's. The first release does not say.
+    pub clock_ahead_ms: Option<i64>,
+}

@@ -1,0 +1,14 @@
+//! Applies changes to join tokens.
+
+use super::op_error::OpResult;
+use super::txn::Txn;
+use serde::{Deserialize, Serialize};
+
+/// A change to join tokens.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Change {}
+
+/// Applies a change.
+pub fn apply(_txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
+    match change {}
+}
