@@ -16,6 +16,10 @@
 //! time. `g` uses the order of the metaserver's `chunks` table, the bit-reversed hash of the chunk
 //! id, so a placement group is one key range for any number of groups.
 
+mod options;
+#[cfg(test)]
+mod read_cost_tests;
+
 use super::entry::Entry;
 use super::health::{Health, io_error};
 use super::identity::DiskIdentity;
@@ -25,10 +29,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::pg_of;
 use quarry_common::{Code, Error, Result, codec};
-use rocksdb::{
-    BlockBasedOptions, Cache, DB, Direction, IteratorMode, LogLevel, Options, WriteBatch,
-    WriteOptions,
-};
+use rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::RangeInclusive;
@@ -44,12 +45,6 @@ const FILE: u8 = b'f';
 const SMALL: u8 = b's';
 const GROUP: u8 = b'g';
 const POSITION: u8 = b'p';
-
-/// The size of the write buffer: about a thousand chunk files or a hundred thousand small chunks.
-/// It is small because a crash loses it and recovery must rescan those chunks.
-const WRITE_BUFFER_LEN: usize = 8 << 20;
-/// The block cache size per disk.
-const CACHE_LEN: usize = 32 << 20;
 
 /// The number and total size of a disk's sealed chunks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -257,26 +252,14 @@ impl Index {
     ///
     /// `ChecksumMismatch` means that it is to be moved away and rebuilt; `DiskFull` and `Overloaded` pass.
     pub fn open(folder: &Path, identity: DiskIdentity) -> Result<Index> {
+        Index::open_with(folder, identity, &options::options())
+    }
+
+    fn open_with(folder: &Path, identity: DiskIdentity, options: &Options) -> Result<Index> {
         if mark_path(folder).exists() {
             return Err(damaged("damage was detected while it was in use"));
         }
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        options.set_write_buffer_size(WRITE_BUFFER_LEN);
-        options.set_max_write_buffer_number(3);
-        options.set_max_open_files(256);
-        options.set_log_level(LogLevel::Warn);
-        options.set_keep_log_file_num(2);
-        options.set_max_background_jobs(2);
-        let mut table = BlockBasedOptions::default();
-        table.set_block_cache(&Cache::new_lru_cache(CACHE_LEN));
-        table.set_cache_index_and_filter_blocks(true);
-        // Every new chunk is looked up first and is not there, neither in the files nor in memory.
-        table.set_bloom_filter(10.0, false);
-        options.set_memtable_prefix_bloom_ratio(0.1);
-        options.set_memtable_whole_key_filtering(true);
-        options.set_block_based_table_factory(&table);
-        let db = DB::open(&options, folder).map_err(refused)?;
+        let db = DB::open(options, folder).map_err(refused)?;
         let mut write_options = WriteOptions::default();
         write_options.disable_wal(true);
         let expected = codec::encode_record(FORMAT, &identity);
