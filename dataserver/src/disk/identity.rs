@@ -8,6 +8,7 @@ use rustix::fs::{FlockOperation, flock};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File, OpenOptions};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The file with the disk's identity.
@@ -18,6 +19,9 @@ const OPEN_FILE: &str = "open";
 const LOCK_FILE: &str = "lock";
 /// Created by `mkfs.ext4`, so a directory that has only this counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
+/// The entry of a data directory in which a dataserver may keep its own identity and configuration. The disk never touches it,
+/// and a directory that has only this counts as empty.
+pub const SERVER_DIRECTORY: &str = "server";
 
 pub(super) const IDENTITY: Kind = Kind {
     magic: *b"QDsk",
@@ -158,6 +162,7 @@ fn is_empty(path: &Path) -> Result<bool> {
         let item = item.map_err(|error| io_error("list", path, error))?;
         let name = item.file_name();
         if name == LOST_AND_FOUND
+            || name == SERVER_DIRECTORY
             || name == format!("{IDENTITY_FILE}.new").as_str()
             || name == LOCK_FILE
         {
@@ -183,11 +188,10 @@ fn has_files(path: &Path) -> Result<bool> {
     Ok(false)
 }
 
-/// Makes the directory `path`, created if missing, the disk `identity`; durable when it returns.
-/// The identity comes last: a directory that has one is complete.
+/// Checks that `path` is missing or empty.
 ///
-/// Errors: `NotEmpty` if something is there, those of [`inspect`], and IO errors.
-pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
+/// Errors: `NotEmpty` if something is there, and those of [`inspect`].
+pub fn check_empty(path: &Path) -> Result<()> {
     match inspect(path)? {
         State::Missing | State::Empty => {}
         State::Formatted(found) => {
@@ -212,6 +216,15 @@ pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
         }
         State::Nameless => return Err(nameless(path)),
     }
+    Ok(())
+}
+
+/// Makes the directory `path`, created if missing, the disk `identity`; durable when it returns.
+/// The identity comes last: a directory that has one is complete.
+///
+/// Errors: those of [`check_empty`], and IO errors.
+pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
+    check_empty(path)?;
     let paths = DiskPaths::of(path);
     let make = |path: &Path| match fs::create_dir(path) {
         // Left by a formatting that was interrupted.
@@ -288,11 +301,21 @@ pub fn nameless(path: &Path) -> Error {
 
 /// How a disk whose data is lost becomes a new one.
 pub fn replacing(path: &Path) -> String {
+    let kept = match path.join(SERVER_DIRECTORY).exists() {
+        true => format!(" (except for '{SERVER_DIRECTORY}')"),
+        false => String::new(),
+    };
     format!(
-        "if that is not possible, empty the directory and start the dataserver with '--replace-disk {}': \
+        "if that is not possible, empty the directory{kept} and start the dataserver with '--replace-disk {}': \
                  it becomes a new disk and is backfilled from the other replicas",
         path.display()
     )
+}
+
+/// The device and inode numbers of a directory. They change when a file system is mounted over it or unmounted.
+pub fn directory_id(path: &Path) -> Result<(u64, u64)> {
+    let metadata = fs::metadata(path).map_err(|error| io_error("inspect", path, error))?;
+    Ok((metadata.dev(), metadata.ino()))
 }
 
 /// Locks the disk at `root` for this process until the file is dropped.

@@ -11,6 +11,7 @@
 //! aside/      quarantine markers of bad copies         quarantine
 //! trash/      deleted files                            trash, delete
 //! metaservers last known metaserver addresses          contacts
+//! server/     the dataserver's own files, if any       (never touched)
 //! ```
 //!
 //! Writes run on dedicated threads and are acknowledged once durable. A failed write or sync is
@@ -30,7 +31,9 @@ mod index;
 mod layout;
 mod listing;
 mod missing;
+pub(crate) mod mounts;
 mod name;
+mod new_directory;
 mod open_chunks;
 mod quarantine;
 mod reading;
@@ -41,14 +44,17 @@ mod segment_format;
 mod shared;
 mod space;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 mod trash;
+pub(crate) mod volume;
 mod writer;
 
-pub use identity::{DiskIdentity, State, nameless, replacing};
+pub use identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
 pub use index::Counts;
 pub use layout::Run;
 pub use name::ChunkName;
+pub(crate) use new_directory::check_mounted;
+pub use new_directory::check_new_directory;
 pub use reading::{ChunkData, ChunkLayout};
 pub use recovery::Report;
 pub use replica::CopyWriter;
@@ -77,9 +83,10 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use trash::{TRASH_AGE_MAX, Trash};
+use volume::Volume;
 use writer::Purpose;
 
 /// Limit on large chunks that clients write to one disk at once. Each takes a thread and a few MiB.
@@ -177,6 +184,7 @@ struct DiskInner {
     large_room: Arc<Semaphore>,
     segment_writer: Mutex<Option<JoinHandle<()>>>,
     stuck: Mutex<Stuck>,
+    volume: Mutex<Option<Volume>>,
 }
 
 impl Disk {
@@ -202,6 +210,7 @@ impl Disk {
     /// `TooNew`, `AccessDenied`, `ReadOnly`, IO errors; each text names the remedy.
     pub fn open(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Disk> {
         let identity = identity::expect(path, cluster)?;
+        let root_id = identity::directory_id(path)?;
         let lock = identity::lock(path)?;
         let paths = DiskPaths::of(path);
         // First, since a start writes: an index that finds no room can not be opened.
@@ -243,6 +252,7 @@ impl Disk {
             identity,
             opens,
             paths,
+            root_id,
             direct_io,
             free_percent: options.free_percent,
             health,
@@ -273,6 +283,7 @@ impl Disk {
             large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
             segment_writer: Mutex::new(Some(thread)),
             stuck: Mutex::default(),
+            volume: Mutex::new(Volume::of(path)),
         })))
     }
 
@@ -480,6 +491,19 @@ impl Disk {
         self.0.shared.space()
     }
 
+    /// The storage under the disk, as of the last [`Disk::measure_volume`].
+    pub(crate) fn volume(&self) -> Option<Volume> {
+        self.0.volume().clone()
+    }
+
+    /// Updates the free space of the pool under the disk. Blocks.
+    pub(crate) fn measure_volume(&self) {
+        // Without the lock, because heartbeats must not wait for a pool that hangs.
+        let mut volume = self.volume();
+        volume.iter_mut().for_each(Volume::measure);
+        *self.0.volume() = volume;
+    }
+
     /// Bytes of the free space that are in the trash.
     pub fn trash_len(&self) -> u64 {
         self.0.shared.trash.len()
@@ -492,7 +516,8 @@ impl Disk {
     /// IO errors; those of [`Disk::compact`].
     pub fn tidy(&self) -> Result<()> {
         let shared = &self.0.shared;
-        let too_old = SystemTime::now().checked_sub(TRASH_AGE_MAX);
+        shared.check_in_place()?;
+        let too_old = shared.trash.now().checked_sub(TRASH_AGE_MAX);
         too_old.map_or(Ok(()), |time| shared.trash.remove_older(time))?;
         shared.reclaim_space()?;
         self.compact().map(drop)
@@ -740,6 +765,10 @@ fn is_of_chunk(error: &Error) -> bool {
 }
 
 impl DiskInner {
+    fn volume(&self) -> MutexGuard<'_, Option<Volume>> {
+        self.volume.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn stuck(&self) -> MutexGuard<'_, Stuck> {
         self.stuck.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -4,7 +4,7 @@ use super::chunk_format::Owner;
 use super::data_file::Buffers;
 use super::entry::Entry;
 use super::health::Health;
-use super::identity::{DiskIdentity, DiskPaths, Opens};
+use super::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
 use super::index::Index;
 use super::missing::Missing;
 use super::name::ChunkName;
@@ -28,6 +28,8 @@ pub struct Shared {
     pub identity: DiskIdentity,
     pub opens: Opens,
     pub paths: DiskPaths,
+    /// The [`directory_id`] of the root when the disk was opened.
+    pub root_id: (u64, u64),
     /// Whether data is written past the page cache.
     pub direct_io: bool,
     /// Percent that client writes leave free.
@@ -130,9 +132,24 @@ impl Shared {
         }
     }
 
-    /// What its file system says. A disk that can not even say that is gone.
+    /// The space of the disk's file system. Fails the disk if its path leads nowhere or to another directory: files are opened
+    /// by path, so writes and deletes would go to whatever is there now.
     fn file_system(&self) -> Result<Space> {
-        Space::of(&self.paths.root).map_err(|error| self.health.fail(error.text))
+        let root = &self.paths.root;
+        let fail = |error: Error| self.health.fail(error.text);
+        if directory_id(root).map_err(fail)? != self.root_id {
+            return Err(self.health.fail(format!(
+                "{} is no longer the directory that the dataserver opened, because a file system was mounted over it \
+                 or unmounted: mount the right one, and restart the dataserver",
+                root.display()
+            )));
+        }
+        Space::of(root).map_err(fail)
+    }
+
+    /// Fails the disk if its path no longer leads to it.
+    pub fn check_in_place(&self) -> Result<()> {
+        self.file_system().map(drop)
     }
 
     /// The room of the disk; trash counts as free.

@@ -13,7 +13,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 /// How long the trash keeps files while there is enough space.
 pub const TRASH_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
@@ -22,6 +22,8 @@ pub const TRASH_AGE_MAX: Duration = Duration::from_secs(24 * 3600);
 pub struct Trash {
     folder: PathBuf,
     open_number: OpenNumber,
+    /// When it was opened, by the system clock and by the monotonic clock.
+    opened: (SystemTime, Instant),
     state: Mutex<Contents>,
 }
 
@@ -45,6 +47,7 @@ struct Item {
 impl Trash {
     /// That in `folder`; names of this start are made with `open_number`.
     pub fn open(folder: &Path, open_number: OpenNumber) -> Result<Trash> {
+        let opened = (SystemTime::now(), Instant::now());
         let mut items = Vec::new();
         let mut count = 0;
         for item in fs::read_dir(folder).map_err(|error| io_error("list", folder, error))? {
@@ -54,6 +57,8 @@ impl Trash {
             let since = fs::symlink_metadata(&path)
                 .and_then(|metadata| metadata.modified())
                 .map_err(|error| io_error("stat", &path, error))?;
+            // A time from a clock that was ahead would keep the file until then.
+            let since = since.min(opened.0);
             let len = disk_len(&path)?;
             count = count.max(count_of(&path, open_number).unwrap_or(0));
             items.push(Item { since, path, len });
@@ -67,8 +72,14 @@ impl Trash {
         Ok(Trash {
             folder: folder.to_path_buf(),
             open_number,
+            opened,
             state: Mutex::new(contents),
         })
+    }
+
+    /// The time by which files age. It ignores steps of the system clock, which would otherwise empty the trash.
+    pub fn now(&self) -> SystemTime {
+        self.opened.0 + self.opened.1.elapsed()
     }
 
     fn state(&self) -> MutexGuard<'_, Contents> {
@@ -78,7 +89,7 @@ impl Trash {
     /// Moves a file or directory of the same file system here. The move need not be durable: after a
     /// crash the next start finds the file at its old place and moves it again.
     pub fn put(&self, path: &Path) -> Result<()> {
-        self.put_at(path, SystemTime::now())
+        self.put_at(path, self.now())
     }
 
     fn put_at(&self, path: &Path, since: SystemTime) -> Result<()> {
@@ -220,6 +231,21 @@ mod tests {
         assert_eq!(left(&trash), "a");
         trash.remove_older(SystemTime::now()).unwrap();
         assert_eq!((left(&trash).as_str(), trash.len()), ("", 0));
+    }
+
+    #[test]
+    fn a_file_dated_in_the_future_ages_from_the_next_start() {
+        let (dir, trash, _) = filled();
+        let file = dir.path().join("d");
+        fs::write(&file, "x").unwrap();
+        trash
+            .put_at(&file, trash.now() + 30 * TRASH_AGE_MAX)
+            .unwrap();
+        let trash = Trash::open(&trash.folder, OpenNumber(2)).unwrap();
+        trash
+            .remove_older(trash.now() + Duration::from_secs(1))
+            .unwrap();
+        assert_eq!(left(&trash), "");
     }
 
     #[test]

@@ -1,10 +1,11 @@
 //! The set of disks of a dataserver, and their status reports.
 
-use crate::disk::Disk;
+use crate::disk::volume::{self, Volume};
+use crate::disk::{Disk, Space};
 use quarry_common::ids::DiskId;
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::{Code, Error, Result};
-use std::collections::{BTreeMap, HashMap};
+use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -58,9 +59,14 @@ impl Disks {
 
     /// What the metaserver is told of those that were looked at, and of those that could not be opened.
     pub fn gather(&self, looked: Vec<DiskProbe>) -> Vec<DiskReport> {
-        let devices: Vec<Option<u64>> = looked.iter().map(|looked| looked.device).collect();
+        let volume = |probe: &DiskProbe| {
+            let device = probe.device?;
+            let disk = probe.report.disk.and_then(|disk| self.open.get(&disk));
+            Some(disk.and_then(Disk::volume).unwrap_or(Volume::plain(device)))
+        };
+        let volumes = looked.iter().map(volume).collect();
         let mut reports: Vec<DiskReport> = looked.into_iter().map(|looked| looked.report).collect();
-        share(&mut reports, &devices);
+        share(&mut reports, volumes);
         reports.extend(self.broken.iter().cloned());
         reports
     }
@@ -77,6 +83,7 @@ pub struct DiskProbe {
 
 /// Looks at a disk. Blocks: asks the file system.
 pub fn probe_disk(disk: &Disk) -> DiskProbe {
+    disk.measure_volume();
     DiskProbe {
         report: report_of(disk),
         device: device_of(disk.path()),
@@ -128,11 +135,12 @@ pub fn report_of(disk: &Disk) -> DiskReport {
     }
 }
 
-/// Divides the capacity of a file system among the disks on it: a cluster of many small disks on one
-/// file system would else seem as large as many of them.
+/// Divides the capacity of a file system or storage pool among the disks on it, so that the cluster counts it once. Blocks.
 pub fn share_capacity(reports: &mut [DiskReport], paths: impl Iterator<Item = impl AsRef<Path>>) {
-    let devices: Vec<Option<u64>> = paths.map(|path| device_of(path.as_ref())).collect();
-    share(reports, &devices);
+    share(
+        reports,
+        paths.map(|path| Volume::of(path.as_ref())).collect(),
+    );
 }
 
 /// The file system of a path; one that is not there yet will be in its parent's.
@@ -141,14 +149,13 @@ fn device_of(path: &Path) -> Option<u64> {
     found.map(|metadata| metadata.dev())
 }
 
-fn share(reports: &mut [DiskReport], devices: &[Option<u64>]) {
-    let mut sharers: HashMap<u64, u64> = HashMap::new();
-    for device in devices.iter().flatten() {
-        *sharers.entry(*device).or_default() += 1;
-    }
-    for (report, device) in reports.iter_mut().zip(devices) {
-        let count = device.map_or(1, |device| sharers[&device]);
-        report.total /= count;
-        report.free /= count;
+fn share(reports: &mut [DiskReport], volumes: Vec<Option<Volume>>) {
+    let spaces = reports.iter().map(|report| Space {
+        total: report.total,
+        free: report.free,
+    });
+    let disks: Vec<_> = volumes.into_iter().zip(spaces).collect();
+    for (report, share) in reports.iter_mut().zip(volume::shares(&disks)) {
+        (report.total, report.free) = (share.total, share.free);
     }
 }

@@ -2,6 +2,7 @@
 
 pub mod dispatch;
 pub mod heartbeat;
+mod new_disks;
 pub mod startup;
 
 use crate::config::DataserverConfig;
@@ -14,7 +15,7 @@ use crate::read::files::{self, Files};
 use crate::repair;
 use crate::server::startup::Directories;
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::{DiskId, ProcessNumber};
+use quarry_common::ids::{DiskId, Epoch, ProcessNumber};
 use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::Revision;
@@ -202,6 +203,19 @@ async fn disks(
     insist(metaservers, introduction).await?;
     let (cluster, opening) = (name.cluster, config.clone());
     let mut directories = blocking(move || Directories::open(&opening, cluster)).await?;
+    if directories.has_new() {
+        let (since, from) = (Epoch::ZERO, None);
+        let MetaReply::Map(map) = insist(metaservers, MetaBody::Map { since, from }).await? else {
+            return Err(Error::malformed("unexpected reply type"));
+        };
+        let (topology, server) = (map.topology.unwrap_or_default(), name.server_id()?);
+        let screen = move || {
+            directories
+                .screen_new(&topology, server)
+                .map(|()| directories)
+        };
+        directories = blocking(screen).await?;
+    }
     let registration = |disks: Vec<DiskReport>| Registration {
         address: config.advertised(address),
         host: config.host_label(),

@@ -1,14 +1,18 @@
 //! Turns the configured directories into registered disks at startup.
 //!
-//! An empty directory is formatted only after the metaservers approve, because it may be the mount
-//! point of a disk that is not mounted. So startup inspects all directories, opens the existing
-//! disks, registers, formats the new disks with the assigned ids, and registers their first start.
+//! An empty directory may be the mount point of a disk that is not mounted. So startup opens the
+//! existing disks, compares the empty directories with the host's mounts and the cluster map,
+//! registers, formats the new disks with the assigned ids, and registers their first start.
 //! A disk that is broken or rejected does not keep the others from serving.
 
+use super::new_disks::{EmptyDirectory, Inventory, RecordedDisk};
 use crate::config::DataserverConfig;
-use crate::disk::{Disk, DiskIdentity, DiskOptions, Space, State, nameless, replacing};
+use crate::disk::{
+    Disk, DiskIdentity, DiskOptions, Space, State, check_mounted, mounts, nameless, replacing,
+};
 use crate::node::disks::{Disks, report_of, share_capacity};
-use quarry_common::ids::{ClusterId, DiskId, OpenNumber};
+use quarry_common::ids::{ClusterId, DiskId, OpenNumber, ServerId};
+use quarry_common::map::Topology;
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,6 +25,8 @@ pub struct Directories {
     /// Disks that can not be opened. They are not registered, since nothing was read of their last start,
     /// but heartbeats report them.
     broken: Vec<DiskReport>,
+    /// Directories of which not even the identity can be read.
+    unreadable: Vec<PathBuf>,
     cluster: ClusterId,
     options: DiskOptions,
     replace: Vec<PathBuf>,
@@ -47,7 +53,7 @@ impl Directories {
             ..DiskOptions::default()
         };
         let mut found = Vec::with_capacity(config.disks.len());
-        let mut broken = Vec::new();
+        let (mut broken, mut unreadable) = (Vec::new(), Vec::new());
         let looks = std::thread::scope(|scope| {
             let inspect = |path| {
                 std::thread::Builder::new()
@@ -89,6 +95,7 @@ impl Directories {
                         "skipping {}, which cannot be read: {error}",
                         disk.path.display()
                     );
+                    unreadable.push(disk.path.clone());
                 }
                 Err(error) => return Err(error),
             }
@@ -96,10 +103,80 @@ impl Directories {
         Ok(Directories {
             found,
             broken,
+            unreadable,
             cluster,
             options,
             replace: config.replace_disk.clone(),
         })
+    }
+
+    /// Leaves out the empty directories that may be mount points without their file systems. The other disks serve without
+    /// them. Blocks.
+    ///
+    /// # Errors
+    /// `Configuration` if that leaves no directory.
+    pub(super) fn screen_new(&mut self, topology: &Topology, server: ServerId) -> Result<()> {
+        let inventory = self.inventory(topology, server);
+        let mut refused = BTreeMap::new();
+        for (at, found) in self.found.iter().enumerate() {
+            let Found::Empty(path) = found else { continue };
+            let directory = EmptyDirectory {
+                path: path.clone(),
+                resolved: mounts::resolve(path),
+                exists: path.exists(),
+                is_on_root: mounts::is_on_root(path),
+                is_replacement: self.replace.contains(path),
+            };
+            match check_mounted(path).and_then(|()| inventory.check(&directory)) {
+                Err(error) => drop(refused.insert(at, error)),
+                Ok(()) if inventory.is_misplaced(&directory) => tracing::warn!(
+                    "the new disk {} is on the root file system, unlike this dataserver's other disks",
+                    path.display()
+                ),
+                Ok(()) => {}
+            }
+        }
+        let is_all = refused.len() == self.found.len();
+        let fatal = is_all.then(|| refused.pop_first()).flatten();
+        self.leave_out(refused);
+        fatal.map_or(Ok(()), |(_, error)| Err(error))
+    }
+
+    fn inventory(&self, topology: &Topology, server: ServerId) -> Inventory {
+        let own = topology
+            .disks
+            .iter()
+            .filter(|(_, disk)| disk.server == server);
+        let recorded = own.map(|(id, disk)| RecordedDisk {
+            id: *id,
+            path: mounts::resolve(Path::new(&disk.path)),
+            state: disk.state,
+            open_number: disk.open_number,
+        });
+        let mut inventory = Inventory {
+            recorded: recorded.collect(),
+            vacant: self
+                .unreadable
+                .iter()
+                .map(|path| mounts::resolve(path))
+                .collect(),
+            ..Inventory::default()
+        };
+        let working = self.found.iter().map(|found| (found.id(), found.path()));
+        let broken = self
+            .broken
+            .iter()
+            .map(|report| (report.disk, Path::new(&report.path)));
+        for (disk, path) in working.chain(broken) {
+            match disk {
+                Some(disk) => {
+                    inventory.found.push(disk);
+                    inventory.uses_root |= mounts::is_on_root(path);
+                }
+                None => inventory.vacant.push(mounts::resolve(path)),
+            }
+        }
+        inventory
     }
 
     /// What to tell the metaservers. Blocks.
@@ -233,6 +310,13 @@ impl Directories {
 }
 
 impl Found {
+    fn path(&self) -> &Path {
+        match self {
+            Found::Open(disk) => disk.path(),
+            Found::Empty(path) => path,
+        }
+    }
+
     fn id(&self) -> Option<DiskId> {
         match self {
             Found::Open(disk) => Some(disk.identity().disk),
@@ -259,6 +343,12 @@ fn inspect(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Insp
         State::Nameless => return Err(nameless(path)),
         State::Formatted(identity) => identity,
     };
+    if let Err(error) = check_mounted(path) {
+        let disk = identity.disk;
+        tracing::warn!(
+            "disk {disk} lies under a mount point, and mounting it would hide the disk: {error}"
+        );
+    }
     match Disk::open(path, cluster, options) {
         Ok(disk) => Ok(Ok(Found::Open(disk))),
         Err(error) if error.code == Code::NotFound => {
@@ -323,6 +413,7 @@ fn is_breakage(error: &Error) -> bool {
 mod tests {
     use super::*;
     use crate::config::DiskConfig;
+    use crate::disk::tests::mounts::Host;
     use std::fs;
     use std::sync::atomic::{AtomicBool, Ordering};
     use std::time::{Duration, Instant};
@@ -423,6 +514,28 @@ mod tests {
         assert_eq!(failed(&directories), [Some(DiskId(1))]);
         assert!(!directories.has_new());
         assert_eq!(served(directories), [2]);
+    }
+
+    #[test]
+    fn an_unmounted_directory_is_skipped_and_never_formatted() {
+        let host = Host::new();
+        host.run("mkdir a b && printf '%s\\n' \"/dev/a $PWD/a xfs\" \"/dev/b $PWD/b xfs\" >fstab");
+        let (_dir, mut config) = two_disks();
+        config.disks[0].path = host.path("a/quarry");
+        config.disks[1].path = host.path("b");
+        // Not even a setting that was left over from a replacement overrides the check.
+        config.replace_disk = vec![host.path("b")];
+        let screened = || {
+            let mut directories = Directories::open(&config, CLUSTER).unwrap();
+            let screened = directories.screen_new(&Topology::default(), ServerId(1));
+            screened.map(|()| directories)
+        };
+        assert_eq!(screened().err().unwrap().code, Code::Configuration);
+        host.run("mount -t tmpfs none a");
+        let mut directories = screened().unwrap();
+        directories.format_new(&[DiskId(1)]).unwrap();
+        assert_eq!(served(directories), [1]);
+        assert_eq!(fs::read_dir(host.path("b")).unwrap().count(), 0);
     }
 
     /// The first one does not go on until the second one has begun its start.

@@ -206,6 +206,55 @@ async fn a_disk_that_the_metaservers_refuse_is_left_out_and_the_others_serve() {
     server.stop().await.unwrap();
 }
 
+/// Starts a dataserver with its directory at `path`, which must be refused and stay empty until the operator confirms it.
+async fn assert_needs_confirmation(cluster: &Cluster, path: std::path::PathBuf, cause: &str) {
+    let mut config = cluster.config(1);
+    config.disks[0].path = path.clone();
+    let started = Dataserver::start(config.clone(), cluster.identity_of(1)).await;
+    let text = assert_code(started.map(drop), Code::Configuration);
+    assert!(
+        text.contains(cause) && text.contains("--replace-disk"),
+        "{text}"
+    );
+    assert_eq!(std::fs::read_dir(&path).into_iter().flatten().count(), 0);
+    config.replace_disk = vec![path];
+    let started = Dataserver::start(config, cluster.identity_of(1)).await;
+    started.unwrap().stop().await.unwrap();
+}
+
+/// A cluster whose only dataserver has stopped, and whose disk's directory is empty.
+async fn with_unmounted_disk() -> Cluster {
+    let mut cluster = Cluster::start(1).await;
+    cluster.stop_server(1).await;
+    std::fs::rename(cluster.disk_path(1), cluster.dir.path().join("away")).unwrap();
+    std::fs::create_dir(cluster.disk_path(1)).unwrap();
+    cluster
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unmounted_disk_that_went_out_is_not_taken_for_a_new_one() {
+    let cluster = with_unmounted_disk().await;
+    for disk in cluster.meta.map.lock().unwrap().topology.disks.values_mut() {
+        disk.state = quarry_common::map::DiskState::Out;
+    }
+    assert_needs_confirmation(&cluster, cluster.disk_path(1), "held disk 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unmounted_disk_is_recognized_under_another_spelling() {
+    let cluster = with_unmounted_disk().await;
+    let link = cluster.dir.path().join("link");
+    std::os::unix::fs::symlink(cluster.disk_path(1), &link).unwrap();
+    assert_needs_confirmation(&cluster, link, "held disk 1").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_unmounted_disk_is_recognized_under_another_name() {
+    let cluster = with_unmounted_disk().await;
+    let renamed = cluster.dir.path().join("renamed");
+    assert_needs_confirmation(&cluster, renamed, "disk 1, last seen at").await;
+}
+
 /// Which one is the copy only an operator can say.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_copies_of_a_disk_are_refused_together() {

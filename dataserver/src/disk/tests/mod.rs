@@ -4,6 +4,7 @@ mod chunks;
 mod compaction;
 mod delete;
 mod model;
+pub(crate) mod mounts;
 mod open;
 mod power;
 mod recovery;

@@ -1,0 +1,137 @@
+//! Tests of data directories and mounts. They need root, a loop device and mkfs.btrfs.
+
+use super::*;
+use crate::node::disks::Disks;
+use rustix::thread::{UnshareFlags, unshare_unsafe};
+use std::process::Command;
+
+/// A scratch directory in a mount namespace that only the calling thread and its children see.
+pub(crate) struct Host(TempDir);
+
+impl Host {
+    /// Starts with an empty `/etc/fstab`.
+    pub(crate) fn new() -> Host {
+        // SAFETY: The table of file descriptors stays shared with the other threads.
+        unsafe { unshare_unsafe(UnshareFlags::NEWNS | UnshareFlags::FS) }.unwrap();
+        let host = Host(tempfile::tempdir().unwrap());
+        host.run("mount --make-rprivate / && mount -t tmpfs none $PWD");
+        host.run("touch fstab && mount --bind fstab /etc/fstab");
+        host
+    }
+
+    pub(crate) fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    /// Runs a shell script in the directory.
+    pub(crate) fn run(&self, script: &str) {
+        let mut shell = Command::new("sh");
+        let status = shell
+            .args(["-ec", script])
+            .current_dir(self.0.path())
+            .status();
+        assert!(status.unwrap().success(), "{script}");
+    }
+}
+
+impl Drop for Host {
+    fn drop(&mut self) {
+        rustix::mount::unmount(self.0.path(), rustix::mount::UnmountFlags::DETACH).ok();
+    }
+}
+
+#[test]
+fn a_directory_at_or_below_an_unmounted_mount_point_is_not_new() {
+    let host = Host::new();
+    host.run(
+        "mkdir data real && ln -s data link && echo \"$PWD/real $PWD/data/ none bind\" >fstab",
+    );
+    let paths = ["data", "data/quarry/disk", "link/disk"].map(|name| host.path(name));
+    for path in &paths {
+        let error = check_new_directory(path).unwrap_err();
+        assert_eq!(error.code, Code::Configuration);
+        assert!(error.text.contains("/etc/fstab lists"), "{error}");
+    }
+    assert_eq!(check_new_directory(&host.path("data-2/data")), Ok(()));
+    // A bind mount has the device number of its parent.
+    host.run("mount --bind real data");
+    for path in &paths {
+        assert_eq!(check_new_directory(path), Ok(()));
+    }
+    assert_eq!(fs::read_dir(host.path("real")).unwrap().count(), 0);
+}
+
+#[test]
+fn a_link_into_an_unmounted_file_system_is_not_new() {
+    let host = Host::new();
+    host.run("ln -s unmounted/quarry link");
+    for name in ["link", "link/", "link/disk"] {
+        let error = check_new_directory(&host.path(name)).unwrap_err();
+        assert!(error.text.contains("unmounted/quarry"), "{error}");
+    }
+}
+
+#[test]
+fn a_used_or_read_only_directory_is_not_new() {
+    let host = Host::new();
+    host.run("mkdir used read-only && touch used/file && mount -t tmpfs -o ro none read-only");
+    let code = |name| check_new_directory(&host.path(name)).unwrap_err().code;
+    assert_eq!(code("used"), Code::NotEmpty);
+    assert_eq!(code("used/file"), Code::NotDirectory);
+    assert_eq!(code("read-only/disk"), Code::ReadOnly);
+}
+
+#[test]
+fn the_servers_own_directory_is_left_alone() {
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join(SERVER_DIRECTORY).join("identity.pem");
+    fs::create_dir(file.parent().unwrap()).unwrap();
+    fs::write(&file, "key").unwrap();
+    assert_eq!(check_new_directory(dir.path()), Ok(()));
+    Disk::format(dir.path(), IDENTITY).unwrap();
+    for _ in 0..2 {
+        let disk = open(&dir);
+        disk.tidy().unwrap();
+        disk.stop().unwrap();
+    }
+    assert_eq!(fs::read(&file).unwrap(), b"key");
+}
+
+#[tokio::test]
+async fn a_disk_fails_when_a_file_system_is_mounted_over_it() {
+    let host = Host::new();
+    host.run("mkdir real");
+    for name in ["data", "real"] {
+        Disk::format(&host.path(name), IDENTITY).unwrap();
+    }
+    let disk = Disk::open(&host.path("data"), CLUSTER, OPTIONS).unwrap();
+    write_small(&disk, 1, &bytes(1, 100)).await.unwrap();
+    host.run("mount --bind real data");
+    let refused = write(&disk, 2, &bytes(2, 100_000)).await.unwrap_err();
+    assert_eq!(refused.code, Code::DiskFailed);
+    assert!(disk.failure().unwrap().contains("mounted over it"));
+    assert!(write_small(&disk, 3, &bytes(3, 100)).await.is_err());
+    host.run("test -z \"$(find real/chunks real/segments -type f)\" && umount data");
+}
+
+#[test]
+fn subvolumes_of_a_real_btrfs_count_its_space_once() {
+    let host = Host::new();
+    host.run(
+        "truncate -s 256M image && mkfs.btrfs -q image >/dev/null && mkdir top two && mount -o loop image top
+        btrfs -q subvolume create top/one && btrfs -q subvolume create top/two && mount --bind top/two two",
+    );
+    let open = |(number, name)| {
+        let identity = DiskIdentity {
+            disk: DiskId(number),
+            ..IDENTITY
+        };
+        Disk::format(&host.path(name), identity).unwrap();
+        Disk::open(&host.path(name), CLUSTER, OPTIONS).unwrap()
+    };
+    let disks = [(1, "top/one"), (2, "two"), (3, "top/plain")].map(open);
+    let reports = Disks::new(disks.into(), Vec::new()).reports();
+    let whole = Space::of(&host.path("top")).unwrap();
+    let totals: Vec<u64> = reports.iter().map(|report| report.total).collect();
+    assert_eq!(totals, [whole.total / 3; 3]);
+}
