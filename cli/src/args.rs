@@ -84,6 +84,7 @@ enum Command {
     Status(commands::status::Status),
     Disk(commands::disk::Disk),
     Pg(commands::pg::Pg),
+    Keys(commands::keys::Keys),
     Bench(commands::bench::Bench),
 }
 
@@ -125,7 +126,7 @@ impl Arguments {
             Mkdir => "mkdir", Rm => "rm", Rmdir => "rmdir", Mv => "mv", Ln => "ln", Cp => "cp",
             Append => "append", Truncate => "truncate", Chmod => "chmod", Chown => "chown",
             Xattr => "xattr", Locate => "locate", Du => "du", Snapshot => "snapshot", Schedule => "schedule", Undelete => "undelete",
-            Policy => "policy", Backup => "backup", Status => "status", Disk => "disk", Pg => "pg",
+            Policy => "policy", Backup => "backup", Status => "status", Disk => "disk", Pg => "pg", Keys => "keys",
             Bench => "bench",
         )
     }

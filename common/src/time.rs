@@ -37,6 +37,33 @@ impl Nanos {
     pub fn micros(self) -> u64 {
         u64::try_from(self.0 / 1_000).unwrap_or(0)
     }
+
+    /// Whole seconds since 1970, 0 before: the unit of expiry times in tokens.
+    pub fn seconds(self) -> u64 {
+        self.micros() / 1_000_000
+    }
+
+    /// The time that has passed since `earlier`, or zero if that is later.
+    pub fn since(self, earlier: Nanos) -> Duration {
+        Duration::from_nanos(u64::try_from(self.0.saturating_sub(earlier.0)).unwrap_or(0))
+    }
+}
+
+impl From<Nanos> for SystemTime {
+    fn from(time: Nanos) -> SystemTime {
+        UNIX_EPOCH + time.since(Nanos(0)) - Nanos(0).since(time)
+    }
+}
+
+/// A duration for messages, rounded to the largest unit of which it has two: `90 seconds`, `36 hours`, `30 days`.
+pub fn rounded(duration: Duration) -> String {
+    let seconds = duration.as_secs_f64();
+    let units = [(86_400.0, "day"), (3_600.0, "hour"), (60.0, "minute")];
+    // A measured duration can be slightly short of two units.
+    let unit = units.into_iter().find(|(len, _)| seconds >= 1.99 * len);
+    let (len, name) = unit.unwrap_or((1.0, "second"));
+    let count = (seconds / len).round() as u64;
+    format!("{count} {name}{}", if count == 1 { "" } else { "s" })
 }
 
 impl From<SystemTime> for Nanos {
@@ -67,6 +94,26 @@ mod tests {
     fn parts_of_times_before_1970_are_as_in_stat() {
         assert_eq!(Nanos(-1).parts(), (-1, 999_999_999));
         assert_eq!(Nanos::from_parts(-1, 999_999_999), Nanos(-1));
+    }
+
+    #[test]
+    fn a_time_survives_conversion_to_system_time() {
+        for time in [Nanos(-5), Nanos(0), Nanos(i64::MAX)] {
+            assert_eq!(Nanos::from(SystemTime::from(time)), time);
+        }
+    }
+
+    #[test]
+    fn durations_are_rounded_to_a_readable_unit() {
+        for (seconds, text) in [
+            (1, "1 second"),
+            (90, "90 seconds"),
+            (7_199, "2 hours"),
+            (129_600, "36 hours"),
+            (2_591_998, "30 days"),
+        ] {
+            assert_eq!(rounded(Duration::from_secs(seconds)), text);
+        }
     }
 
     #[test]

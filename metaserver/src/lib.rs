@@ -1,9 +1,10 @@
 //! The metaserver: Raft, the namespace state machine, sessions and the cluster map.
 //!
 //! Each layer builds on the previous ones: [`kv`] stores the state, [`state`] applies commands to it, and [`raft`]
-//! orders the commands. [`session`] and [`controller`] hold the leader's in-memory state and decisions. [`serve`]
-//! handles requests, and [`server`] starts and stops it all.
+//! orders the commands. [`session`] and [`controller`] hold the leader's in-memory state and decisions, and [`clock`]
+//! the cluster's time. [`serve`] handles requests, and [`server`] starts and stops it all.
 
+pub mod clock;
 pub mod config;
 pub mod controller;
 mod deprecated;

@@ -1,10 +1,11 @@
 //! Starts, runs and stops a metaserver.
 
+use crate::clock::ClusterClock;
 use crate::config::{ClusterSeed, MetaserverConfig};
 use crate::kv::{Kv, Rocks, RocksOptions, warning};
 use crate::raft::{Consensus, Network, Raft, RaftOptions};
 use crate::serve::{
-    BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, lead,
+    BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, keep_time, lead,
 };
 use crate::state::apply::Machine;
 use crate::state::map_state;
@@ -82,7 +83,10 @@ impl Metaserver {
         let kv: Arc<dyn Kv> = Arc::new(Rocks::open(&config.dir.join("state"), options)?);
         check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
         let founders = seed.iter().flat_map(|seed| seed.metaservers.clone());
+        let clock = Arc::new(ClusterClock::open(&*kv)?);
+        let entry_clock = Arc::clone(&clock);
         let options = RaftOptions {
+            clock: Arc::new(move || entry_clock.entry_time().micros()),
             network: Network::over(endpoint.offering(Revision::LATEST)),
             told_of: founders.chain(config.metaservers).collect(),
             ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
@@ -112,7 +116,7 @@ impl Metaserver {
         }
 
         let consensus: Arc<dyn Consensus> = Arc::clone(&raft) as Arc<dyn Consensus>;
-        let service = Arc::new(Service::new(
+        let service = Service::new(
             Arc::clone(&consensus),
             kv,
             identity,
@@ -120,7 +124,8 @@ impl Metaserver {
             endpoint.clone(),
             settings,
             invalidations,
-        ));
+        );
+        let service = Arc::new(service.with_clock(clock));
         let stop = Stop::new();
         let (leads, mut led) = watch::channel(LeaderStatus::No);
         let bootstrap_options = BootstrapOptions {
@@ -132,6 +137,7 @@ impl Metaserver {
             lead(Arc::clone(&service), bootstrap_options, leads, stop.clone()),
         );
         stop.spawn_cancellable("announcing", announce(Arc::clone(&consensus), address));
+        stop.spawn_cancellable("clock", keep_time(Arc::clone(&service)));
         stop.spawn_cancellable("room", monitor_disk_space(config.dir));
         let accepting = accept_loop(service, Arc::clone(&raft), endpoint.clone(), stop.clone());
         stop.spawn_cancellable("accept", accepting);

@@ -5,6 +5,7 @@
 
 pub mod aio;
 pub mod annotate;
+pub mod clocks;
 pub mod cluster;
 pub mod compare;
 pub mod decoders;

@@ -18,6 +18,7 @@ pub mod dev;
 pub mod disk;
 pub mod du;
 pub mod get;
+pub mod keys;
 pub mod ln;
 pub mod locate;
 pub mod ls;

@@ -8,6 +8,7 @@ pub mod dir;
 pub mod escape;
 mod files;
 mod in_doubt;
+mod keys;
 pub mod locate;
 pub mod namespace;
 pub mod publish;

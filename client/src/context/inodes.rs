@@ -4,7 +4,6 @@ use super::RequestContext;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{FileOffset, InodeId};
-use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, SetAttr};
 
@@ -91,10 +90,10 @@ impl RequestContext {
         }
     }
 
-    /// Renews this context's tokens that are past half of their lifetime. A token that cannot be renewed stays valid until it expires.
+    /// Renews all of this context's tokens, since the local clock cannot tell when they expire by the leader's. A token
+    /// that cannot be renewed stays valid until it expires.
     pub async fn renew_tokens(&self) {
-        let now = Nanos::now().parts().0.max(0).unsigned_abs();
-        for OpenFileToken { inode, may, .. } in self.tokens.due(now) {
+        for OpenFileToken { inode, may, .. } in self.tokens.all() {
             match self.open_token(inode, may).await {
                 Ok((_, Some(new))) => self.tokens.add(new),
                 Ok((_, None)) => {}

@@ -7,6 +7,7 @@ pub mod disk_cache;
 mod fetch;
 mod health;
 mod link;
+pub mod refusals;
 mod same_host;
 mod writer;
 

@@ -4,6 +4,7 @@ use super::extents::{Segment, TTL, Window};
 use super::prefetch::Prefetcher;
 use super::source::Piece;
 use crate::context::RequestContext;
+use crate::data::refusals::Refusals;
 use crate::file::progress::Progress;
 use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
@@ -13,6 +14,7 @@ use quarry_common::net::BUFFER_LEN;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -207,18 +209,26 @@ impl Reader {
             Segment::Chunk(range) => range,
         };
         let data = &self.context.shared.data;
-        for _ in 0..3 {
+        let (mut refusals, mut moves) = (Refusals::new(), 0);
+        while moves < 3 {
             let error = match data.fetch(&self.name, &range).await {
                 Ok(pieces) => return Ok(Loaded::Data(pieces)),
                 Err(error) => error,
             };
             let is_lost = match error.code {
                 // The capability or its key has expired. Fresh extents carry new ones.
-                Code::BadCapability => false,
+                Code::BadCapability => match refusals.handle(Instant::now()) {
+                    Some(pause) => {
+                        tokio::time::sleep(pause).await;
+                        false
+                    }
+                    None => return Err(error.context(&self.name)),
+                },
                 // Extent merging may have moved the data to another chunk and deleted this one.
                 Code::Io => true,
                 _ => return Err(error),
             };
+            moves += u32::from(is_lost);
             self.forget();
             let again = match self.segment(offset, u64::from(range.len)).await {
                 Err(_) if is_lost => return Err(error),

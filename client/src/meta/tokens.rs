@@ -1,7 +1,6 @@
 //! Open-file tokens, issued by the metaserver. They let an open file be read and written even if its mode changes
 //! later.
 
-use quarry_common::limits::OPEN_FILE_TOKEN_LIFETIME;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Caller;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -37,14 +36,6 @@ impl OpenFileTokens {
         let both = [self.all(), others.all()].concat();
         OpenFileTokens(Arc::new(Mutex::new(both)))
     }
-
-    /// Returns the tokens that are due for renewal at `now`, in seconds since the Unix epoch.
-    pub fn due(&self, now: u64) -> Vec<OpenFileToken> {
-        let due = |opening: &&OpenFileToken| {
-            opening.expires_at < now + OPEN_FILE_TOKEN_LIFETIME.as_secs() / 2
-        };
-        self.lock().iter().filter(due).cloned().collect()
-    }
 }
 
 /// The credentials that a request carries in addition to the connection's certificate.
@@ -78,15 +69,14 @@ mod tests {
     }
 
     #[test]
-    fn a_file_has_one_opening_for_each_thing_and_renews_the_old_ones() {
+    fn a_new_token_replaces_those_that_grant_no_more() {
         let tokens = OpenFileTokens::default();
-        let life = OPEN_FILE_TOKEN_LIFETIME.as_secs();
+        let life = 86_400;
         tokens.add(opening(4, life));
         tokens.add(opening(2, life + 100));
         assert_eq!(tokens.all().len(), 2);
-        assert_eq!(tokens.due(life / 2 + 1), [opening(4, life)]);
         tokens.add(opening(4, 2 * life));
-        assert_eq!(tokens.due(life / 2 + 1), []);
+        assert_eq!(tokens.all(), [opening(2, life + 100), opening(4, 2 * life)]);
         tokens.add(opening(6, 3 * life));
         assert_eq!(tokens.all(), [opening(6, 3 * life)]);
         tokens.add(opening(4, 4 * life));

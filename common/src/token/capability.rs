@@ -3,7 +3,9 @@
 use super::{CertificateHash, Key, Mac, mac, same};
 use crate::error::{Code, Error, Result};
 use crate::ids::{ChunkId, KeyNumber, PoolId};
+use crate::time::rounded;
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 /// What a capability allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -116,7 +118,11 @@ impl Capability {
             return refuse("is for other chunks");
         }
         if now >= self.expires_at {
-            return refuse("has expired");
+            return refuse(&format!(
+                "expired {} ago by this dataserver's clock: if that persists, set the clocks of all \
+                 servers with NTP ('quarry status' names the wrong ones)",
+                rounded(Duration::from_secs(now - self.expires_at))
+            ));
         }
         Ok(())
     }

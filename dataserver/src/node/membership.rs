@@ -86,9 +86,13 @@ impl Membership {
         Arc::clone(&self.keys.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The key of that number under which capabilities are made.
+    /// The capability key with this number. A number that is newer than all known ones triggers a heartbeat, so the
+    /// key is here when the client retries.
     pub fn capability_key(&self, number: KeyNumber) -> Option<Key> {
         let keys = self.keys();
+        if keys.capability.iter().all(|key| key.number < number) {
+            self.wanted.notify_one();
+        }
         keys.capability
             .iter()
             .find(|key| key.number == number)
@@ -202,7 +206,7 @@ impl Membership {
         self.map.subscribe()
     }
 
-    /// Waits until somebody needs a newer map than there is.
+    /// Waits until a request needs a newer map or newer keys.
     pub async fn map_wanted(&self) {
         self.wanted.notified().await;
     }

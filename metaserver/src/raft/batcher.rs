@@ -22,7 +22,7 @@ const WAITING_LEN_MAX: usize = 64 << 20;
 /// accept an entry within openraft's timeout of 100 ms.
 const PACKED_LEN_MAX: usize = 1 << 20;
 
-/// The leader's wall clock in microseconds since 1970.
+/// The time of the next entry in microseconds since 1970. It may go back: the state machine keeps versions in order.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
 /// The destination of packed entries.
@@ -99,7 +99,6 @@ fn stopping() -> Error {
 async fn pack(mut waiting: mpsc::Receiver<Waiting>, log: Arc<dyn Propose>, clock: Clock) {
     let mut in_flight = JoinSet::new();
     let mut held = None;
-    let mut time_us = 0;
     loop {
         while in_flight.try_join_next().is_some() {}
         while in_flight.len() >= IN_FLIGHT_MAX {
@@ -114,7 +113,7 @@ async fn pack(mut waiting: mpsc::Receiver<Waiting>, log: Arc<dyn Propose>, clock
         };
         let (commands, callers);
         (commands, callers, held) = gather(first, &mut waiting);
-        time_us = clock().max(time_us);
+        let time_us = clock();
         let entry = Entry { time_us, commands }.encode();
         match log.propose(entry).await {
             Ok(answer) => {
@@ -263,9 +262,11 @@ mod tests {
             .flat_map(|entry| entry.commands.clone())
             .collect();
         assert_eq!(all, (0..1_300).map(number).collect::<Vec<_>>());
-        assert!(
-            entries.iter().all(|entry| entry.time_us == 100),
-            "time never goes back"
+        let times: Vec<_> = entries.iter().map(|entry| entry.time_us).collect();
+        assert_eq!(
+            times,
+            [100, 99, 98, 97, 96],
+            "a corrected clock is followed"
         );
     }
 

@@ -35,6 +35,7 @@ impl Service {
                 .map(AdminReply::Certificate),
             AdminOp::Join(op) => self.join(peer, op).await.map(AdminReply::Join),
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
+            AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))
@@ -45,9 +46,11 @@ impl Service {
             }
             AdminOp::Warnings => {
                 self.consensus.read_barrier().await?;
+                let servers = self.servers().await?;
                 let mut warnings = self.health().refused(Instant::now());
                 warnings.extend(kv::warning(&self.settings.dir));
                 warnings.extend(self.failed_schedules()?);
+                warnings.extend(self.clock_warnings(&servers)?);
                 Ok(AdminReply::Warnings(warnings))
             }
             AdminOp::Settings => {

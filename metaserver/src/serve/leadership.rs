@@ -85,6 +85,7 @@ pub async fn lead(
         part.spawn_cancellable("clients", expire_dead_clients(Arc::clone(&service)));
         part.spawn_cancellable("merging", merge(Arc::clone(&service)));
         part.spawn_cancellable("schedules", run_schedules(Arc::clone(&service)));
+        part.spawn_cancellable("keys", super::rotation::rotate_keys(Arc::clone(&service)));
         part.spawn_cancellable("members", reconcile_members(Arc::clone(&service)));
         part.spawn_cancellable("last leader", outlast(Arc::clone(&service), elected_at));
         tokio::select! {
@@ -112,6 +113,7 @@ impl Service {
     async fn begin_leading(&self, bootstrap_options: &BootstrapOptions) -> Result<()> {
         // Behind a barrier: the state holds what was agreed on.
         self.consensus.read_barrier().await?;
+        self.check_clock().await?;
         self.consensus.announce(&bootstrap_options.address).await?;
         self.load_map()?;
         let members = self.voters();

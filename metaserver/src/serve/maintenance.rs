@@ -6,9 +6,8 @@ use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
 use crate::state::{keys, undelete};
 use quarry_common::identity::PeerName;
-use quarry_common::ids::{DiskId, Epoch, InodeId, ServerId, Version};
+use quarry_common::ids::{DiskId, Epoch, InodeId, ServerId};
 use quarry_common::map::DiskState;
-use quarry_common::time::Nanos;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
@@ -71,6 +70,10 @@ async fn pass(
     let begun = Instant::now();
     // Some at a time: others are renewed while these are ended.
     while begun.elapsed() < END_WITHIN && end_expired(service).await? {}
+    if service.clock.is_in_doubt() {
+        // Every purge also ends the undelete periods that are over at its time.
+        return Ok(());
+    }
     let mut room = match undelete::first(&*service.kv)? {
         Some(_) => {
             let within =
@@ -95,7 +98,8 @@ async fn pass(
             true => Vec::new(),
             false => purgeable(service, first_orphan)?,
         };
-        if orphans.is_empty() && room == 0 && !lookup::leftovers_wait(&*service.kv, Nanos::now())? {
+        let now = service.clock.entry_time();
+        if orphans.is_empty() && room == 0 && !lookup::leftovers_wait(&*service.kv, now)? {
             return Ok(());
         }
         let action = Action::Purge {
@@ -170,10 +174,7 @@ fn purgeable(service: &Service, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
     let Some(held) = service.leases().held(Instant::now()) else {
         return Ok(Vec::new());
     };
-    let until = Nanos::now()
-        .micros()
-        .saturating_sub(service.settings.session_lease.as_micros() as u64);
-    let until = Version(until);
+    let until = service.clock.version_before(service.settings.session_lease);
     lookup::orphans(&*service.kv, first, until, &held, ORPHANS_PER_COMMAND)
 }
 

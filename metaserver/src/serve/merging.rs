@@ -9,7 +9,7 @@ use super::{Service, lookup};
 use crate::kv::Family;
 use crate::raft::blocking;
 use crate::state::command::{Action, Merged, Reply};
-use crate::state::extents::{Found, Job, find};
+use crate::state::extents::{Found, Job, QUIET, find};
 use crate::state::keys;
 use crate::state::records::InodeRecord;
 use crate::state::txn::load;
@@ -18,7 +18,6 @@ use quarry_common::ids::{
 };
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
-use quarry_common::time::Nanos;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Access, Capability, MemberMac};
 use quarry_common::wire::data::{DataReply, DataRequest, MergeChunk, MergePart};
@@ -238,7 +237,9 @@ impl Service {
         let Some(file) = file.filter(|file| file.links > 0) else {
             return Ok(None);
         };
-        let now = Version(Nanos::now().micros());
+        // Versions may be ahead of the clock, so derive the present from the versions that are old enough.
+        let quiet = self.clock.version_before(Duration::from_micros(QUIET));
+        let now = Version(quiet.0.saturating_add(QUIET).saturating_sub(1));
         find(&*view, inode, &file, from, now).map(Some)
     }
 
@@ -379,7 +380,7 @@ impl Service {
             }
         }
         let key = self.capability_key()?;
-        let expires_at = super::requests::expiry();
+        let expires_at = self.capability_expiry();
         let of = |(pool, (first, last))| {
             Capability::issue(&key, &reader, Access::Read, pool, first..=last, expires_at)
         };

@@ -8,6 +8,7 @@ mod admin;
 mod backups;
 mod caller;
 mod certificates;
+mod clock;
 mod connection;
 mod dataservers;
 mod gc;
@@ -21,12 +22,14 @@ mod members;
 mod merging;
 mod publishing;
 mod requests;
+mod rotation;
 mod schedules;
 mod sessions;
 mod survey;
 mod upgrade;
 
 pub use crate::deprecated::serve::*;
+pub use clock::keep_time;
 pub use connection::accept_loop;
 pub use gc::collect_garbage;
 pub use invalidation::Invalidations;
@@ -37,6 +40,7 @@ pub use members::reconcile_members;
 pub use merging::merge;
 pub use schedules::run_schedules;
 
+use crate::clock::ClusterClock;
 use crate::controller::{DiskTimeouts, Health};
 use crate::kv::Kv;
 use crate::raft::Consensus;
@@ -102,11 +106,12 @@ pub struct Service {
     endpoint: Endpoint,
     authority: Authority,
     settings: Settings,
+    clock: Arc<ClusterClock>,
     /// When this process began: whoever led before it may have been it.
     began_at: Instant,
     /// Whether the fields below are valid, which they are only while this metaserver leads.
     is_serving: AtomicBool,
-    /// The map in the state, and the newest key of capabilities; loaded after each change.
+    /// The map in the state, and the key that signs capabilities; loaded after each change.
     map: RwLock<Arc<ClusterMap>>,
     capability_key: RwLock<Option<Key>>,
     /// Signs open-file tokens. Only the metaservers have this key.
@@ -149,6 +154,7 @@ impl Service {
             health: Mutex::new(Health::with_timeouts(settings.disk_timeouts(), now)),
             leases: Mutex::new(Leases::with_length(settings.session_lease, [], now)),
             settings,
+            clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),
@@ -199,7 +205,7 @@ impl Service {
     pub(crate) fn load_map(&self) -> Result<()> {
         let view = self.kv.view();
         let map = map_state::load(&*view)?;
-        *write(&self.capability_key) = map_state::keys::capability_keys(&*view)?.pop();
+        *write(&self.capability_key) = crate::state::rotation::signing_key(&*view)?;
         let mut current = write(&self.map);
         if map.epoch >= current.epoch {
             *current = Arc::new(map);

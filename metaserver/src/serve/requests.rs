@@ -1,6 +1,6 @@
 //! Decodes one request, dispatches it and encodes the reply.
 
-use super::caller::{Peer, now_in_seconds};
+use super::caller::Peer;
 use super::publishing::Mutation;
 use super::{Service, locks, lookup};
 use crate::state::command::{Action, Reply};
@@ -222,7 +222,7 @@ impl Service {
     ) -> Result<ReadReply> {
         let view = self.kv.view();
         let key = self.capability_key()?;
-        let expires_at = expiry();
+        let expires_at = self.capability_expiry();
         let capability = |pool: PoolId, chunk: ChunkId| {
             Capability::issue(
                 &key,
@@ -260,7 +260,7 @@ impl Service {
                     Access::Write,
                     range.pool,
                     chunks,
-                    expiry(),
+                    self.capability_expiry(),
                 );
                 OpReply::Range(RangeGrant { range, capability })
             }
@@ -300,9 +300,9 @@ impl Service {
         );
         Err(Error::new(Code::TooFewDisks, text))
     }
-}
 
-/// Until when a capability is good that is given out now.
-pub(super) fn expiry() -> u64 {
-    now_in_seconds() + CAPABILITY_LIFE.as_secs()
+    /// The expiry time of a capability that is issued now.
+    pub(super) fn capability_expiry(&self) -> u64 {
+        self.clock.latest().seconds() + CAPABILITY_LIFE.as_secs()
+    }
 }

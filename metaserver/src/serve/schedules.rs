@@ -35,6 +35,9 @@ const EVERY_LEAST: u32 = 60;
 /// The limit on the length of a cron expression and of a retention rule.
 const TEXT_LEN_MAX: usize = 255;
 
+/// The name of a scheduled snapshot, with the time in UTC for which it was taken.
+const NAME_FORMAT: &str = "auto-%Y-%m-%dT%H-%M-%S";
+
 /// The limit on the total bytes of reports about failed schedules.
 const FAILED_LEN_MAX: usize = 64 << 10;
 
@@ -58,7 +61,7 @@ async fn pass(service: &Arc<Service>, backups: &mut Backups) -> Result<()> {
         };
         service.propose(Default::default(), action).await?;
     }
-    let now = Nanos::now();
+    let now = service.clock.now();
     let mut all = schedules(&*service.kv, None)?;
     let next = all.partition_point(|(dir, number, _)| Some((*dir, *number)) <= backups.last());
     all.rotate_left(next);
@@ -92,10 +95,8 @@ fn is_far_ahead(time: Nanos, now: Nanos) -> bool {
 
 /// Which of its own snapshots, each with its time, a schedule does not keep when it takes another one now.
 fn not_kept(keep: &str, mut own: Vec<(Version, Nanos)>, now: Nanos) -> Result<Vec<Version>> {
-    // Versions never go back: since a clock was far ahead all are of one moment, of which one alone would be kept.
-    if own.iter().any(|(_, at)| is_far_ahead(*at, now)) {
-        return Ok(Vec::new());
-    }
+    // Snapshots that were taken while the clocks were ahead are kept, and do not displace others.
+    own.retain(|(_, at)| !is_far_ahead(*at, now));
     own.push((Version(u64::MAX), now));
     let kept = keep.parse::<Retention>()?.kept(&own);
     let all = own.into_iter().map(|(at, _)| at);
@@ -153,9 +154,17 @@ fn check_when(when: &When) -> Result<()> {
 fn name(ran_for: Nanos) -> Vec<u8> {
     let (seconds, _) = ran_for.parts();
     let at = Timestamp::from_second(seconds).unwrap_or_default();
-    at.strftime("auto-%Y-%m-%dT%H-%M-%S")
-        .to_string()
-        .into_bytes()
+    at.strftime(NAME_FORMAT).to_string().into_bytes()
+}
+
+/// The time of a schedule's snapshot for retention. While versions are far ahead they all fall into one moment, so
+/// then the time in the snapshot's name counts.
+fn taken_at(at: Version, name: &[u8]) -> Nanos {
+    let named = jiff::civil::DateTime::strptime(NAME_FORMAT, name).ok();
+    let named = named.and_then(|named| TimeZone::UTC.to_timestamp(named).ok());
+    let named = named.map(|named| Nanos::from_parts(named.as_second(), 0));
+    let named = named.filter(|named| is_far_ahead(at.time(), *named));
+    named.unwrap_or(at.time())
 }
 
 impl Service {
@@ -202,11 +211,15 @@ impl Service {
     fn run(&self, dir: InodeId, number: Version, plan: &Plan, ran_for: Nanos) -> Result<Run> {
         let own = history::list(&*self.kv, dir, Version(0), usize::MAX)?.into_iter();
         let own = own.filter(|(_, record)| record.schedule == Some(number));
-        let own = own.map(|(at, _)| (at, at.time())).collect();
+        let own = own.map(|(at, record)| (at, taken_at(at, &record.name)));
+        let drop = match self.clock.is_in_doubt() {
+            true => Vec::new(),
+            false => not_kept(&plan.keep, own.collect(), self.clock.now())?,
+        };
         Ok(Run {
             ran_for,
             name: name(ran_for),
-            drop: not_kept(&plan.keep, own, Nanos::now())?,
+            drop,
         })
     }
 
@@ -305,6 +318,24 @@ mod tests {
         ];
         assert_eq!(taken(times), [Version(1), Version(2)]);
         assert_eq!(taken(["2031-01-01T00:00:00Z"; 3]), []);
+    }
+
+    #[test]
+    fn retention_continues_while_versions_are_ahead() {
+        let ahead = at("2031-01-01T00:00:00Z").micros();
+        let times = [
+            "2031-01-01T00",
+            "2026-11-20T12",
+            "2026-11-20T13",
+            "2026-11-20T14",
+        ];
+        let names = times.map(|hour| name(at(&format!("{hour}:00:00Z"))));
+        let own = (ahead..)
+            .map(Version)
+            .zip(names.into_iter().chain([b"renamed".to_vec()]));
+        let own = own.map(|(version, name)| (version, taken_at(version, &name)));
+        let dropped = not_kept("3h", own.collect(), at("2026-11-20T15:00:00Z"));
+        assert_eq!(dropped.unwrap(), [Version(ahead + 1)]);
     }
 
     #[test]

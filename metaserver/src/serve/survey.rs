@@ -3,13 +3,13 @@
 //! A handshake shows all three, whatever release the server runs, so the leader opens a short connection to each.
 
 use super::Service;
-use quarry_common::Result;
 use quarry_common::identity::{Credential, PeerName};
 use quarry_common::ids::ServerId;
 use quarry_common::net::Dial;
 use quarry_common::time::Nanos;
 use quarry_common::version::Build;
 use quarry_common::wire::meta::servers::{Handshake, ServerInfo, ServerRole, Servers};
+use quarry_common::{Code, Error, Result};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -40,7 +40,7 @@ struct Probe {
     /// When the latest finished probe began.
     began_at: Option<Instant>,
     seen: Option<Handshake>,
-    error: Option<String>,
+    error: Option<Error>,
 }
 
 impl Survey {
@@ -54,6 +54,19 @@ impl Survey {
 
     fn probes(&self) -> MutexGuard<'_, HashMap<Key, Probe>> {
         self.probes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The servers whose latest handshake failed because one side refused the other's certificate.
+    pub(super) fn refused_certificates<'a>(
+        &self,
+        servers: &'a [ServerInfo],
+    ) -> Vec<(&'a ServerInfo, Error)> {
+        let probes = self.probes();
+        let refused = |server: &'a ServerInfo| {
+            let error = probes.get(&(server.role, server.id))?.error.as_ref()?;
+            (error.code == Code::Configuration).then(|| (server, error.clone()))
+        };
+        servers.iter().filter_map(refused).collect()
     }
 
     /// Starts a probe unless one is running or began after `since`. Returns whether one that began after `since` has
@@ -82,7 +95,7 @@ impl Survey {
             let mut probes = survey.probes();
             let probe = probes.entry(key).or_default();
             (probe.running, probe.began_at) = (false, Some(began_at));
-            probe.error = result.as_ref().err().map(|error| error.text.clone());
+            probe.error = result.as_ref().err().cloned();
             if let Ok(connection) = result {
                 let (build, ahead) = (connection.peer_build(), connection.peer_clock_ahead_ms());
                 probe.seen = Some(handshake(
@@ -151,7 +164,8 @@ impl Service {
                 server.seen = probe.seen.clone();
                 server.error = probe
                     .error
-                    .clone()
+                    .as_ref()
+                    .map(|error| error.text.clone())
                     .or_else(|| late.then(|| "no answer yet".to_owned()));
             }
         }

@@ -86,6 +86,7 @@ impl Apply for Machine {
         let known = std::mem::take(&mut *self.snapshots());
         let mut txn = Txn::new(base).with_snapshots(known);
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
+        txn.version_lead = super::time::version_lead(base, last, entry.time_us)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
         for bytes in &entry.commands {

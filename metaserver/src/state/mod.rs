@@ -32,6 +32,7 @@ pub mod rotation;
 pub mod schedules;
 pub mod session;
 pub mod text;
+mod time;
 pub mod txn;
 pub mod undelete;
 pub mod usage;

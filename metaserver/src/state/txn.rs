@@ -62,6 +62,8 @@ pub struct Txn<'a> {
     touched: Vec<Touched>,
     version: Version,
     time: Nanos,
+    /// By how many microseconds times are behind versions: see [`super::time`].
+    pub(super) version_lead: u64,
     usage: UsageChanges,
     /// What the present command may still look at.
     looks: ScanBudget,
@@ -125,6 +127,7 @@ impl<'a> Txn<'a> {
             touched: Vec::new(),
             version: Version(0),
             time: Nanos(0),
+            version_lead: 0,
             usage: UsageChanges::default(),
             looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
@@ -208,7 +211,7 @@ impl<'a> Txn<'a> {
         Ok(leads)
     }
 
-    /// The next command: its version, which is also its time in microseconds.
+    /// Starts the next command. Its time follows from its version.
     pub fn begin(&mut self, version: Version) {
         self.looks = ScanBudget::OF_A_COMMAND;
         self.names_seen = 0;
@@ -219,8 +222,7 @@ impl<'a> Txn<'a> {
     /// The rest of a command has a version of its own.
     pub fn go_on(&mut self, version: Version) {
         self.version = version;
-        let micros = i64::try_from(version.0).unwrap_or(i64::MAX);
-        self.time = Nanos(micros.saturating_mul(1_000));
+        self.time = Version(version.0.saturating_sub(self.version_lead)).time();
     }
 
     /// The version of the operation.
@@ -228,7 +230,7 @@ impl<'a> Txn<'a> {
         self.version
     }
 
-    /// The time of the operation: never less than that of an earlier one.
+    /// The time of the operation. It goes back only after a clock was far ahead, and only from feature level 2 on.
     pub fn time(&self) -> Nanos {
         self.time
     }

@@ -2,6 +2,7 @@
 
 mod backups;
 mod bad_input;
+mod clocks;
 mod commands;
 mod decoders;
 mod dev_processes;

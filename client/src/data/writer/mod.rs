@@ -8,6 +8,7 @@ pub mod core;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use crate::data::health::IoKind;
+use crate::data::refusals::Refusals;
 use crate::data::{DataLink, Target};
 use crate::meta::session::ranges::OpenChunk;
 use crate::transport::stall_timeout::with_stall_timeout;
@@ -419,6 +420,7 @@ struct RetryPolicy {
     /// take any time.
     since_and_deadline: Option<(Instant, Instant)>,
     backoff: Backoff,
+    refusals: Refusals,
     protocol_errors: u32,
     full_count: u32,
     count: u32,
@@ -429,6 +431,7 @@ impl RetryPolicy {
         RetryPolicy {
             since_and_deadline: None,
             backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
+            refusals: Refusals::new(),
             protocol_errors: 0,
             full_count: 0,
             count: 0,
@@ -454,7 +457,7 @@ impl RetryPolicy {
         self.count += 1;
         tracing::debug!(?disk, %error, code = ?error.code, "abandoned a chunk");
         let now = Instant::now();
-        let (since, deadline) = *self
+        let (since, mut deadline) = *self
             .since_and_deadline
             .get_or_insert((now, now + self.link.deadline));
         self.link.stall_warning.warn(since, deadline, || {
@@ -480,11 +483,20 @@ impl RetryPolicy {
             }
             Kind::Fenced if error.code == Code::ChunkUsed => {}
             Kind::Fenced if error.code == Code::BadCapability => {
-                // The keys were rotated or the session changed, so the remaining IDs are useless.
+                // The remaining IDs share the refused capability.
                 let map = self.link.map.get();
                 let pools = map.topology.pools.keys();
                 pools.for_each(|pool| self.link.sessions.discard_ranges(*pool));
-                self.protocol_errors += 1;
+                match self.refusals.handle(now) {
+                    None => deadline = now,
+                    Some(Duration::ZERO) => {}
+                    // A new capability was refused too, so prefer other dataservers: this one's clock may be wrong.
+                    Some(_) => {
+                        disk.inspect(|disk| {
+                            self.link.health.handle_failure(*disk, IoKind::Write, now);
+                        });
+                    }
+                }
             }
             // A rejected certificate affects one server. Others may work.
             Kind::Posix(_) if error.code == Code::Configuration && disk.is_some() => {

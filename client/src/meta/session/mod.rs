@@ -5,7 +5,7 @@ pub mod core;
 pub mod ranges;
 
 use self::core::{Core, Full, Ticket};
-use self::ranges::{OpenChunk, Ranges};
+use self::ranges::{LeaderTime, OpenChunk, Ranges};
 use crate::meta::tokens::Credentials;
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
@@ -16,7 +16,7 @@ use quarry_common::limits::{
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio_util::task::AbortOnDropHandle;
@@ -47,6 +47,7 @@ struct State {
     core: Mutex<Core>,
     answered: Notify,
     ranges: Arc<Mutex<Ranges>>,
+    leader_time: Mutex<LeaderTime>,
     granted: Notify,
     open_inodes: Mutex<BTreeMap<InodeId, u32>>,
     /// How many sessions were lost.
@@ -94,6 +95,12 @@ impl Drop for OpenInode {
 }
 
 impl State {
+    fn leader_time(&self) -> MutexGuard<'_, LeaderTime> {
+        self.leader_time
+            .lock()
+            .expect("no holder of this lock panics")
+    }
+
     fn renew_every(&self) -> MutexGuard<'_, Duration> {
         self.renew_every
             .lock()
@@ -167,6 +174,7 @@ impl Sessions {
             core: Mutex::default(),
             answered: Notify::new(),
             ranges: Arc::default(),
+            leader_time: Mutex::default(),
             granted: Notify::new(),
             open_inodes: Mutex::default(),
             lost: watch::Sender::new(0),
@@ -356,8 +364,7 @@ impl Sessions {
             let granted = self.state.granted.notified();
             tokio::pin!(granted);
             granted.as_mut().enable();
-            let now = SystemTime::now().duration_since(UNIX_EPOCH);
-            let now = now.map_or(0, |since| since.as_secs());
+            let now = self.state.leader_time().seconds(Instant::now());
             let taken = ranges::take(&self.state.ranges, pool, now, &score);
             let refill = self.state.ranges().begin_refill(pool);
             match (taken, refill) {
@@ -403,6 +410,9 @@ impl Sessions {
             Ok(OpReply::Range(grant)) => {
                 // A grant of a session that was lost meanwhile is of no use.
                 if self.state.core().session() == Some(before) {
+                    self.state
+                        .leader_time()
+                        .handle_granted(&grant, Instant::now());
                     self.state.ranges().handle_granted(grant);
                 }
                 Ok(())

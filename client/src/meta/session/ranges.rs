@@ -3,11 +3,12 @@
 //! A few IDs whose placement group has a full or failing member are skipped and kept for later.
 
 use quarry_common::ids::{ChunkId, PoolId};
-use quarry_common::limits::OPEN_CHUNKS_MAX;
+use quarry_common::limits::{CAPABILITY_LIFE, OPEN_CHUNKS_MAX};
 use quarry_common::token::Capability;
 use quarry_common::wire::meta::RangeGrant;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 /// Number of IDs examined to find a suitable one.
 const CANDIDATES_MAX: usize = 32;
@@ -18,6 +19,29 @@ const SKIPPED_MAX: usize = 64;
 
 /// A range is retired this long before its capability expires.
 const EXPIRES_EARLY_SECONDS: u64 = 3_600;
+
+/// Estimates the leader's clock from its latest grant. Capabilities expire by the servers' clocks, and this machine's
+/// may differ from them by any amount.
+#[derive(Debug, Default)]
+pub struct LeaderTime {
+    /// When the latest grant was issued, in seconds since 1970, and when it arrived.
+    granted: Option<(u64, Instant)>,
+}
+
+impl LeaderTime {
+    /// Records a grant that arrived at `now`.
+    pub fn handle_granted(&mut self, grant: &RangeGrant, now: Instant) {
+        let expires_at = grant.capability.expires_at;
+        self.granted = Some((expires_at.saturating_sub(CAPABILITY_LIFE.as_secs()), now));
+    }
+
+    /// The leader's time at `now`, in seconds since 1970. Zero before the first grant.
+    pub fn seconds(&self, now: Instant) -> u64 {
+        self.granted.map_or(0, |(issued_at, arrived_at)| {
+            issued_at.saturating_add(now.duration_since(arrived_at).as_secs())
+        })
+    }
+}
 
 /// All ranges of the session, by pool.
 #[derive(Debug, Default)]
@@ -462,6 +486,22 @@ mod tests {
                 marked < count || open.range(*first..*first + *count).next().is_some()
             });
             self.open = open;
+        }
+    }
+
+    #[test]
+    fn a_range_lasts_for_its_lifetime_whatever_the_local_clock_says() {
+        let (ranges, mut time) = (
+            Arc::new(Mutex::new(Ranges::default())),
+            LeaderTime::default(),
+        );
+        // By this machine's clock, the capability expired decades ago.
+        let (grant, granted_at) = (grant(1, 10), Instant::now());
+        time.handle_granted(&grant, granted_at);
+        ranges.lock().unwrap().handle_granted(grant);
+        for (hours, is_usable) in [(0, true), (22, true), (23, false)] {
+            let now = time.seconds(granted_at + std::time::Duration::from_secs(hours * 3600));
+            assert_eq!(take(&ranges, POOL, now, |_| 0).is_some(), is_usable);
         }
     }
 

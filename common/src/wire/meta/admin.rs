@@ -3,6 +3,7 @@
 use super::account::{AccountOp, AccountReply};
 use super::certificate::{CertificateOp, CertificateReply};
 use super::join::{JoinOp, JoinReply};
+use super::keys::{KeyStatus, KeysOp};
 use super::servers::Servers;
 use super::upgrade::{UpgradeOp, UpgradeReply};
 use crate::ids::{ClusterId, DiskId, Epoch, Gid, OpenNumber, PgId, PoolId, ServerId, Uid};
@@ -56,6 +57,8 @@ pub enum AdminOp {
     Certificate(CertificateOp),
     /// A request about join tokens. → `Join`
     Join(JoinOp),
+    /// A request about the capability and receipt keys. → `Keys`
+    Keys(KeysOp),
 }
 
 impl AdminOp {
@@ -66,6 +69,7 @@ impl AdminOp {
             | AdminOp::Upgrade(_)
             | AdminOp::Account(_)
             | AdminOp::Certificate(_)
+            | AdminOp::Keys(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -110,6 +114,8 @@ pub enum AdminReply {
     Certificate(CertificateReply),
     /// To `Join`.
     Join(JoinReply),
+    /// To `Keys`.
+    Keys(KeyStatus),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -5,6 +5,7 @@ pub mod admin;
 pub mod attr;
 pub mod certificate;
 pub mod join;
+pub mod keys;
 mod leader;
 pub mod lock;
 pub mod op;

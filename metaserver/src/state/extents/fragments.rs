@@ -31,7 +31,7 @@ const LONG: u64 = WINDOW_LEN / FRAGMENTED_OVER as u64;
 const FEWER_LEAST: usize = FRAGMENTED_OVER / 4;
 
 /// A window is merged only after this long without a write, in microseconds of versions.
-const QUIET: u64 = 5_000_000;
+pub(crate) const QUIET: u64 = 5_000_000;
 
 /// A window with this many extents is merged even while it is being written. Concurrent writes are preserved.
 const BUSY_MAX: usize = 16 * FRAGMENTED_OVER;

@@ -15,6 +15,7 @@ mod trim;
 
 pub use crate::deprecated::state_extents::*;
 pub use edit::{Edit, OVERWRITTEN_MAX};
+pub(crate) use fragments::QUIET;
 pub use fragments::{Found, Job, LISTED_EVERY, find};
 pub use list::{ScanBudget, TooMany, unchanged_since, visible};
 pub use trim::{PURGED_AT_ONCE, TRIMS_MAX};

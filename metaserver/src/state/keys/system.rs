@@ -50,6 +50,8 @@ pub enum SystemKey {
     Released(Version),
     /// A directory that says how long what is removed from it is kept.
     Period(InodeId),
+    /// The progress of key rotation.
+    Rotation,
 }
 
 const LAST_VERSION: &[u8] = b"last_version";
@@ -74,6 +76,7 @@ const SNAPSHOTS_CHANGED: &[u8] = b"snapshots_changed";
 const RELEASED: &[u8] = b"released/";
 const EXPIRY: &[u8] = b"expiry/";
 const PERIOD: &[u8] = b"period/";
+const ROTATION: &[u8] = b"rotation";
 const SPARE: &[u8] = b"spare/";
 
 /// `system`: what the state knows of itself.
@@ -103,6 +106,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::Fragmented(inode) => join(&[FRAGMENTED, &inode.0.to_be_bytes()]),
         SystemKey::SnapshotsChanged => SNAPSHOTS_CHANGED.to_vec(),
         SystemKey::Released(at) => join(&[RELEASED, &at.0.to_be_bytes()]),
+        SystemKey::Rotation => ROTATION.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),
     }
 }

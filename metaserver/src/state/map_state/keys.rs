@@ -1,23 +1,28 @@
 //! The secret keys that sign capabilities, and those with which dataservers sign receipts.
 
-use crate::kv::{Family, KvRead, read_all};
+use crate::kv::{Family, KvRead, after_prefix, try_scan};
 use crate::state::command::Reply;
 use crate::state::data_records::SecretRecord;
 use crate::state::keys::{self, SecretKey, SystemKey};
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
+use crate::state::rotation;
 use crate::state::txn::{Txn, load};
 use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::token::Key;
 use quarry_common::wire::meta::admin::Keys;
 use quarry_common::{Code, Error, Result};
+use std::ops::ControlFlow;
 
-/// Secrets of one purpose, by number.
-fn scan(state: &dyn KvRead, example: SecretKey) -> Result<Vec<SecretRecord>> {
-    let prefix = &keys::secret(example)[..1];
-    read_all(state, Family::Secrets, prefix, |_, value| {
-        SecretRecord::from_bytes(value)
-    })
+/// The secrets with the same purpose as `first`, in order from that number on.
+fn scan(state: &dyn KvRead, first: SecretKey) -> Result<Vec<SecretRecord>> {
+    let (from, mut found) = (keys::secret(first), Vec::new());
+    let to = after_prefix(&from[..1]);
+    try_scan(state, Family::Secrets, &from, to.as_deref(), |_, value| {
+        found.push(SecretRecord::from_bytes(value)?);
+        Ok(ControlFlow::Continue(()))
+    })?;
+    Ok(found)
 }
 
 /// All keys of capabilities that may be in use, the newest last.
@@ -29,11 +34,11 @@ pub fn capability_keys(state: &dyn KvRead) -> Result<Vec<Key>> {
 /// The secrets of one dataserver.
 pub fn keys_of(state: &dyn KvRead, server: ServerId) -> Result<Keys> {
     let capability = capability_keys(state)?;
-    let receipts = scan(state, SecretKey::Receipt(KeyNumber(0)))?;
-    let own = receipts
+    // Every heartbeat comes here, so skip the retired receipt keys.
+    let first = rotation::stored(state)?.map_or(KeyNumber(0), |record| record.receipts_from);
+    let own = scan(state, SecretKey::Receipt(first))?
         .into_iter()
-        .rev()
-        .find(|record| record.server == Some(server));
+        .rfind(|record| record.server == Some(server));
     Ok(Keys {
         capability,
         receipt: own.map(|record| record.key),
@@ -65,15 +70,24 @@ pub(super) fn ensure_receipt_key(
     {
         return Ok(());
     }
+    add_receipt_key(txn, server, secret)
+}
+
+/// The number that the next receipt key gets.
+pub(in crate::state) fn next_receipt_key(txn: &Txn<'_>) -> OpResult<KeyNumber> {
     let next = txn.number(SystemKey::NextReceiptKey)?.max(1);
-    let used_up = || {
-        OpError::Refused(Error::new(
-            Code::ClusterFull,
-            "all receipt key numbers are used up",
-        ))
-    };
-    let number = KeyNumber(u32::try_from(next).map_err(|_| used_up())?);
-    txn.set_number(SystemKey::NextReceiptKey, next + 1);
+    let used_up = |_| Error::new(Code::ClusterFull, "all receipt key numbers are used up");
+    Ok(KeyNumber(u32::try_from(next).map_err(used_up)?))
+}
+
+/// Gives a dataserver a new receipt key.
+pub(in crate::state) fn add_receipt_key(
+    txn: &mut Txn<'_>,
+    server: ServerId,
+    secret: [u8; 32],
+) -> OpResult<()> {
+    let number = next_receipt_key(txn)?;
+    txn.set_number(SystemKey::NextReceiptKey, u64::from(number.0) + 1);
     let record = SecretRecord {
         key: Key { number, secret },
         server: Some(server),
@@ -86,8 +100,18 @@ pub(super) fn ensure_receipt_key(
     Ok(())
 }
 
+/// Deletes the receipt keys with lower numbers than `below`.
+pub(in crate::state) fn forget_receipt_keys(txn: &mut Txn<'_>, below: KeyNumber) -> OpResult<()> {
+    let all = scan(txn.state(), SecretKey::Receipt(KeyNumber(0))).map_err(OpError::Broken)?;
+    let numbers = all.into_iter().map(|record| record.key.number);
+    for number in numbers.take_while(|number| *number < below) {
+        txn.delete(Family::Secrets, keys::secret(SecretKey::Receipt(number)));
+    }
+    Ok(())
+}
+
 /// Writes a key of capabilities.
-pub(super) fn put_capability_key(txn: &mut Txn<'_>, key: Key) {
+pub(in crate::state) fn put_capability_key(txn: &mut Txn<'_>, key: Key) {
     let number = key.number;
     txn.put(
         Family::Secrets,
