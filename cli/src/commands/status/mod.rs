@@ -4,12 +4,14 @@ mod render;
 mod summary;
 #[cfg(test)]
 pub mod tests;
+mod versions;
 
 use crate::context::no_leader::{NoLeader, require_quorum};
 use crate::context::{Context, connect, interruptible};
 use crate::error::{Interrupted, Reported};
 use anyhow::Result;
 use quarry_client::{Client, ClientFile, Options};
+use quarry_common::wire::meta::servers::Servers;
 use quarry_common::wire::meta::{MetaserverStatus, Status as Report};
 use serde_json::{Value, json};
 use std::path::PathBuf;
@@ -103,6 +105,8 @@ pub struct ClusterReport {
     pub report: Report,
     /// All metaservers, including invited ones.
     pub metaservers: Vec<MetaserverStatus>,
+    /// The feature level and the version of each server.
+    pub versions: Servers,
     /// Further warnings for the operator.
     warnings: Vec<String>,
     /// The delay between the decision to delete a chunk and its deletion.
@@ -115,15 +119,17 @@ impl ClusterReport {
     /// # Errors
     /// A request fails.
     pub async fn of(client: &Client) -> Result<ClusterReport> {
-        let (report, metaservers, warnings, settings) = tokio::try_join!(
+        let (report, metaservers, versions, warnings, settings) = tokio::try_join!(
             client.status(),
             client.metaservers(),
+            Box::pin(client.versions()),
             client.warnings(),
             client.settings()
         )?;
         Ok(ClusterReport {
             report,
             metaservers,
+            versions,
             warnings,
             doom_grace: Duration::from_secs(settings.doom_grace_seconds),
         })

@@ -25,8 +25,8 @@ pub fn text(summary: &Summary) -> String {
     // Writing to a String cannot fail.
     let mut line = |words: String| writeln!(text, "{words}").unwrap_or_default();
     line(format!(
-        "cluster {}, map epoch {}",
-        summary.cluster, summary.epoch
+        "cluster {}, map epoch {}, feature level {}",
+        summary.cluster, summary.epoch, summary.feature_level
     ));
     line(health(summary));
     let problems = summary.problems.iter();
@@ -36,10 +36,11 @@ pub fn text(summary: &Summary) -> String {
     line(String::new());
     for one in &summary.metaservers {
         line(format!(
-            "metaserver {} at {}, {}",
+            "metaserver {} at {}, {}, version {}",
             one.server,
             one.address,
-            one.role.label()
+            one.role.label(),
+            one.version.as_deref().unwrap_or("unknown")
         ));
     }
     line(servers(&summary.servers));
@@ -101,6 +102,7 @@ fn servers(servers: &[Server]) -> String {
         "disks",
         "used",
         "capacity",
+        "version",
     ];
     let mut table = Table::new(&head, &[0, 5, 6, 7]);
     for server in servers {
@@ -124,6 +126,7 @@ fn servers(servers: &[Server]) -> String {
             format!("{up}/{all}"),
             shown(server.used),
             shown(server.total),
+            server.version.as_deref().unwrap_or("-").to_owned(),
         ]);
     }
     table.text()

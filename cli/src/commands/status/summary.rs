@@ -1,13 +1,15 @@
 //! Derives the problems, notices and figures of `quarry status`. The text and `--json` both render
 //! this one value.
 
-use super::ClusterReport;
+use super::{ClusterReport, versions};
 use crate::commands::disk::{available, disks, is_replaced, used};
 use crate::output::format::{counted, grouped, human};
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::{DiskState, Pool};
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::admin::PgCounts;
+use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
     DiskStatus, Liveness, MetaserverStatus, RaftProgress, ServerStatus, Status as Report,
 };
@@ -21,6 +23,7 @@ const NEARLY_FULL: u64 = 90;
 pub struct Summary {
     pub cluster: String,
     pub epoch: Epoch,
+    pub feature_level: FeatureLevel,
     /// True if there are no problems and this leader knows the state of every dataserver.
     pub healthy: bool,
     /// Problems, each with its remedy.
@@ -56,6 +59,8 @@ pub struct Metaserver {
     pub role: Role,
     pub votes: bool,
     pub answers: bool,
+    /// Its release when it was last reached.
+    pub version: Option<String>,
 }
 
 /// The state of a server or a disk.
@@ -84,6 +89,8 @@ pub struct Server {
     /// Bytes used on all its disks, if any has reported.
     pub used: Option<u64>,
     pub total: Option<u64>,
+    /// Its release when it was last reached.
+    pub version: Option<String>,
 }
 
 /// A disk.
@@ -147,21 +154,26 @@ impl Summary {
         let ClusterReport {
             report,
             metaservers,
+            versions,
             ..
         } = cluster;
         let averages = Averages::of(report);
         let problems = problems(cluster);
+        let mut notices = notices(report);
+        notices.extend(versions::notice(versions));
+        let (metaservers, servers) = (metaservers.iter(), report.servers.iter());
         let pools = report.pools.iter();
         Summary {
             cluster: report.cluster.to_string(),
             epoch: report.epoch,
+            feature_level: versions.level,
             healthy: problems.is_empty() && not_heard_yet(report) == 0,
             problems,
-            notices: notices(report),
+            notices,
             leader: report.leader,
             leads_for_ms: report.leads_for_ms,
-            metaservers: metaservers.iter().map(metaserver).collect(),
-            servers: report.servers.iter().map(server).collect(),
+            metaservers: metaservers.map(|one| metaserver(one, versions)).collect(),
+            servers: servers.map(|one| server(one, versions)).collect(),
             pools: pools.map(|pool| pool_summary(pool, &averages)).collect(),
             rebuild: rebuild(report, &averages),
             bytes: report.bytes,
@@ -219,17 +231,18 @@ impl Role {
     }
 }
 
-fn metaserver(one: &MetaserverStatus) -> Metaserver {
+fn metaserver(one: &MetaserverStatus, versions: &Servers) -> Metaserver {
     Metaserver {
         server: one.id,
         address: one.address.clone(),
         role: Role::of(one),
         votes: one.votes,
         answers: one.standing.is_some(),
+        version: versions::version(versions, ServerRole::Metaserver, one.id),
     }
 }
 
-fn server(server: &ServerStatus) -> Server {
+fn server(server: &ServerStatus, versions: &Servers) -> Server {
     // A disk that has not reported yet has a capacity of zero.
     let known = server.disks.iter().any(|disk| disk.report.total > 0);
     let sum = |of: fn(&DiskStatus) -> u64| known.then(|| server.disks.iter().map(of).sum());
@@ -253,6 +266,7 @@ fn server(server: &ServerStatus) -> Server {
         disks: server.disks.iter().map(disk).collect(),
         used: sum(|disk| used(disk).0),
         total: sum(|disk| disk.report.total),
+        version: versions::version(versions, ServerRole::Dataserver, server.server),
     }
 }
 

@@ -5,8 +5,11 @@ use super::*;
 use quarry_common::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId, ServerId};
 use quarry_common::map::{DiskState, Redundancy};
 use quarry_common::map::{FailureDomain, Pool};
+use quarry_common::time::Nanos;
+use quarry_common::version::{Build, FeatureLevel};
 use quarry_common::wire::meta::DiskReport;
 use quarry_common::wire::meta::admin::PgCounts;
+use quarry_common::wire::meta::servers::{Handshake, ServerInfo, ServerRole};
 use quarry_common::wire::meta::{DiskStatus, Liveness, RaftProgress, ServerStatus};
 use std::collections::BTreeMap;
 
@@ -83,8 +86,32 @@ pub fn healthy() -> ClusterReport {
     ClusterReport {
         report,
         metaservers: vec![metaserver(1, true)],
+        versions: versions(),
         warnings: Vec::new(),
         doom_grace: Duration::from_secs(300),
+    }
+}
+
+/// Metaserver 1 and dataserver 1, both of this release.
+fn versions() -> Servers {
+    let server = |role| ServerInfo {
+        role,
+        id: ServerId(1),
+        address: "127.0.0.1:1".into(),
+        seen: Some(Handshake {
+            build: Build::current(),
+            expires_at: Nanos(i64::MAX),
+            renews_at: Nanos(i64::MAX),
+            clock_ahead_ms: Some(0),
+        }),
+        error: None,
+    };
+    Servers {
+        level: FeatureLevel::LATEST,
+        now: Nanos(0),
+        servers: [ServerRole::Metaserver, ServerRole::Dataserver]
+            .map(server)
+            .into(),
     }
 }
 
@@ -146,6 +173,43 @@ fn a_healthy_cluster_fits_one_screen_and_says_so() {
         text.lines().count() < 24 && text.lines().all(|line| line.len() <= 100),
         "{text}"
     );
+}
+
+#[test]
+fn versions_and_the_feature_level_are_shown() {
+    let mut cluster = several(2);
+    cluster.versions.level = FeatureLevel::V2;
+    let (shown, json, version) = (text(&cluster), json(&cluster), Build::current().version);
+    assert!(shown.contains("feature level 2"), "{shown}");
+    assert_eq!(shown.matches(&version).count(), 2, "{shown}");
+    assert_eq!(json["feature_level"], 2);
+    assert_eq!(json["metaservers"][0]["version"], version);
+    assert_eq!(json["servers"][0]["version"], version);
+    assert_eq!(json["servers"][1]["version"], Value::Null, "never reached");
+}
+
+#[test]
+fn an_unfinished_upgrade_is_a_notice_and_not_a_problem() {
+    let mut cluster = healthy();
+    let expect = |cluster: &ClusterReport, part: &str| {
+        let summary = Summary::of(cluster);
+        assert!(summary.healthy, "{summary:?}");
+        assert!(matches!(&summary.notices[..], [notice] if notice.contains(part)));
+    };
+    cluster.versions.level = FeatureLevel::V1;
+    expect(&cluster, "is not finalized");
+    cluster.versions.servers[1].seen.as_mut().unwrap().build = Build::first_release();
+    expect(&cluster, "different versions (0.1.0, ");
+}
+
+#[test]
+fn a_warning_of_the_leader_makes_the_cluster_unhealthy() {
+    let mut cluster = healthy();
+    cluster.warnings.push("a certificate expires soon".into());
+    let shown = text(&cluster);
+    let problem = "health: 1 problem\n  ! a certificate expires soon";
+    assert!(shown.contains(problem), "{shown}");
+    assert_eq!(json(&cluster)["healthy"], false);
 }
 
 #[test]
