@@ -2,7 +2,8 @@
 # Installs what is missing and runs the tests. Those of whole clusters need root.
 #
 #   scripts/test.sh                     unit tests, cluster tests and two short fault drills
-#   scripts/test.sh --full              also the other drills, more fuzzing, pjdfstest, fsx, and git, SQLite and tar on a mount
+#   scripts/test.sh --full              also the other drills, upgrades from release 0.1.0, more fuzzing, pjdfstest, fsx,
+#                                       and git, SQLite and tar on a mount
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
 #
@@ -29,7 +30,7 @@ if $full || [ ${#arguments[@]} -gt 0 ]; then profile=full; fi
 if $one_crate; then packages=(-p quarry-features); else packages=(--workspace) needs_binary=true; fi
 
 # Network namespaces, packet filters, loop file systems that lose power, skewed clocks, and tools that run on a mount.
-quarry_install iproute2 nftables xfsprogs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3
+quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3
 quarry_tool cargo-nextest 0.9.132
 if $needs_binary; then
   # An S3 server, and a second implementation of restore.
@@ -42,7 +43,15 @@ fi
 if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
 export NEXTEST_PROFILE=$profile
 runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/isolate.sh'"
-cargo nextest run --locked --config "$runner" "${packages[@]}" "${arguments[@]}"
+selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}")
+if $needs_binary && [ $profile = full ]; then
+  cargo nextest run --no-run "${selection[@]}"
+  # Listing fails on an option that only `run` accepts. The upgrade tests may then be selected too.
+  if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *upgrades::long::* ]]; then
+    scripts/first-release.sh >/dev/null
+  fi
+fi
+cargo nextest run "${selection[@]}"
 [ ${#arguments[@]} = 0 ] || exit 0
 cargo test --locked --workspace --doc
 if $full; then

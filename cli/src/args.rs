@@ -82,6 +82,7 @@ enum Command {
     #[cfg(feature = "mount")]
     Umount(commands::umount::Umount),
     Status(commands::status::Status),
+    Upgrade(commands::upgrade::Upgrade),
     Disk(commands::disk::Disk),
     Pg(commands::pg::Pg),
     Keys(commands::keys::Keys),
@@ -127,6 +128,7 @@ impl Arguments {
             Append => "append", Truncate => "truncate", Chmod => "chmod", Chown => "chown",
             Xattr => "xattr", Locate => "locate", Du => "du", Snapshot => "snapshot", Schedule => "schedule", Undelete => "undelete",
             Policy => "policy", Backup => "backup", Status => "status", Disk => "disk", Pg => "pg", Keys => "keys",
+            Upgrade => "upgrade",
             Bench => "bench",
         )
     }
@@ -288,6 +290,8 @@ mod tests {
             "backup restore /b quarry://other/a",
             "backup prune --keep 24h,7d --now /b",
             "backup --while-heard prune --keep 7d --directory /a /b",
+            "upgrade status --json",
+            "upgrade finalize --skip-dataserver 2 --skip-dataserver 4,5",
             "disk list",
             "pg list",
             "bench write --size 4G --files 4 --writers 2",

@@ -2,7 +2,7 @@
 //! and placement, capabilities and receipts, identities, retries and the QUIC transport.
 //!
 //! The modules are layered: `ids, limits, error` ← `version, locks, codec, checksum, acl` ← `wire, map, token` ←
-//! `input_file, retry` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
+//! `input_file, retry, upgrade` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
 
 pub mod acl;
 pub mod checksum;
@@ -26,6 +26,7 @@ pub mod task;
 pub mod telemetry;
 pub mod time;
 pub mod token;
+pub mod upgrade;
 pub mod version;
 pub mod wire;
 

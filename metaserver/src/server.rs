@@ -8,7 +8,7 @@ use crate::serve::{
     BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, keep_time, lead,
 };
 use crate::state::apply::Machine;
-use crate::state::map_state;
+use crate::state::{level, map_state};
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
@@ -81,6 +81,7 @@ impl Metaserver {
             ..RocksOptions::default()
         };
         let kv: Arc<dyn Kv> = Arc::new(Rocks::open(&config.dir.join("state"), options)?);
+        level::check_supported(&*kv, &config.dir)?;
         check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
         let founders = seed.iter().flat_map(|seed| seed.metaservers.clone());
         let clock = Arc::new(ClusterClock::open(&*kv)?);

@@ -32,11 +32,11 @@ pub enum Net<'a> {
 }
 
 impl Net<'_> {
-    fn on_server(&self, server: &str) -> Command {
+    fn on_server(&self, server: &str, program: &Path) -> Command {
         match self {
-            Net::Here => Command::new(quarry()),
-            Net::Cable(cable) => cable.on_servers(&quarry()),
-            Net::Hosts(hosts) => hosts.on(server, &quarry()),
+            Net::Here => Command::new(program),
+            Net::Cable(cable) => cable.on_servers(program),
+            Net::Hosts(hosts) => hosts.on(server, program),
         }
     }
 
@@ -54,6 +54,7 @@ impl Net<'_> {
 pub struct Processes<'a> {
     dir: PathBuf,
     net: Net<'a>,
+    program: PathBuf,
     running: BTreeMap<String, Child>,
     settings: Vec<(&'static str, &'static str)>,
     keeps_logs: bool,
@@ -86,22 +87,44 @@ impl<'a> Processes<'a> {
         net: Net<'a>,
         more: &[&str],
     ) -> Result<Self> {
-        let mut init = Command::new(quarry());
-        init.args(["cluster", "init"]).arg(dir).args(more);
+        let cluster = Processes::open(dir, net);
+        cluster.create(metaservers, dataservers, more)?;
+        Ok(cluster)
+    }
+
+    /// The cluster in `dir`, which exists already or is made by [`Processes::create`]. Nothing is started yet.
+    pub fn open(dir: &Path, net: Net<'a>) -> Self {
+        Processes {
+            dir: dir.to_owned(),
+            net,
+            program: quarry(),
+            running: BTreeMap::new(),
+            settings: Vec::new(),
+            keeps_logs: false,
+        }
+    }
+
+    /// Runs `quarry cluster init` with these servers and further arguments.
+    pub fn create(
+        &self,
+        metaservers: &[String],
+        dataservers: &[String],
+        more: &[&str],
+    ) -> Result<()> {
+        let mut init = Command::new(&self.program);
+        init.args(["cluster", "init"]).arg(&self.dir).args(more);
         for address in metaservers {
             init.args(["--metaserver", address]);
         }
         for address in dataservers {
             init.args(["--dataserver", address]);
         }
-        ok(&mut init)?;
-        Ok(Processes {
-            dir: dir.to_owned(),
-            net,
-            running: BTreeMap::new(),
-            settings: Vec::new(),
-            keeps_logs: false,
-        })
+        ok(&mut init).map(drop)
+    }
+
+    /// Selects the binary that creates the cluster and runs the servers that are started from now on.
+    pub fn set_program(&mut self, program: PathBuf) {
+        self.program = program;
     }
 
     /// Addresses on this host that nobody uses now.
@@ -115,7 +138,7 @@ impl<'a> Processes<'a> {
             .collect()
     }
 
-    /// Gives every server that is started from now on a setting, by its environment variable.
+    /// Sets an environment variable for the servers and commands that are started from now on.
     pub fn set(&mut self, variable: &'static str, value: &'static str) {
         self.settings.push((variable, value));
     }
@@ -132,7 +155,7 @@ impl<'a> Processes<'a> {
 
     /// The command that runs a server, each in a failure domain of its own.
     pub fn command(&self, server: &str) -> Command {
-        let mut command = self.net.on_server(server);
+        let mut command = self.net.on_server(server, &self.program);
         let role = server.split('-').next().unwrap_or(server);
         let config = self.folder(server).join(format!("{role}.toml"));
         command.args([role, "run", "--config"]).arg(config);
@@ -264,6 +287,7 @@ impl<'a> Processes<'a> {
         let mut command = self.net.on_clients();
         command
             .args(args)
+            .envs(self.settings.iter().copied())
             .env("QUARRY_CLUSTER", self.client_file())
             .env("XDG_CONFIG_HOME", self.dir.join("xdg"));
         command

@@ -41,6 +41,7 @@ pub mod truncate;
 #[cfg(feature = "mount")]
 pub mod umount;
 pub mod undelete;
+pub mod upgrade;
 pub mod user;
 pub mod xattr;
 

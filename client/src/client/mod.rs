@@ -15,6 +15,7 @@ pub mod publish;
 mod shared_files;
 pub mod snapshots;
 pub mod undelete;
+mod upgrade;
 pub mod usage;
 
 use self::connect::learn;

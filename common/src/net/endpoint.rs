@@ -17,6 +17,7 @@ use super::socket;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Credential, Identity, PeerName, tls};
 use crate::ids::ProcessNumber;
+use crate::version::Build;
 use crate::wire::Revision;
 use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use quinn::{EndpointConfig, Incoming, TokioRuntime};
@@ -48,6 +49,9 @@ const ACCEPTED_MAX: usize = 128;
 
 /// What the acceptor says once the dialler is in: the version of everything after the handshake.
 const WELCOME: u8 = 1;
+
+/// The TLS alert for peers that have no ALPN id in common (RFC 7301).
+const NO_APPLICATION_PROTOCOL: u8 = 120;
 
 /// How long a closing endpoint waits until its peers have heard.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -504,6 +508,18 @@ fn refused_by_us(refusal: &crate::identity::Refusal) -> Error {
 
 fn refused_by_peer(error: quinn::ConnectionError) -> Error {
     use quinn::ConnectionError::{ApplicationClosed, ConnectionClosed, TransportError};
+    let tls_code = match &error {
+        ConnectionClosed(close) => Some(close.error_code),
+        TransportError(own) => Some(own.code),
+        _ => None,
+    };
+    if tls_code == Some(quinn::TransportErrorCode::crypto(NO_APPLICATION_PROTOCOL)) {
+        let text = format!(
+            "the peer speaks no protocol revision of this program (quarry {}): it runs a much older or newer release, or is not quarry; upgrade the older side",
+            Build::current().version
+        );
+        return Error::new(Code::Configuration, text);
+    }
     let code = match &error {
         ApplicationClosed(close) if close.error_code == EndCode::NotAllowed.into() => {
             Code::WrongRole

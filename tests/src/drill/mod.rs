@@ -12,6 +12,7 @@ use crate::hosts::Hosts;
 use crate::load::{Figures, Kind, Load, Plan};
 use crate::power::LoopDisk;
 use crate::processes::{CLIENTS, Net, Processes};
+use crate::run::quarry;
 use anyhow::{Context, Result, bail, ensure};
 use quarry_client::ClientFile;
 use quarry_common::map::{DiskState, Pool};
@@ -86,6 +87,18 @@ pub struct Drill {
 /// # Errors
 /// Whatever failed, after the ends of the servers' logs were printed.
 pub fn run(setup: Setup, body: impl FnOnce(&mut Drill) -> Result<()>) -> Result<()> {
+    run_from(quarry(), setup, body)
+}
+
+/// Like [`run`], on a cluster that `program` creates and starts.
+///
+/// # Errors
+/// As [`run`].
+pub fn run_from(
+    program: PathBuf,
+    setup: Setup,
+    body: impl FnOnce(&mut Drill) -> Result<()>,
+) -> Result<()> {
     // They measure time, and each takes the whole machine.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let _one = ONE_AT_A_TIME.lock();
@@ -99,7 +112,7 @@ pub fn run(setup: Setup, body: impl FnOnce(&mut Drill) -> Result<()>) -> Result<
     }
     let Setup { name, .. } = setup;
     println!("{name}: seed {seed} (QUARRY_DRILL_SEED={seed} scripts/drills.sh {name})");
-    let mut drill = Drill::start(setup, seed)?;
+    let mut drill = Drill::start(program, setup, seed)?;
     let done = body(&mut drill).and_then(|()| drill.finish());
     if done.is_err() {
         eprintln!("{}", drill.logs());
@@ -108,7 +121,7 @@ pub fn run(setup: Setup, body: impl FnOnce(&mut Drill) -> Result<()>) -> Result<
 }
 
 impl Drill {
-    fn start(setup: Setup, seed: u64) -> Result<Drill> {
+    fn start(program: PathBuf, setup: Setup, seed: u64) -> Result<Drill> {
         let begun = Instant::now();
         let scratch = tempfile::tempdir()?;
         let servers = |role: &str, count| {
@@ -125,13 +138,9 @@ impl Drill {
             let address = |server: &String| Ok(format!("{}:{port}", hosts.address(server)?));
             servers.iter().map(address).collect()
         };
-        let mut cluster = Processes::init_several(
-            &disk.path().join("cluster"),
-            &at(&metaservers, 7410)?,
-            &at(&dataservers, 7420)?,
-            Net::Hosts(hosts.clone()),
-            &[],
-        )?;
+        let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Hosts(hosts.clone()));
+        cluster.set_program(program);
+        cluster.create(&at(&metaservers, 7410)?, &at(&dataservers, 7420)?, &[])?;
         cluster.keep_logs();
         cluster.set("QUARRY_CACHE_MIB", "32");
         cluster.set("QUARRY_DOOM_GRACE_SECONDS", DOOM_GRACE_SECONDS);

@@ -20,4 +20,5 @@ mod same_host;
 mod snapshot_figures;
 mod snapshots;
 mod trees;
+mod upgrades;
 mod waiting;

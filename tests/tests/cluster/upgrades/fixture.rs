@@ -1,0 +1,104 @@
+//! A stored cluster of release 0.1.0, made by `tests/fixtures/make.sh`, is opened by this release.
+
+use super::contents::{Contents, fixtures};
+use super::{CURRENT, finalize, json, refused};
+use anyhow::{Result, ensure};
+use quarry_tests::power::LoopDisk;
+use quarry_tests::processes::{Net, Processes};
+use quarry_tests::run::{ok, quarry, tool, wait_until};
+use std::fs;
+use std::process::Command;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
+
+/// The running fixture.
+struct Fixture {
+    cluster: Processes<'static>,
+    contents: Contents,
+    _disk: LoopDisk,
+    _scratch: tempfile::TempDir,
+}
+
+/// The environment in which clocks continue from `then`, in seconds since 1970. The fixture's certificates and deleted
+/// files are then as valid in any year as they were on its first day.
+fn clock_set_back_to(then: i64) -> Result<Vec<(&'static str, &'static str)>> {
+    let now = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs())?;
+    // The wrapper would stay between the test and a server, and intercept its signals.
+    let library = tool("faketime", ["-m", "-f", "+0", "printenv", "LD_PRELOAD"])?;
+    Ok(vec![
+        ("LD_PRELOAD", library.trim().to_owned().leak()),
+        ("FAKETIME", format!("{:+}", then - now).leak()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("FAKETIME_FORCE_MONOTONIC_FIX", "0"),
+        ("NO_FAKE_STAT", "1"),
+    ])
+}
+
+impl Fixture {
+    fn start() -> Result<Fixture> {
+        let scratch = tempfile::tempdir()?;
+        let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
+        let (dir, archive) = (disk.path(), fixtures().join("0.1.0.tar.gz"));
+        ok(Command::new("tar").arg("-xf").arg(archive).current_dir(dir))?;
+        let made_at: i64 = fs::read_to_string(dir.join("made-at"))?.trim().parse()?;
+        let mut contents = Contents::new(quarry(), dir);
+        contents.environment = clock_set_back_to(made_at + 60)?;
+        let mut cluster = Processes::open(&dir.join("cluster"), Net::Here);
+        cluster.keep_logs();
+        for (variable, value) in &contents.environment {
+            cluster.set(variable, value);
+        }
+        cluster.start_several(&SERVERS)?;
+        Ok(Fixture {
+            cluster,
+            contents,
+            _disk: disk,
+            _scratch: scratch,
+        })
+    }
+}
+
+#[test]
+fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
+    contents.verify()?;
+    wait_until("status shows a healthy cluster with its versions", || {
+        let status = json(cluster, &["status"])?;
+        let servers = [&status["metaservers"][0], &status["servers"][1]];
+        let is_current = servers.iter().all(|server| server["version"] == CURRENT);
+        Ok(is_current && status["healthy"] == true && status["feature_level"] == 1)
+    })?;
+
+    finalize(cluster)?;
+    let again = json(cluster, &["upgrade", "finalize"])?;
+    ensure!(again["changed"] == false, "{again}");
+    SERVERS.iter().try_for_each(|server| cluster.stop(server))?;
+    cluster.start_several(&SERVERS)?;
+    ensure!(json(cluster, &["status"])?["feature_level"] == 2);
+    contents.verify()?;
+    contents.undelete()?;
+    ok(&mut contents.quarry(&["backup", "create", "/data", "backups"]))?;
+    ok(&mut contents.quarry(&["backup", "verify", "--deep", "backups"])).map(drop)
+}
+
+#[test]
+fn only_an_admin_finalizes_and_must_name_a_dataserver_that_is_gone() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let cluster = &mut fixture.cluster;
+    let anna = fixture.contents.dir.join("anna.toml");
+    let anna = anna.to_string_lossy();
+    let said = refused(cluster, &["--cluster", &anna, "upgrade", "finalize"])?;
+    ensure!(said.contains("admin"), "{said}");
+
+    // The leader has just seen the dataserver, which must not count.
+    json(cluster, &["upgrade", "status"])?;
+    cluster.kill("dataserver-2")?;
+    let said = refused(cluster, &["upgrade", "finalize"])?;
+    ensure!(said.contains("'--skip-dataserver 2'"), "{said}");
+    ensure!(json(cluster, &["status"])?["feature_level"] == 1);
+    let done = json(cluster, &["upgrade", "finalize", "--skip-dataserver", "2"])?;
+    ensure!(done["changed"] == true, "{done}");
+    cluster.start("dataserver-2")
+}

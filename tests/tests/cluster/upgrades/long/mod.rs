@@ -1,0 +1,67 @@
+//! Tests that run release 0.1.0 next to this one.
+
+mod clients;
+mod refusals;
+mod rolling;
+mod stored;
+
+use super::contents::Contents;
+use anyhow::{Context, Result, ensure};
+use quarry_tests::power::LoopDisk;
+use quarry_tests::processes::{Net, Processes};
+use std::path::{Path, PathBuf};
+
+/// The binary of release 0.1.0.
+fn first_release() -> Result<PathBuf> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
+    let cache = cache.or_else(home).context("HOME is not set")?;
+    let binary = cache.join("quarry/releases/0.1.0/quarry");
+    ensure!(
+        binary.exists(),
+        "{} is missing: run scripts/first-release.sh first",
+        binary.display()
+    );
+    Ok(binary)
+}
+
+const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
+
+/// A small cluster that release 0.1.0 has created and runs.
+struct Released {
+    cluster: Processes<'static>,
+    disk: LoopDisk,
+    _scratch: tempfile::TempDir,
+}
+
+impl Released {
+    fn start() -> Result<Released> {
+        let scratch = tempfile::tempdir()?;
+        let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
+        let addresses = Processes::free_addresses(SERVERS.len())?;
+        let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Here);
+        cluster.keep_logs();
+        cluster.set_program(first_release()?);
+        cluster.create(&addresses[..1], &addresses[1..], &[])?;
+        cluster.start_several(&SERVERS)?;
+        Ok(Released {
+            cluster,
+            disk,
+            _scratch: scratch,
+        })
+    }
+
+    /// A client that runs `program`.
+    fn client(&self, program: PathBuf) -> Contents {
+        Contents::new(program, self.disk.path())
+    }
+
+    /// Stops all servers, and starts them with `program`.
+    fn restart_with(&mut self, program: PathBuf) -> Result<()> {
+        for server in self.cluster.running() {
+            self.cluster.stop(&server)?;
+        }
+        self.cluster.set_program(program);
+        self.cluster.start_several(&SERVERS)
+    }
+}

@@ -1,0 +1,92 @@
+//! After finalizing, servers of the first release are refused with the cause and the remedy, and nothing is lost.
+
+use super::{Released, first_release};
+use crate::upgrades::{finalize, json};
+use anyhow::{Result, ensure};
+use quarry_tests::processes::Processes;
+use quarry_tests::run::{ok, quarry, wait_until};
+use std::fs::{self, File};
+use std::process::Stdio;
+
+/// Runs a stopped server with the first release, which must exit with code 1. Returns its log.
+pub fn exits(cluster: &mut Processes<'_>, server: &str) -> Result<String> {
+    cluster.set_program(first_release()?);
+    let mut command = cluster.command(server);
+    cluster.set_program(quarry());
+    let log = cluster.folder(server).join("refused.log");
+    command.stdout(Stdio::null()).stderr(File::create(&log)?);
+    let mut process = command.spawn()?;
+    let exited = wait_until("the old server exits", || Ok(process.try_wait()?.is_some()));
+    process.kill()?;
+    let (status, log) = (process.wait()?, fs::read_to_string(log)?);
+    ensure!(
+        exited.is_ok() && status.code() == Some(1),
+        "{status}: {log}"
+    );
+    Ok(log)
+}
+
+fn finalized() -> Result<Released> {
+    let mut released = Released::start()?;
+    released.client(first_release()?).fill()?;
+    released.restart_with(quarry())?;
+    finalize(&released.cluster)?;
+    Ok(released)
+}
+
+fn status_reports(cluster: &Processes<'_>, part: &str) -> Result<bool> {
+    let problems = &json(cluster, &["status"])?["problems"];
+    Ok(problems.to_string().contains(part))
+}
+
+#[test]
+fn an_old_metaserver_does_not_open_a_finalized_state() -> Result<()> {
+    let mut released = finalized()?;
+    let cluster = &mut released.cluster;
+    // After a kill, the new level may be only in the log. After a stop, it is in the database.
+    for end in [Processes::kill, Processes::stop] {
+        end(cluster, "metaserver-1")?;
+        let log = exits(cluster, "metaserver-1")?;
+        ensure!(log.contains("use a newer quarry"), "{log}");
+        cluster.start("metaserver-1")?;
+    }
+    released.client(quarry()).verify()
+}
+
+#[test]
+fn an_old_dataserver_exits_with_the_reason_and_status_shows_it() -> Result<()> {
+    let mut released = finalized()?;
+    let cluster = &mut released.cluster;
+    cluster.stop("dataserver-2")?;
+    let log = exits(cluster, "dataserver-2")?;
+    let reason = "dataserver 2 is too old: quarry 0.1.0";
+    ensure!(log.contains(reason) && log.contains("install"), "{log}");
+    ensure!(status_reports(cluster, reason)?);
+    cluster.start("dataserver-2")?;
+    ensure!(!status_reports(cluster, reason)?);
+    released.client(quarry()).verify()
+}
+
+#[test]
+fn an_old_metaserver_cannot_join() -> Result<()> {
+    let mut released = finalized()?;
+    let cluster = &mut released.cluster;
+    let address = Processes::free_addresses(1)?.remove(0);
+    let mut add = cluster.quarry(["metaserver", "add", &address, "--out"]);
+    ok(add.arg(cluster.folder("metaserver-2")))?;
+    cluster.set_program(first_release()?);
+    cluster.start("metaserver-2")?;
+    let reason = "metaserver 2 is too old: quarry 0.1.0";
+    wait_until("status names it", || status_reports(cluster, reason))?;
+    let logged = wait_until("its log has the reason", || {
+        Ok(cluster.end_of_log("metaserver-2").contains(reason))
+    });
+    ensure!(logged.is_ok(), "{}", cluster.end_of_log("metaserver-2"));
+
+    cluster.stop("metaserver-2")?;
+    cluster.set_program(quarry());
+    cluster.start("metaserver-2")?;
+    wait_until("it votes", || {
+        Ok(json(cluster, &["status"])?["metaservers"][1]["votes"] == true)
+    })
+}

@@ -1,0 +1,41 @@
+//! Upgrades from release 0.1.0. The tests in `long` run that release, which `scripts/first-release.sh` builds.
+
+mod contents;
+mod fixture;
+mod long;
+
+use anyhow::{Result, ensure};
+use quarry_tests::processes::Processes;
+use quarry_tests::run::wait_until;
+use serde_json::Value;
+
+/// The version of this tree.
+const CURRENT: &str = env!("CARGO_PKG_VERSION");
+
+/// Runs a command of this release with `--json`.
+fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
+    let output = cluster.ok([args, &["--json"]].concat())?;
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
+/// Runs a command of this release that must fail with exit code 1, and returns its message.
+fn refused(cluster: &Processes<'_>, args: &[&str]) -> Result<String> {
+    let output = cluster.quarry(args).output()?;
+    ensure!(output.status.code() == Some(1), "{args:?}: {output:?}");
+    Ok(String::from_utf8(output.stderr)?)
+}
+
+/// Waits until the leader has reached every server, and raises the level from 1 to 2.
+fn finalize(cluster: &Processes<'_>) -> Result<()> {
+    wait_until("the upgrade can be finalized", || {
+        let status = json(cluster, &["upgrade", "status"])?;
+        ensure!(status["feature_level"] == 1, "{status}");
+        Ok(status["can_finalize"] == true)
+    })?;
+    let done = json(cluster, &["upgrade", "finalize"])?;
+    ensure!(done["feature_level"] == 2, "{done}");
+    let status = json(cluster, &["upgrade", "status"])?;
+    ensure!(status["feature_level"] == 2, "{status}");
+    ensure!(status["can_roll_back"] == false, "{status}");
+    Ok(())
+}
