@@ -5,26 +5,75 @@ use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::backfill::{covers, may_backfill};
 use quarry_common::map::{ClusterMap, EpochRange, MemberState, Pool, Row};
 use quarry_common::wire::meta::admin::PgCounts;
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
+
+/// The row of a group that has not been placed.
+static UNPLACED: Row = Row {
+    epoch: Epoch::ZERO,
+    changed_at: Epoch::ZERO,
+    members: Vec::new(),
+    holders: Vec::new(),
+};
+
+fn row_of(map: &ClusterMap, id: PoolId, pg: PgId) -> &Row {
+    let row = map.rows.get(&id).and_then(|table| table.get(pg.0 as usize));
+    row.unwrap_or(&UNPLACED)
+}
+
+/// The properties of a group that depend on the topology, as [`PgCounts`] defines them. They are expensive to compute.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PlacementFlags {
+    clean: bool,
+    crowded: bool,
+    rebuilding: bool,
+}
+
+impl PlacementFlags {
+    pub(super) fn of(map: &ClusterMap, id: PoolId, pool: &Pool, pg: PgId) -> PlacementFlags {
+        let row = row_of(map, id, pg);
+        let host = |disk| Some(map.disk(disk).ok()?.1.host.as_str());
+        let hosts: BTreeSet<&str> = row.chain().filter_map(host).collect();
+        PlacementFlags {
+            clean: is_clean(&map.topology, id, pool, pg, row),
+            crowded: hosts.len() < row.chain().count(),
+            rebuilding: row.chain().any(|disk| may_backfill(map, id, pg, disk)),
+        }
+    }
+}
+
+/// The number of groups of which each disk is a member.
+pub(super) fn groups_per_disk(map: &ClusterMap) -> HashMap<DiskId, u32> {
+    let mut groups = HashMap::new();
+    for disk in map.rows.values().flatten().flat_map(|row| row.chain()) {
+        *groups.entry(disk).or_default() += 1;
+    }
+    groups
+}
 
 /// Counts the groups of a pool; `up` says whether a disk serves.
 pub fn count(map: &ClusterMap, id: PoolId, pool: &Pool, up: impl Fn(DiskId) -> bool) -> PgCounts {
+    let flags = (0..pool.pg_count).map(|pg| PlacementFlags::of(map, id, pool, PgId(pg)));
+    tally(map, id, pool, &flags.collect::<Vec<_>>(), up)
+}
+
+/// [`count`], given the flags of every group.
+pub(super) fn tally(
+    map: &ClusterMap,
+    id: PoolId,
+    pool: &Pool,
+    flags: &[PlacementFlags],
+    up: impl Fn(DiskId) -> bool,
+) -> PgCounts {
     let mut counts = PgCounts::default();
-    let unplaced = Row::default();
-    for pg in (0..pool.pg_count).map(PgId) {
-        let row = map.rows.get(&id).and_then(|table| table.get(pg.0 as usize));
-        let row = row.unwrap_or(&unplaced);
+    for (pg, flags) in (0..).map(PgId).zip(flags) {
+        let row = row_of(map, id, pg);
         let disks: Vec<DiskId> = row.chain().collect();
-        let hosts: BTreeSet<&str> = disks
-            .iter()
-            .filter_map(|disk| Some(map.disk(*disk).ok()?.1.host.as_str()))
-            .collect();
-        counts.clean += u32::from(is_clean(&map.topology, id, pool, pg, row));
-        counts.crowded += u32::from(hosts.len() < disks.len());
+        counts.clean += u32::from(flags.clean);
+        counts.crowded += u32::from(flags.crowded);
+        counts.rebuilding += u32::from(flags.rebuilding);
         counts.degraded += u32::from(disks.len() < pool.redundancy.members());
         let mut members = row.members.iter().flatten();
         counts.filling += u32::from(members.any(|member| member.state == MemberState::Filling));
-        counts.rebuilding += u32::from(disks.iter().any(|disk| may_backfill(map, id, pg, *disk)));
         // Every member of the chain must take a write, and there must be enough of them.
         let writable =
             disks.len() >= pool.redundancy.min_members() && disks.iter().all(|disk| up(*disk));

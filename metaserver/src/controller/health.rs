@@ -1,5 +1,6 @@
 //! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
+use super::counts::groups_per_disk;
 use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::limits::{DOWN_AFTER, kept_from_clients};
@@ -366,15 +367,14 @@ impl Health {
     }
 
     /// Whether a server answers.
-    fn answers(&self, map: &ClusterMap, server: ServerId, now: Instant) -> Liveness {
-        let mut disks = map.disks_of(server).peekable();
+    fn answers(&self, server: ServerId, disks: &[DiskStatus], now: Instant) -> Liveness {
         let is_gone =
             self.gone.contains(&server) || self.silence(server, now) >= self.timeouts.down_after;
-        let was_down = |(id, disk): (DiskId, &Disk)| self.serves(id, disk) == Liveness::Down;
+        let was_down = |disk: &DiskStatus| disk.serves == Liveness::Down;
         match (is_gone, self.heard.contains_key(&server)) {
             (true, _) => Liveness::Down,
             (false, true) => Liveness::Up,
-            (false, false) if disks.peek().is_some() && disks.all(was_down) => Liveness::Down,
+            (false, false) if !disks.is_empty() && disks.iter().all(was_down) => Liveness::Down,
             (false, false) => Liveness::Unknown,
         }
     }
@@ -490,11 +490,16 @@ impl Health {
 
     /// All servers of the map and their disks, for status pages.
     pub fn servers(&self, map: &ClusterMap, now: Instant) -> Vec<ServerStatus> {
-        let mut groups: HashMap<DiskId, u32> = HashMap::new();
-        for row in map.rows.values().flatten() {
-            row.chain()
-                .for_each(|disk| *groups.entry(disk).or_default() += 1);
-        }
+        self.servers_with(map, &groups_per_disk(map), now)
+    }
+
+    /// [`Health::servers`], given the number of groups of each disk. Takes time in proportion to the disks.
+    pub(crate) fn servers_with(
+        &self,
+        map: &ClusterMap,
+        groups: &HashMap<DiskId, u32>,
+        now: Instant,
+    ) -> Vec<ServerStatus> {
         let disk_status = |server: ServerId, disk: DiskId, known: &Disk| DiskStatus {
             disk,
             serves: self.serves(disk, known),
@@ -518,19 +523,26 @@ impl Health {
             out_in_ms: self.out_in(disk, known, now),
             copies_per_second: self.copies_per_second(server, disk),
         };
-        let status = |(id, server): (&ServerId, &Server)| ServerStatus {
-            server: *id,
-            address: server.address.clone(),
-            host: server.host.clone(),
-            serves: self.answers(map, *id, now),
-            heard_ms_ago: self
-                .heard
-                .get(id)
-                .map(|heard| now.saturating_duration_since(heard.at).as_millis() as u64),
-            disks: map
-                .disks_of(*id)
-                .map(|(disk, known)| disk_status(*id, disk, known))
-                .collect(),
+        let mut disks: HashMap<ServerId, Vec<DiskStatus>> = HashMap::new();
+        for (id, disk) in &map.topology.disks {
+            disks
+                .entry(disk.server)
+                .or_default()
+                .push(disk_status(disk.server, *id, disk));
+        }
+        let status = |(id, server): (&ServerId, &Server)| {
+            let disks = disks.remove(id).unwrap_or_default();
+            ServerStatus {
+                server: *id,
+                address: server.address.clone(),
+                host: server.host.clone(),
+                serves: self.answers(*id, &disks, now),
+                heard_ms_ago: self
+                    .heard
+                    .get(id)
+                    .map(|heard| now.saturating_duration_since(heard.at).as_millis() as u64),
+                disks,
+            }
         };
         map.topology.servers.iter().map(status).collect()
     }

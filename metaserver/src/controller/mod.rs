@@ -7,6 +7,7 @@ mod plan;
 mod reclaim;
 #[cfg(test)]
 mod simulation;
+mod summary;
 
 pub use crate::deprecated::controller::*;
 pub use counts::count;
@@ -15,3 +16,4 @@ pub use health::{DiskTimeouts, Health};
 pub use liveness::DiskLiveness;
 pub use plan::{Placement, Planner};
 pub use reclaim::PendingReclaim;
+pub(crate) use summary::MapSummary;

@@ -69,8 +69,18 @@ pub struct Totals {
     pub unreferenced_chunks: u64,
 }
 
-/// Counts sessions and orphans one by one, everything else stands in the state.
+/// All totals. Visits every session and orphan.
 pub fn totals(state: &dyn KvRead) -> Result<Totals> {
+    let orphans = read_all(state, Family::System, &keys::orphans(), |_, _| Ok(()))?;
+    Ok(Totals {
+        sessions: session::all(state)?.len() as u64,
+        orphans: orphans.len() as u64,
+        ..stored_totals(state)?
+    })
+}
+
+/// The totals that have stored counters. `sessions` and `orphans` are 0.
+pub(crate) fn stored_totals(state: &dyn KvRead) -> Result<Totals> {
     let UsageRecord {
         bytes,
         files,
@@ -82,13 +92,12 @@ pub fn totals(state: &dyn KvRead) -> Result<Totals> {
         Family::System,
         &keys::system(SystemKey::UnreferencedChunks),
     )?;
-    let orphans = read_all(state, Family::System, &keys::orphans(), |_, _| Ok(()))?;
     Ok(Totals {
         bytes: shown(bytes),
         files,
         directories: directories + 1,
-        sessions: session::all(state)?.len() as u64,
-        orphans: orphans.len() as u64,
+        sessions: 0,
+        orphans: 0,
         unreferenced_chunks: chunks.unwrap_or_default().0,
     })
 }
