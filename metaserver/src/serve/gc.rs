@@ -1,13 +1,13 @@
 //! Garbage collection on the leader: its pass over unreferenced chunks, and the dataservers' requests about them.
 //!
-//! It has no soft state to lose: the replicated state records which chunks are pending deletion and which disks have
-//! deleted them.
+//! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
+//! index of that in memory, a [`DeleteQueue`].
 
 use super::caller::Peer;
 use super::{Service, lookup};
 use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
-use crate::state::gc::{self, ChunkPage, ChunkStatus};
+use crate::state::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
 use crate::state::keys::SystemKey;
 use crate::state::session::OpenRanges;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
@@ -16,13 +16,60 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::MetaReply;
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::Mutex;
 
 /// The interval between scans for unreferenced chunks. Nothing waits for removed data to be collected.
 const EVERY: Duration = Duration::from_secs(5);
 
+/// The limit on the entries of the queue, about 250 MB. Beyond it, the disks' requests scan the state instead.
+const QUEUE_LEN_MAX: usize = 8_000_000;
+
+/// The queue is loaded only with this many pending deletes or fewer, so that it is not dropped again at once.
+const QUEUE_LOAD_MAX: u64 = 6_000_000;
+
+/// The leader's in-memory state of garbage collection.
+#[derive(Debug, Default)]
+pub(super) struct PendingDeletes {
+    /// The queue, and the term in which it was loaded. Views of the state for it are taken under this lock, so that it never
+    /// sees the state go back.
+    queue: Mutex<Option<(u64, DeleteQueue)>>,
+    /// Set when a command may have marked chunks that the queue lacks.
+    is_incomplete: AtomicBool,
+}
+
+/// Sets a flag unless it is disarmed, also when its future is cancelled.
+struct SetOnDrop<'a>(Option<&'a AtomicBool>);
+
+impl SetOnDrop<'_> {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(flag) = self.0 {
+            flag.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// Frees the queue's memory when the leadership ends.
+struct FreeOnDrop<'a>(&'a PendingDeletes);
+
+impl Drop for FreeOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Ok(mut queue) = self.0.queue.try_lock() {
+            *queue = None;
+        }
+    }
+}
+
 /// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
 pub async fn collect_garbage(service: Arc<Service>) {
+    let _free = FreeOnDrop(&service.pending_deletes);
     let mut swept_at = Epoch::ZERO;
     loop {
         tokio::time::sleep(EVERY).await;
@@ -37,6 +84,7 @@ pub async fn collect_garbage(service: Arc<Service>) {
 }
 
 async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
+    service.discard_incomplete_queue().await?;
     let mut from = None;
     loop {
         let page = blocking(|| candidates(service, from))?;
@@ -46,12 +94,16 @@ async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
             break;
         }
     }
-    // A member's word forgets what it was the last to say. Only without any word, when a member that was waited
-    // for has left, is there something to look for.
+    // A chunk is normally forgotten when the last member reports it. If that member has left the group, no report comes.
     let epoch = service.map().epoch;
     while epoch > *swept_at {
-        let page = blocking(|| gc::forgettable(&*service.kv.view(), &service.map(), from))?;
-        service.gone(None, page.chunks).await?;
+        let since = *swept_at;
+        let page =
+            blocking(|| gc::forgettable_since(&*service.kv.view(), &service.map(), since, from))?;
+        service.gone(None, page.chunks.clone()).await?;
+        if let Some((_, queue)) = &mut *service.pending_deletes.queue.lock().await {
+            queue.handle_swept(&page.chunks);
+        }
         from = page.next;
         if from.is_none() {
             *swept_at = epoch;
@@ -81,19 +133,41 @@ impl Service {
         if chunks.is_empty() {
             return Ok(());
         }
+        // The command may be applied although it fails or this future is dropped.
+        let in_doubt = SetOnDrop(Some(&self.pending_deletes.is_incomplete));
         match self
-            .propose(Version::default(), Action::Doom(chunks))
+            .propose(Version::default(), Action::Doom(chunks.clone()))
             .await?
         {
-            Reply::Doomed(0) => Ok(()),
-            Reply::Doomed(count) => {
-                tracing::info!(count, "marked chunks for deletion");
-                Ok(())
+            Reply::Doomed(0) => {}
+            Reply::Doomed(count) => tracing::info!(count, "marked chunks for deletion"),
+            other => {
+                return Err(Error::bug(format!(
+                    "unexpected reply to marking chunks for deletion: {other:?}"
+                )));
             }
-            other => Err(Error::bug(format!(
-                "unexpected reply to marking chunks for deletion: {other:?}"
-            ))),
         }
+        let mut loaded = self.pending_deletes.queue.lock().await;
+        if let Some((_, queue)) = &mut *loaded {
+            blocking(|| queue.handle_marked(&*self.kv.view(), &chunks))?;
+        }
+        loaded.take_if(|(_, queue)| queue.len() > QUEUE_LEN_MAX);
+        in_doubt.disarm();
+        Ok(())
+    }
+
+    /// Discards the queue if it may lack chunks. The next request loads it again.
+    async fn discard_incomplete_queue(&self) -> Result<()> {
+        let is_incomplete = &self.pending_deletes.is_incomplete;
+        if is_incomplete.swap(false, Ordering::AcqRel) {
+            let unfinished = SetOnDrop(Some(is_incomplete));
+            // Commands are applied in order, so after this one none of those in doubt is still in flight.
+            self.propose(Version::default(), Action::Doom(Vec::new()))
+                .await?;
+            *self.pending_deletes.queue.lock().await = None;
+            unfinished.disarm();
+        }
+        Ok(())
     }
 
     async fn gone(&self, disk: Option<DiskId>, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
@@ -129,11 +203,25 @@ impl Service {
         from: Option<(PoolId, ChunkId)>,
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, 0)?;
+        // Before the barrier, which then covers what earlier leaders marked.
+        let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
         let grace = u64::try_from(self.settings.doom_grace.as_micros()).unwrap_or(u64::MAX);
         let until = Version(Nanos::now().micros().saturating_sub(grace));
-        let page = gc::due(&*self.kv.view(), &self.map(), disk, until, from)?;
-        Ok(reply(page))
+        let mut loaded = self.pending_deletes.queue.lock().await;
+        let (view, map) = (self.kv.view(), self.map());
+        loaded.take_if(|(loaded_in, queue)| Some(*loaded_in) != term || !queue.matches(&map));
+        if let Some(term) = term
+            && loaded.is_none()
+            && self.doomed_chunks()? <= QUEUE_LOAD_MAX
+        {
+            *loaded = Some((term, blocking(|| DeleteQueue::load(&*view, &map))?));
+        }
+        if let Some((_, queue)) = &mut *loaded {
+            return blocking(|| queue.due(&*view, &map, disk, until, from)).map(reply);
+        }
+        drop(loaded);
+        blocking(|| gc::due(&*view, &map, disk, until, from)).map(reply)
     }
 
     /// `Gone`: a disk does not have these.

@@ -6,12 +6,15 @@
 //! mark, which only rises. So a decision to delete a chunk is final.
 
 mod query;
+mod queue;
 #[cfg(test)]
 mod simulation;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use query::forgettable_since;
 pub use query::{ChunkPage, due, forgettable, has_part, unreferenced};
+pub(crate) use queue::DeleteQueue;
 
 use super::chunks;
 use super::command::Reply;

@@ -6,13 +6,13 @@ use crate::state::data_records::DoomedRecord;
 use crate::state::keys;
 use crate::state::records::Record;
 use quarry_common::Result;
-use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, Version};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, Version};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::{ClusterMap, Row, pg_of};
 use std::ops::ControlFlow;
 
 /// The limit on the records scanned for one page, which keeps it to a few milliseconds even if few of them match.
-const LOOKED_AT_MAX: usize = 20_000;
+pub(super) const LOOKED_AT_MAX: usize = 20_000;
 
 /// A page of chunks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,7 +86,7 @@ pub fn unreferenced(state: &dyn KvRead, from: Option<(PoolId, ChunkId)>) -> Resu
     Ok(pager.page)
 }
 
-fn read(key: &[u8], value: &[u8]) -> Result<((PoolId, ChunkId), DoomedRecord)> {
+pub(super) fn read(key: &[u8], value: &[u8]) -> Result<((PoolId, ChunkId), DoomedRecord)> {
     Ok((keys::parse_doomed(key)?, DoomedRecord::from_bytes(value)?))
 }
 
@@ -95,13 +95,37 @@ pub fn has_part(row: &Row, disk: DiskId) -> bool {
     row.chain().any(|member| member == disk) || row.holders.iter().any(|holder| holder.disk == disk)
 }
 
-/// Chunks doomed before `until` that a disk, a member or holder of their group, has not yet said to be gone.
+/// The chunks marked before `until` that `disk`, as a member or holder of their group, has not yet reported as deleted. Reads all
+/// pending deletes of the disk's groups.
 pub fn due(
     state: &dyn KvRead,
     map: &ClusterMap,
     disk: DiskId,
     until: Version,
     from: Option<(PoolId, ChunkId)>,
+) -> Result<ChunkPage> {
+    let is_due =
+        |_: &Row, record: &DoomedRecord| record.at < until && !record.gone_from.contains(&disk);
+    scan_groups(state, map, from, |row| has_part(row, disk), is_due)
+}
+
+/// [`forgettable`], among the groups whose rows changed after the epoch `since`.
+pub fn forgettable_since(
+    state: &dyn KvRead,
+    map: &ClusterMap,
+    since: Epoch,
+    from: Option<(PoolId, ChunkId)>,
+) -> Result<ChunkPage> {
+    scan_groups(state, map, from, |row| row.changed_at > since, is_gone)
+}
+
+/// A page of the pending deletes that are `wanted`, in the groups that are `selected`.
+fn scan_groups(
+    state: &dyn KvRead,
+    map: &ClusterMap,
+    from: Option<(PoolId, ChunkId)>,
+    selected: impl Fn(&Row) -> bool,
+    wanted: impl Fn(&Row, &DoomedRecord) -> bool,
 ) -> Result<ChunkPage> {
     let mut pager = Pager::new();
     for (id, table) in &map.rows {
@@ -111,7 +135,7 @@ pub fn due(
         let resumed = from.map(|(in_pool, chunk)| (in_pool, pg_of(chunk, pool.pg_count)));
         for (at, row) in table.iter().enumerate() {
             let place = (*id, PgId(at as u32));
-            if !has_part(row, disk) || resumed.is_some_and(|resumed| place < resumed) {
+            if !selected(row) || resumed.is_some_and(|resumed| place < resumed) {
                 continue;
             }
             let (mut start, end) = keys::chunks_of_pg(place.0, place.1, pool.pg_count);
@@ -124,8 +148,7 @@ pub fn due(
                 (&start, end.as_deref()),
                 |key, value| {
                     let (chunk, record) = read(key, value)?;
-                    let due = record.at < until && !record.gone_from.contains(&disk);
-                    Ok((chunk, due))
+                    Ok((chunk, wanted(row, &record)))
                 },
             )?;
             if pager.is_full() {
