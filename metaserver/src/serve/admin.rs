@@ -2,20 +2,16 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::controller::count;
 use crate::kv;
-use crate::raft::blocking;
 use crate::state::command::Action;
 use crate::state::map_state::place::is_clean;
 use crate::state::map_state::users;
-use crate::state::read::usage::totals;
 use quarry_common::identity::{PeerName, USER_VALID};
-use quarry_common::ids::{DiskId, PgId, PoolId};
+use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::wire::meta::User;
-use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus, Settings, Status};
+use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus, Settings};
 use quarry_common::{Code, Error, Result};
-use std::collections::HashSet;
 use std::time::{Instant, SystemTime};
 
 impl Service {
@@ -42,7 +38,7 @@ impl Service {
             }
             AdminOp::Status => {
                 self.consensus.read_barrier().await?;
-                Ok(AdminReply::Status(Box::new(self.status()?)))
+                Ok(AdminReply::Status(Box::new(self.status().await?)))
             }
             AdminOp::Warnings => {
                 self.consensus.read_barrier().await?;
@@ -128,53 +124,6 @@ impl Service {
         Ok(AdminReply::Identity {
             pem: identity.to_pem().to_owned(),
             metaservers,
-        })
-    }
-
-    fn status(&self) -> Result<Status> {
-        let map = self.map();
-        let now = Instant::now();
-        let view = self.kv.view();
-        // Every session is visited.
-        let totals = blocking(|| totals(&*view))?;
-        let (servers, up, leads_for, none_goes_out) = {
-            let health = self.health();
-            let disks = map.topology.disks.iter();
-            let up = disks.filter(|(id, disk)| health.is_read(**id, disk));
-            let up: HashSet<DiskId> = up.map(|(id, _)| *id).collect();
-            let (leads_for, many) = (health.listens_for(now), health.many_are_down(&map));
-            (health.servers(&map, now), up, leads_for, many)
-        };
-        // It takes seconds with a thousand disks.
-        let pools = blocking(|| {
-            let pools = map.topology.pools.iter();
-            let counted = pools.map(|(id, pool)| {
-                let counts = count(&map, *id, pool, |disk| up.contains(&disk));
-                (*id, pool.clone(), counts)
-            });
-            counted.collect()
-        });
-        Ok(Status {
-            cluster: map.topology.cluster,
-            epoch: map.epoch,
-            leader: self.identity.name().server_id()?,
-            leads_for_ms: u64::try_from(leads_for.as_millis()).unwrap_or(u64::MAX),
-            none_goes_out,
-            metaservers: map
-                .topology
-                .metaservers
-                .iter()
-                .map(|(id, at)| (*id, at.clone()))
-                .collect(),
-            servers,
-            pools,
-            bytes: totals.bytes,
-            files: totals.files,
-            directories: totals.directories,
-            sessions: totals.sessions,
-            orphans: totals.orphans,
-            unreferenced_chunks: totals.unreferenced_chunks,
-            doomed_chunks: self.doomed_chunks()?,
         })
     }
 

@@ -12,7 +12,6 @@ use crate::state::keys::SystemKey;
 use crate::state::session::OpenRanges;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
 use quarry_common::limits::GC_CHUNKS_MAX;
-use quarry_common::time::Nanos;
 use quarry_common::wire::meta::MetaReply;
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
@@ -206,8 +205,7 @@ impl Service {
         // Before the barrier, which then covers what earlier leaders marked.
         let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
-        let grace = u64::try_from(self.settings.doom_grace.as_micros()).unwrap_or(u64::MAX);
-        let until = Version(Nanos::now().micros().saturating_sub(grace));
+        let until = self.clock.version_before(self.settings.doom_grace);
         let mut loaded = self.pending_deletes.queue.lock().await;
         let (view, map) = (self.kv.view(), self.map());
         loaded.take_if(|(loaded_in, queue)| Some(*loaded_in) != term || !queue.matches(&map));

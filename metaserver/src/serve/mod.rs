@@ -25,6 +25,7 @@ mod requests;
 mod rotation;
 mod schedules;
 mod sessions;
+mod status;
 mod survey;
 mod upgrade;
 
@@ -126,6 +127,8 @@ pub struct Service {
     dial: Dial,
     introducing: dataservers::BeingIntroduced,
     survey: Arc<survey::Survey>,
+    status_cache: tokio::sync::Mutex<status::StatusCache>,
+    pending_deletes: gc::PendingDeletes,
     /// Wakes the placement controller.
     map_changed: Notify,
 }
@@ -166,6 +169,8 @@ impl Service {
             endpoint,
             survey: survey::Survey::new(),
             introducing: Mutex::default(),
+            status_cache: Default::default(),
+            pending_deletes: Default::default(),
             map_changed: Notify::new(),
         }
     }
