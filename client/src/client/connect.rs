@@ -1,6 +1,7 @@
 //! Connecting to a cluster: builds the layers of a client and starts its background tasks.
 
 use crate::client::Client;
+use crate::client::certificate::Renewal;
 use crate::config::client_file::ClientFile;
 use crate::config::options::Options;
 use crate::context::{RequestContext, Shared};
@@ -22,6 +23,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 impl Client {
     /// Connects with the default [`Options`]: finds the leader and fetches the cluster map.
+    ///
+    /// The client renews its certificate when two thirds of its life have passed, now or while it runs. It updates the
+    /// client file on disk if `file` came from [`ClientFile::load`] or [`ClientFile::find`].
     ///
     /// # Errors
     /// `Configuration` if the identity in the client file is unusable; `Unreachable` if no metaserver replies within a
@@ -53,6 +57,10 @@ impl Client {
             address: server.address.clone(),
         });
         let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
+        let renewal = match transport.endpoint() {
+            Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
+            None => None,
+        };
         let map = Arc::new(MapCache::default());
         let deadline = Instant::now() + options.meta_deadline;
         let found = map.fetch(&meta, None, deadline).await;
@@ -68,6 +76,9 @@ impl Client {
             return Err(Error::new(Code::Configuration, text));
         }
         learn(&meta, &found);
+        if let Some(renewal) = renewal {
+            Box::pin(renewal.start(&meta)).await;
+        }
         spawn_follower(Arc::downgrade(&map), &meta);
         let sessions = Arc::new(Sessions::new(meta.clone()));
         let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);

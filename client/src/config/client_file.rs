@@ -1,9 +1,11 @@
 //! The client file: a TOML file with everything a program needs to connect to a cluster as one user. It contains the
 //! user's private key, so it is written with mode 0600.
 
+use super::origins;
 use quarry_common::config::values;
 use quarry_common::durable;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::identity::renewal::{FileFormat, IdentityFile};
 use quarry_common::identity::{Identity, Role};
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::input_file;
@@ -47,6 +49,29 @@ struct Layout {
     user: String,
     identity: String,
     metaservers: Vec<MetaAddress>,
+}
+
+/// How renewal reads and updates a client file.
+const FORMAT: FileFormat = FileFormat {
+    read: |text| ClientFile::parse(text)?.identity(),
+    replace: replace_identity,
+};
+
+/// Replaces only the value of `identity`, so that comments and layout are kept.
+fn replace_identity(text: &str, identity: &Identity) -> Result<String> {
+    #[derive(Deserialize)]
+    struct Position {
+        identity: toml::Spanned<String>,
+    }
+    let position: Position = toml::from_str(text)
+        .map_err(|error: toml::de::Error| Error::new(Code::Configuration, error.message()))?;
+    let mut value = toml::Value::String(identity.to_pem().replace('\r', "")).to_string();
+    if text.contains("\r\n") {
+        value = value.replace('\n', "\r\n");
+    }
+    let mut text = text.to_owned();
+    text.replace_range(position.identity.span(), &value);
+    Ok(text)
 }
 
 impl std::fmt::Debug for ClientFile {
@@ -135,12 +160,14 @@ impl ClientFile {
 
     /// Returns an error with advice if the certificate is not valid at `now`, so that the metaservers would reject it.
     pub fn unfit_at(&self, now: SystemTime) -> Option<Error> {
-        let unfit = self.identity().ok()?.check_valid(now).err()?;
-        let text = format!(
-            "{}; an admin can run 'quarry user renew {}' to print a client file with a new certificate",
-            unfit.text, self.user
-        );
-        Some(Error::new(unfit.code, text))
+        origins::newest(self.identity().ok()?)
+            .check_valid(now)
+            .err()
+    }
+
+    /// Returns a handle for replacing the identity in the client file at `path`, without changing anything else in it.
+    pub fn identity_file(path: &Path) -> IdentityFile {
+        IdentityFile::new(path, FORMAT)
     }
 
     /// Returns `$XDG_CONFIG_HOME/quarry/client.toml`, or `~/.config/quarry/client.toml` if that variable is not set.
@@ -167,6 +194,8 @@ impl ClientFile {
 
     /// Loads a client file. Logs a warning, once per process, if other users can read it.
     ///
+    /// A [`Client`](crate::Client) that connects with the result writes its renewed certificates back to `path`.
+    ///
     /// # Errors
     /// `Configuration`. The message names the file and says what to do.
     pub fn load(path: &Path) -> Result<ClientFile> {
@@ -188,6 +217,9 @@ impl ClientFile {
             file.key_permission_error(format_args!("the client file {}", path.display()), path)
         {
             WARNED.call_once(|| tracing::warn!("{open}"));
+        }
+        if let Ok(identity) = parsed.identity() {
+            origins::add_file(&identity, ClientFile::identity_file(path));
         }
         Ok(parsed)
     }
@@ -452,6 +484,31 @@ mod tests {
         let error = file.unfit_at(now + USER_VALID + 2 * day).unwrap();
         for part in ["expired 2 days ago", "quarry user renew ann"] {
             assert!(error.text.contains(part), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_new_identity_changes_nothing_else_in_the_file() {
+        let now = SystemTime::now();
+        let authority = Authority::create(example().cluster, now).unwrap();
+        let name = PeerName::user(example().cluster, "ann").unwrap();
+        let [old, new] = [(); 2].map(|()| authority.issue(&name, USER_VALID, now).unwrap());
+        let text_with = |identity: &Identity| {
+            let file = ClientFile {
+                identity: identity.to_pem().to_owned(),
+                ..example()
+            };
+            format!("# identity = 'caf\u{e9}'\n{}# the end\n", file.to_toml())
+        };
+        let as_saved: [fn(String) -> String; 3] = [
+            |text| text,
+            |text| text.replace('\n', "\r\n"),
+            |text| format!("\u{feff}{text}"),
+        ];
+        for as_saved in as_saved {
+            let replaced = replace_identity(&as_saved(text_with(&old)), &new).unwrap();
+            assert_eq!(replaced, as_saved(text_with(&new)));
+            assert_eq!((FORMAT.read)(&replaced).unwrap().hash(), new.hash());
         }
     }
 

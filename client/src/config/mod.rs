@@ -2,3 +2,4 @@
 
 pub mod client_file;
 pub mod options;
+pub(crate) mod origins;

@@ -76,6 +76,7 @@ impl Authority {
     /// # Errors
     /// `Configuration`: not a certificate authority's file.
     pub fn from_pem(pem: &str) -> Result<Authority> {
+        let pem = pem.trim_start_matches('\u{feff}');
         let refuse = |what: String| {
             Error::new(
                 Code::Configuration,
@@ -187,6 +188,16 @@ impl Authority {
         // The start stays: if this clock is ahead, a later one would lock the holder out.
         set_validity(&mut params, old.not_before, now, old.lifetime)?;
         self.sign(&old.name, &params, &key)
+    }
+
+    /// Like [`Authority::renew`], but returns `None` before two thirds of the lifetime have passed. The result therefore
+    /// always expires later than `old`.
+    ///
+    /// # Errors
+    /// As [`Authority::renew`].
+    pub fn renew_if_due(&self, old: &Credential, now: SystemTime) -> Result<Option<String>> {
+        let is_due = now >= old.renew_at();
+        is_due.then(|| self.renew(old, now)).transpose()
     }
 
     fn sign(

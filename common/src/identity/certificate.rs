@@ -1,7 +1,8 @@
 //! An identity: a certificate, its private key and the CA's certificate, in memory and as a PEM file.
 
-use super::credential::Credential;
-use super::name::PeerName;
+use super::credential::{Credential, validity};
+use super::name::{PeerName, Role};
+use super::renewal::{FileFormat, IdentityFile};
 use super::verify::{Refusal, text_of, verify};
 use crate::durable;
 use crate::error::{Code, Error, Result};
@@ -25,6 +26,7 @@ pub struct Identity {
     key: Arc<CertifiedKey>,
     authority: CertificateDer<'static>,
     pem: String,
+    file: Option<IdentityFile>,
 }
 
 impl Identity {
@@ -34,6 +36,7 @@ impl Identity {
     /// `Configuration`: a section is missing or cannot be read, or certificate and key do not
     /// belong together. Validity and signature are for the peers to judge.
     pub fn from_pem(pem: &str) -> Result<Identity> {
+        let pem = pem.trim_start_matches('\u{feff}');
         let refuse = |what: String| Error::new(Code::Configuration, what);
         let certificates = CertificateDer::pem_slice_iter(pem.as_bytes())
             .collect::<Result<Vec<_>, _>>()
@@ -61,6 +64,7 @@ impl Identity {
             key: Arc::new(key),
             authority,
             pem: pem.to_owned(),
+            file: None,
         })
     }
 
@@ -69,7 +73,7 @@ impl Identity {
         &self.pem
     }
 
-    /// Reads an identity file.
+    /// Reads an identity file. A server that is started with the result keeps the file up to date.
     ///
     /// # Errors
     /// `Configuration`: the file cannot be read, is readable by others, or is no identity.
@@ -79,7 +83,7 @@ impl Identity {
             Error::new(
                 Code::Configuration,
                 format!(
-                    "cannot read the identity {shown} ({error}): specify another file, or have one issued"
+                    "cannot read the identity {shown} ({error}): specify another file, or have one issued ('quarry cert issue')"
                 ),
             )
             .with_source(error)
@@ -88,11 +92,20 @@ impl Identity {
         if let Some(open) = file.key_permission_error(format_args!("the identity {shown}"), path) {
             return Err(Error::new(Code::Configuration, open));
         }
-        Identity::from_pem(&file.text).map_err(|error| {
+        let identity = Identity::from_pem(&file.text).map_err(|error| {
             error.context(format!(
-                "cannot use the identity {shown} (have a new one issued)"
+                "cannot use the identity {shown} (remove it and have a new one issued with 'quarry cert issue')"
             ))
+        })?;
+        Ok(Identity {
+            file: Some(IdentityFile::new(path, FileFormat::PEM)),
+            ..identity
         })
+    }
+
+    /// The file that [`Identity::load`] read it from.
+    pub fn file(&self) -> Option<&IdentityFile> {
+        self.file.as_ref()
     }
 
     /// Writes an identity file of mode 0600, durably.
@@ -182,8 +195,21 @@ impl Identity {
         Ok(self.credential.not_after)
     }
 
-    /// Finds out before anybody is dialled that all would refuse the certificate at `now`. One that is
-    /// not valid yet is let through: peers go by their own clocks, and this one may be behind.
+    /// When the CA's certificate expires. Peers do not enforce this date.
+    ///
+    /// # Errors
+    /// `Configuration`: the CA's certificate is damaged.
+    pub fn authority_expires_at(&self) -> Result<SystemTime> {
+        let parsed = webpki::EndEntityCert::try_from(&self.authority).ok();
+        let (_, not_after) = parsed.as_ref().and_then(validity).ok_or_else(|| {
+            let text = "the CA certificate is damaged or invalid";
+            Error::new(Code::Configuration, text)
+        })?;
+        Ok(not_after)
+    }
+
+    /// Checks that peers would accept the certificate at `now`. One that is not valid yet passes, because
+    /// peers go by their own clocks and this one may be behind.
     ///
     /// # Errors
     /// `Configuration`: it has expired, or the authority in this identity did not sign it.
@@ -191,6 +217,19 @@ impl Identity {
         let since_1970 = now.duration_since(UNIX_EPOCH).unwrap_or_default();
         let now = UnixTime::since_unix_epoch(since_1970);
         let usage = webpki::KeyUsage::client_auth();
+        let (role, id) = (self.name().role, self.name().id());
+        let remedy = match role {
+            Role::User => format!(
+                "have a new one issued by an admin ('quarry user renew {id}') or from the CA's key \
+                 ('quarry cert issue --user {id}')"
+            ),
+            Role::Metaserver | Role::Dataserver => {
+                format!(
+                    "have a new one issued from the CA's key ('quarry cert issue --{role} {id}')"
+                )
+            }
+            Role::Join => "have a new one issued".to_owned(),
+        };
         let why = match verify(
             &self.anchor()?,
             self.name().cluster,
@@ -200,10 +239,10 @@ impl Identity {
         ) {
             Ok(_) | Err(Refusal::NotYetValid(_)) => return Ok(()),
             Err(Refusal::Expired(ago)) => format!(
-                "expired {} ago: have a new one issued, or correct this machine's clock",
+                "expired {} ago: {remedy}, or correct this machine's clock",
                 text_of(ago)
             ),
-            Err(refusal) => format!("cannot be used ({refusal}): have a new one issued"),
+            Err(refusal) => format!("cannot be used ({refusal}): {remedy}"),
         };
         let text = format!("the certificate of {} {why}", self.name());
         Err(Error::new(Code::Configuration, text))

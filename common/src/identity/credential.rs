@@ -10,7 +10,9 @@
 
 use super::name::PeerName;
 use super::verify::{Refusal, name_in};
+use crate::error::{Code, Error};
 use crate::time::Nanos;
+use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, UnixTime};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use webpki::{EndEntityCert, KeyUsage};
@@ -63,6 +65,16 @@ impl Credential {
         })
     }
 
+    /// Reads the first certificate of a PEM text.
+    ///
+    /// # Errors
+    /// `Configuration`: there is none, or it is not a peer's.
+    pub fn from_pem(pem: &str) -> crate::Result<Credential> {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|_| Refusal::Unreadable);
+        der.and_then(|der| Credential::parse(&der))
+            .map_err(|refusal| Error::new(Code::Configuration, refusal.to_string()))
+    }
+
     /// When two thirds of the lifetime have passed.
     pub fn renew_at(&self) -> SystemTime {
         let at = self.not_after.checked_sub(self.lifetime / 3);
@@ -106,7 +118,7 @@ fn renews_in(certificate: &EndEntityCert<'_>) -> Option<[u8; 32]> {
 
 /// webpki exposes the validity period only in the errors for a time outside it, which it reports before it looks for
 /// an issuer.
-fn validity(certificate: &EndEntityCert<'_>) -> Option<(SystemTime, SystemTime)> {
+pub(super) fn validity(certificate: &EndEntityCert<'_>) -> Option<(SystemTime, SystemTime)> {
     let error_at = |seconds: u64| {
         let time = UnixTime::since_unix_epoch(Duration::from_secs(seconds));
         let usage = KeyUsage::client_auth();
@@ -148,6 +160,8 @@ mod tests {
         assert_eq!(credential.not_before, now - BACKDATED);
         assert_eq!(credential.not_after, now + 90 * DAY);
         assert_eq!(credential.renew_at(), now + 60 * DAY);
+        let authority_valid = 30 * 365 * DAY;
+        assert_eq!(identity.authority_expires_at(), Ok(now + authority_valid));
         let plain = blake3::hash(identity.certificate());
         assert_eq!(&credential.hash, plain.as_bytes());
     }

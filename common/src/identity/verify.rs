@@ -30,7 +30,10 @@ pub enum Refusal {
         found: ClusterId,
     },
     /// Too old.
-    #[error("the certificate expired {} ago: renew it, or check both clocks", text_of(*.0))]
+    #[error(
+        "the certificate expired {} ago: replace it with 'quarry cert issue' (for a user also 'quarry user renew'), or check both clocks",
+        text_of(*.0)
+    )]
     Expired(Duration),
     /// From the future.
     #[error("the certificate becomes valid only in {}: check both clocks", text_of(*.0))]
