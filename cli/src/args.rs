@@ -54,6 +54,7 @@ enum Command {
     #[cfg(feature = "servers")]
     Config(commands::config::Config),
     User(commands::user::User),
+    Cert(commands::cert::Cert),
     Put(commands::put::Put),
     Get(commands::get::Get),
     Ls(commands::ls::Ls),
@@ -124,7 +125,7 @@ impl Arguments {
         let context = |word| Context::new(cluster, json, word);
         dispatch!(command, context,
             User => "user", Put => "put", Get => "get", Ls => "ls", Stat => "stat", Cat => "cat",
-            Mkdir => "mkdir", Rm => "rm", Rmdir => "rmdir", Mv => "mv", Ln => "ln", Cp => "cp",
+            Cert => "cert", Mkdir => "mkdir", Rm => "rm", Rmdir => "rmdir", Mv => "mv", Ln => "ln", Cp => "cp",
             Append => "append", Truncate => "truncate", Chmod => "chmod", Chown => "chown",
             Xattr => "xattr", Locate => "locate", Du => "du", Snapshot => "snapshot", Schedule => "schedule", Undelete => "undelete",
             Policy => "policy", Backup => "backup", Status => "status", Disk => "disk", Pg => "pg", Keys => "keys",

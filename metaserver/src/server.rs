@@ -9,6 +9,7 @@ use crate::serve::{
 };
 use crate::state::apply::Machine;
 use crate::state::{level, map_state};
+use quarry_common::identity::renewal::Renewer;
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
@@ -83,6 +84,10 @@ impl Metaserver {
         let kv: Arc<dyn Kv> = Arc::new(Rocks::open(&config.dir.join("state"), options)?);
         level::check_supported(&*kv, &config.dir)?;
         check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
+        // Before the first connection, because the certificate may have expired while the server was off.
+        let signer = Authority::from_pem(&authority.to_pem())?;
+        let mut renewer = Renewer::new(endpoint.clone(), identity.file().cloned(), signer);
+        renewer.renew_if_due().await;
         let founders = seed.iter().flat_map(|seed| seed.metaservers.clone());
         let clock = Arc::new(ClusterClock::open(&*kv)?);
         let entry_clock = Arc::clone(&clock);
@@ -139,6 +144,7 @@ impl Metaserver {
         );
         stop.spawn_cancellable("announcing", announce(Arc::clone(&consensus), address));
         stop.spawn_cancellable("clock", keep_time(Arc::clone(&service)));
+        stop.spawn_cancellable("renewal", renewer.run());
         stop.spawn_cancellable("room", monitor_disk_space(config.dir));
         let accepting = accept_loop(service, Arc::clone(&raft), endpoint.clone(), stop.clone());
         stop.spawn_cancellable("accept", accepting);

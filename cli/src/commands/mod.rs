@@ -4,6 +4,7 @@ pub mod append;
 pub mod backup;
 pub mod bench;
 pub mod cat;
+pub mod cert;
 pub mod chmod;
 pub mod chown;
 #[cfg(feature = "servers")]

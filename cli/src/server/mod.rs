@@ -143,12 +143,17 @@ pub fn load_identity(path: &Path) -> Result<Arc<Identity>> {
 /// Loads a server's identity and checks it before startup.
 ///
 /// # Errors
-/// As [`load_identity`], or the certificate is not currently valid or is for another role.
+/// As [`load_identity`], or the certificate is not currently valid or is for another role. A metaserver's may have
+/// expired, because it renews its own when it starts.
 pub fn load_valid_identity(path: &Path, role: Role) -> Result<Arc<Identity>> {
     let identity = load_identity(path)?;
     let name = identity.name();
+    let valid_at = match role {
+        Role::Metaserver => SystemTime::now().min(identity.credential().not_after),
+        _ => SystemTime::now(),
+    };
     let fits = match name.role == role {
-        true => identity.check_valid(SystemTime::now()),
+        true => identity.check_valid(valid_at),
         false => {
             let text = format!(
                 "{name} is the identity of a {}, not of a {role}: use the one that 'quarry \

@@ -29,7 +29,10 @@ impl Client {
     /// Same as [`Client::admin`].
     pub async fn warnings(&self) -> Result<Vec<String>> {
         match self.admin(AdminOp::Warnings).await? {
-            AdminReply::Warnings(warnings) => Ok(warnings),
+            AdminReply::Warnings(mut warnings) => {
+                warnings.extend(self.certificate_warning());
+                Ok(warnings)
+            }
             _ => Err(unexpected("the warnings")),
         }
     }

@@ -3,6 +3,7 @@
 mod admin;
 mod atime;
 mod by_inode;
+mod certificate;
 mod connect;
 pub mod dir;
 pub mod escape;

@@ -8,6 +8,7 @@ mod unix;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::Result;
+use quarry_common::net::Endpoint;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
@@ -52,6 +53,11 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Returns the number of bytes sent to and received from a dataserver, including retransmissions.
     fn moved(&self, to: &Peer) -> u64;
+
+    /// Returns the endpoint whose certificate the client should renew, if the transport has one.
+    fn endpoint(&self) -> Option<Endpoint> {
+        None
+    }
 }
 
 /// Both halves of an invalidation stream.

@@ -5,6 +5,7 @@ use super::{
     PushSource, ReadStream, ReplySource, Transport, WriteFrame, WriteStream, unix,
 };
 use crate::config::client_file::ClientFile;
+use crate::config::origins;
 use bytes::Bytes;
 use quarry_common::codec;
 use quarry_common::error::{Code, Error, Result};
@@ -22,7 +23,7 @@ use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply};
 use std::collections::HashMap;
 use std::fs::File;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// A [`Transport`] over QUIC. It connects to each server of the cluster on first use.
@@ -48,7 +49,7 @@ impl Quic {
             );
             return Err(Error::new(Code::Configuration, text));
         }
-        let endpoint = Endpoint::client(Arc::new(identity))?;
+        let endpoint = Endpoint::client(origins::newest(identity))?;
         Ok(Quic {
             cluster: file.cluster,
             peers: Peers::new(endpoint.offering(Revision::LATEST)),
@@ -222,6 +223,10 @@ impl Transport for Quic {
 
     fn connected(&self, to: &Peer) -> bool {
         self.cached(Role::Dataserver, to).is_some()
+    }
+
+    fn endpoint(&self) -> Option<Endpoint> {
+        Some(self.peers.endpoint().clone())
     }
 
     fn moved(&self, to: &Peer) -> u64 {

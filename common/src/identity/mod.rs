@@ -5,8 +5,10 @@ mod authority;
 mod certificate;
 mod credential;
 mod name;
+pub mod renewal;
 mod revocation;
 pub mod tls;
+mod validity;
 mod verify;
 
 #[cfg(test)]
@@ -17,4 +19,5 @@ pub use certificate::Identity;
 pub use credential::{Credential, hash_of};
 pub use name::{PeerName, Role};
 pub use revocation::Revocations;
+pub use validity::{Stage, Validity};
 pub use verify::{Refusal, name_in, verify};

@@ -1,5 +1,6 @@
 //! Runs a dataserver: inspects, opens and registers its disks, serves requests, and shuts down.
 
+mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
 mod new_disks;
@@ -113,6 +114,8 @@ impl Dataserver {
             let asked = metaservers.clone();
             tasks.spawn(gc::run(node, disk, asked, every, cancel.clone()));
         }
+        let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
         let beats = heartbeat::run(Arc::clone(&node), metaservers, cancel.clone());
         let beats = tasks.spawn(beats);
         if !node.membership.wait_for_lease(FIRST_BEAT_WAIT).await {

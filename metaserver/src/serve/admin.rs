@@ -44,6 +44,7 @@ impl Service {
                 self.consensus.read_barrier().await?;
                 let servers = self.servers().await?;
                 let mut warnings = self.health().refused(Instant::now());
+                warnings.extend(self.certificate_warnings(peer, &servers)?);
                 warnings.extend(kv::warning(&self.settings.dir));
                 warnings.extend(self.failed_schedules()?);
                 warnings.extend(self.clock_warnings(&servers)?);

@@ -68,6 +68,10 @@ impl Service {
         if !matches!(request.body, MetaBody::Admin(AdminOp::Members)) {
             self.check_leading()?;
         }
+        // The first request of a client and of a dataserver.
+        if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_)) {
+            self.note_certificate(peer)?;
+        }
         match request.body {
             MetaBody::Read(read) => {
                 self.consensus.read_barrier().await?;

@@ -2,6 +2,7 @@
 
 mod backups;
 mod bad_input;
+mod certificates;
 mod clocks;
 mod commands;
 mod decoders;

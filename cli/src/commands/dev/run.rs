@@ -13,11 +13,14 @@ use crate::output::format::counted;
 use crate::server::{self, Stopped};
 use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::ClientFile;
+use quarry_common::identity::renewal::Renewer;
+use quarry_common::net::Endpoint;
 use quarry_dataserver::Dataserver;
 use quarry_metaserver::Metaserver;
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The servers of a cluster.
@@ -60,6 +63,15 @@ pub fn foreground(
     server::run(async move |stopped: Stopped| {
         let authority = dev_dir.authority(&topology)?;
         let file = dev_dir.renewed_client_file(&authority, &topology)?;
+        // Nobody may run a command for a year, so the admin's files are renewed from here.
+        for path in [dev_dir.client_file()]
+            .into_iter()
+            .chain(ClientFile::default_path())
+        {
+            let endpoint = Endpoint::client(Arc::new(file.identity()?))?;
+            let stored = [ClientFile::identity_file(&path)];
+            tokio::spawn(Renewer::new(endpoint, stored, dev_dir.authority(&topology)?).run());
+        }
         let ready = || {
             let place = publish(dev_dir, &file)?;
             lock.set_ready()?;

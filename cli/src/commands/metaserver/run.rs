@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn an_expired_certificate_does_not_start_and_is_no_good_configuration() {
+    fn an_expired_certificate_is_accepted_because_the_server_renews_it() {
         use quarry_common::identity::PeerName;
         use quarry_common::ids::{ClusterId, ServerId};
         use std::time::Duration;
@@ -255,19 +255,9 @@ mod tests {
         let authority = Authority::create(ClusterId([1; 16]), now - 48 * hour).unwrap();
         crate::server::bootstrap::save_authority(&authority, &at("a")).unwrap();
         let name = PeerName::metaserver(authority.cluster(), ServerId(1));
-        for (valid, good) in [(72 * hour, true), (24 * hour, false)] {
-            let identity = authority.issue(&name, valid, now - 47 * hour).unwrap();
-            identity.save(&at("i")).unwrap();
-            let settings = Run::from_file(path.clone()).settings().unwrap();
-            let checked = crate::commands::config::check(&path);
-            assert_eq!((settings.files().is_ok(), checked.is_ok()), (good, good));
-            if let Err(error) = checked {
-                let text = format!("{error:#}");
-                for part in [at("i").to_str().unwrap(), "expired 23 hours ago", "issued"] {
-                    assert!(text.contains(part), "{text}");
-                }
-            }
-        }
+        let identity = authority.issue(&name, 24 * hour, now - 47 * hour).unwrap();
+        identity.save(&at("i")).unwrap();
+        assert_eq!(crate::commands::config::check(&path).unwrap(), "metaserver");
     }
 
     #[test]
