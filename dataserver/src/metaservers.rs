@@ -59,7 +59,7 @@ impl Metaservers {
     /// Sends a request to the leader, in one pass over the metaservers. Each attempt may take `wait`.
     ///
     /// # Errors
-    /// The leader's error. If no leader was reached, the last transient failure (`Unreachable`, `Disconnected`,
+    /// The leader's error, or `WrongRole` if this dataserver is revoked or too old. If no leader was reached, the last transient failure (`Unreachable`, `Disconnected`,
     /// `NotLeader`); a rejected connection such as `Configuration` only if no failure was transient.
     pub async fn call(&self, body: MetaBody, wait: Duration) -> Result<MetaReply> {
         let request = MetaCall::of(body);
@@ -79,6 +79,8 @@ impl Metaservers {
                     self.tracker().confirm(peer.server);
                     return result;
                 }
+                // Revocations and the feature level are replicated, so every metaserver would say the same.
+                Err(error) if error.code == Code::WrongRole => return Err(error),
                 // This includes rejected handshakes: another metaserver may still accept us.
                 Err(error) => error,
             };

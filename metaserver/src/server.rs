@@ -132,7 +132,10 @@ impl Metaserver {
             invalidations,
         );
         let service = Arc::new(service.with_clock(clock));
+        service.update_admission()?;
         let stop = Stop::new();
+        let following = crate::serve::follow_admission(Arc::clone(&service));
+        stop.spawn_cancellable("admission", following);
         let (leads, mut led) = watch::channel(LeaderStatus::No);
         let bootstrap_options = BootstrapOptions {
             seed,

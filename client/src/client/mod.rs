@@ -1,5 +1,6 @@
 //! [`Client`], the entry point of the library. Its methods are grouped by topic in the submodules.
 
+mod accounts;
 mod admin;
 mod atime;
 mod by_inode;
@@ -56,7 +57,7 @@ impl Client {
     }
 
     /// Returns a client that acts as `caller`: permissions are checked for that user, who also owns new files. Only
-    /// administrators may act as another user.
+    /// administrators and gateways may act as another user, and gateways not as a superuser, root or an administrator.
     pub fn act_as(&self, caller: Caller) -> Client {
         self.with_context(self.context.acting_as(caller))
     }

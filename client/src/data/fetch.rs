@@ -52,7 +52,7 @@ impl DataLink {
     ///
     /// # Errors
     /// `Io`, listing each replica's failure, if all replicas are bad or none was readable within the data deadline;
-    /// `BadCapability` if the caller must fetch the extents again.
+    /// `BadCapability` if the caller must fetch the extents again; `WrongRole` if this client is revoked.
     pub async fn fetch(&self, file: &str, range: &ChunkRange) -> Result<Vec<Bytes>> {
         let Some(cache) = &self.disk_cache else {
             return self.fetch_from_replicas(file, range).await;
@@ -142,7 +142,9 @@ impl DataLink {
                 let known = faults.entry(disk).or_insert((0, error.clone()));
                 *known = (known.0 + u32::from(bad), error);
             }
-            self.refresh().await;
+            if let Some(refusal) = self.refresh().await {
+                return Err(refusal);
+            }
             let map = self.map.get();
             let all_bad = self.sources(&map, range).is_ok_and(|sources| {
                 let bad = |source: &Source| {

@@ -141,13 +141,16 @@ impl DataLink {
         }
     }
 
-    /// Refreshes the cluster map after a server reported it outdated or a member failed. If that fails, the transfer
-    /// continues with the cached map.
-    pub async fn refresh(&self) {
+    /// Refreshes the cluster map after a server reported it outdated or a member failed. If the leader is unreachable,
+    /// the transfer continues with the cached map.
+    ///
+    /// Returns the metaservers' refusal if this client's certificate is revoked, which must end the transfer. A
+    /// `WrongRole` from a pipeline is not enough for that, because it may concern a dataserver.
+    pub async fn refresh(&self) -> Option<Error> {
         let deadline = Instant::now() + Duration::from_secs(5);
-        if let Err(error) = self.map.fetch(&self.meta, None, deadline).await {
-            tracing::debug!(%error, "cannot fetch the cluster map");
-        }
+        let error = self.map.fetch(&self.meta, None, deadline).await.err()?;
+        tracing::debug!(%error, "cannot fetch the cluster map");
+        (error.code == Code::WrongRole).then_some(error)
     }
 
     /// Returns the placement penalty of a chunk ID; 0 is best. Full members weigh more than failing ones, because a

@@ -9,7 +9,7 @@ use quarry_common::wire::meta::View;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// What uploads may hold together: bytes that no dataserver has acknowledged.
@@ -47,6 +47,8 @@ pub struct Transfer {
     /// Failures in a row that say that nobody answers.
     unanswered: AtomicUsize,
     is_full: AtomicBool,
+    /// The error with which the cluster refused this client's certificate.
+    revoked: OnceLock<Error>,
     /// Copies within the cluster of files of several names, by what they were made from: for all trees of a command.
     copies: Mutex<HashMap<Source, InodeId>>,
 }
@@ -72,6 +74,7 @@ impl Transfer {
             listener: None,
             unanswered: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
+            revoked: OnceLock::new(),
             copies: Mutex::default(),
         }
     }
@@ -123,10 +126,13 @@ impl Transfer {
         }
     }
 
-    /// Returns the reason to stop the transfer, if any: the cluster is full, or as many consecutive files got no reply
-    /// as there are concurrent jobs (at least two). One failure is not enough, because the session may have expired
-    /// while this machine was suspended.
+    /// Returns the reason to stop the transfer, if any: the client is revoked, the cluster is full, or as many
+    /// consecutive files got no reply as there are concurrent jobs (at least two). One failure is not enough, because
+    /// the session may have expired while this machine was suspended.
     pub fn given_up(&self) -> Option<Error> {
+        if let Some(error) = self.revoked.get() {
+            return Some(error.clone().context("the remaining files were not tried"));
+        }
         if self.is_full.load(Ordering::Relaxed) {
             let text = "the cluster is full: the remaining files were not tried";
             return Some(Error::new(Code::ClusterFull, text));
@@ -150,6 +156,9 @@ impl Transfer {
             }
             Err(error) if error.code == Code::ClusterFull => {
                 self.is_full.store(true, Ordering::Relaxed);
+            }
+            Err(error) if error.code == Code::WrongRole => {
+                self.revoked.get_or_init(|| error.clone());
             }
             Err(_) => {}
         }
@@ -205,6 +214,15 @@ pub(super) fn is_silence(code: Code) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_revoked_client_does_not_try_the_remaining_files() {
+        let transfer = Transfer::new(TreeOptions::default(), Arc::default());
+        transfer.note::<()>(&Err(Error::new(Code::AccessDenied, "one file")));
+        assert_eq!(transfer.given_up(), None);
+        transfer.note::<()>(&Err(Error::new(Code::WrongRole, "revoked")));
+        assert_eq!(transfer.given_up().unwrap().code, Code::WrongRole);
+    }
 
     #[test]
     fn a_copy_of_a_file_as_it_was_is_none_of_the_file_as_it_is() {

@@ -34,16 +34,22 @@ impl Revocations {
     /// `WrongRole`, with the way to get a new certificate.
     pub fn check(&self, credential: &Credential) -> Result<()> {
         let (role, id) = (credential.name.role, credential.name.id());
-        if self.get(role, id).is_none_or(|at| credential.issued > at) {
+        let Some(until) = self
+            .get(role, id)
+            .filter(|until| credential.issued <= *until)
+        else {
             return Ok(());
-        }
+        };
+        // Rounded up, so that a certificate issued after the time shown is valid.
+        let at = jiff::Timestamp::from_second(until.parts().0 + 1).unwrap_or_default();
         let text = match role {
             Role::User => format!(
-                "the certificate of user '{id}' was revoked: ask an admin for a new client file \
-                 ('quarry user renew {id}')"
+                "the certificate of user '{id}' was revoked at {at}: ask an admin for a new client \
+                 file ('quarry user renew {id}')"
             ),
             Role::Metaserver | Role::Dataserver | Role::Join => format!(
-                "the certificate of {role} {id} was revoked: issue a new one with 'quarry cert issue'"
+                "the certificate of {role} {id} was revoked at {at}: issue a new one with 'quarry \
+                 cert issue'"
             ),
         };
         Err(Error::new(Code::WrongRole, text))

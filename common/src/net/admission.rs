@@ -1,10 +1,15 @@
 //! Decides which authenticated peers an endpoint talks to, and disconnects those that lose that right.
 
 use super::connection::{Connection, WeakConnection};
-use crate::error::Result;
-use crate::identity::{Revocations, Role};
+use crate::error::{Code, Result};
+use crate::identity::{PeerName, Revocations, Role};
 use crate::version::FeatureLevel;
+use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a server that was refused for its version is reported, unless it is admitted earlier.
+const REPORTED_FOR: Duration = Duration::from_secs(600);
 
 /// The rules that apply to peers with a valid certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,6 +23,10 @@ pub struct Admission {
 impl Admission {
     fn check(&self, connection: &Connection) -> Result<()> {
         self.revocations.check(connection.peer_credential())?;
+        self.check_level(connection)
+    }
+
+    fn check_level(&self, connection: &Connection) -> Result<()> {
         let peer = connection.peer();
         match (self.level, peer.role) {
             (Some(level), Role::Metaserver | Role::Dataserver) => {
@@ -37,14 +46,27 @@ pub(super) struct Gate(Mutex<State>);
 struct State {
     rules: Admission,
     open: Vec<WeakConnection>,
+    /// When and why each server was last refused for its version.
+    incompatible: BTreeMap<PeerName, (Instant, String)>,
 }
 
 impl Gate {
     /// Checks a new connection. A refused one is closed with the reason.
     pub(super) fn admit(&self, connection: &Connection) -> Result<()> {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Err(error) = state.rules.check(connection) {
+        let peer = connection.peer();
+        match state.rules.check_level(connection) {
+            Ok(()) => state.incompatible.remove(peer),
+            Err(error) => state
+                .incompatible
+                .insert(peer.clone(), (Instant::now(), error.text)),
+        };
+        if let Err(mut error) = state.rules.check(connection) {
             connection.refuse(&error.text);
+            // To a dialler, `WrongRole` would mean that its own certificate is revoked.
+            if error.code == Code::WrongRole {
+                error.code = Code::Unreachable;
+            }
             return Err(error);
         }
         // Pruning only before the list would grow keeps the cost per connection constant.
@@ -55,6 +77,22 @@ impl Gate {
         }
         state.open.push(connection.downgrade());
         Ok(())
+    }
+
+    /// Why servers were recently refused for their version.
+    pub(super) fn incompatible_servers(&self) -> Vec<String> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let refused = &mut state.incompatible;
+        refused.retain(|_, (at, _)| at.elapsed() < REPORTED_FOR);
+        refused.values().map(|(_, why)| why.clone()).collect()
+    }
+
+    /// Closes all open connections. The peers may connect again.
+    pub(super) fn close_all(&self, reason: &str) {
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        for connection in state.open.iter().filter_map(WeakConnection::upgrade) {
+            connection.close(reason);
+        }
     }
 
     /// Replaces the rules, and closes the connections that the new ones refuse.

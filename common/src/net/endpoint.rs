@@ -228,6 +228,7 @@ impl Endpoint {
     /// # Errors
     /// `Configuration`: it cannot be used; the old one stays.
     pub fn set_identity(&self, identity: Arc<Identity>) -> Result<()> {
+        let has_new_key = identity.hash() != self.identity().hash();
         let settings = Settings::new(identity)?;
         if let Some(listening) = &self.inner.listening {
             let config = (*settings.accept_with(LinkProfile::Ethernet)).clone();
@@ -238,12 +239,21 @@ impl Endpoint {
             .settings
             .write()
             .unwrap_or_else(|poisoned| poisoned.into_inner()) = settings;
+        if has_new_key {
+            // Sessions and capabilities are bound to the hash that a connection showed.
+            self.inner.gate.close_all("the certificate was replaced");
+        }
         Ok(())
     }
 
     /// Applies new rules to all connections in both directions, and closes the open ones that they refuse.
     pub fn set_admission(&self, admission: Admission) {
         self.inner.gate.set(admission);
+    }
+
+    /// Why servers were recently refused as too old or too new, each with its remedy.
+    pub fn incompatible_servers(&self) -> Vec<String> {
+        self.inner.gate.incompatible_servers()
     }
 
     /// Where it listens; a client that has not dialled is at no address.

@@ -45,6 +45,11 @@ impl Files {
         let tickets = Tickets::default();
         Ok((Files { socket, tickets }, listener))
     }
+
+    /// Invalidates all tickets that were not redeemed yet. Their holders read over the network instead.
+    pub fn cancel_tickets(&self) {
+        self.tickets.clear();
+    }
 }
 
 /// Answers a [`quarry_common::wire::data::DataRequest::FileTicket`].

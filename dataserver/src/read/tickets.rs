@@ -39,6 +39,12 @@ impl Tickets {
         room
     }
 
+    /// Invalidates all tickets.
+    pub fn clear(&self) {
+        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        open.clear();
+    }
+
     /// Takes a ticket back; `None` if it was never given out, was redeemed, or is too old.
     pub fn redeem(&self, secret: &Secret, now: Instant) -> Option<Granted> {
         let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -74,6 +80,14 @@ mod tests {
         assert_eq!(tickets.redeem(&secret(2), now), Some(granted(2)));
         assert_eq!(tickets.redeem(&secret(2), now), None);
         assert_eq!(tickets.redeem(&secret(1), now), Some(granted(1)));
+    }
+
+    #[test]
+    fn a_cancelled_ticket_is_refused() {
+        let (tickets, now) = (Tickets::default(), Instant::now());
+        assert!(tickets.issue(secret(1), granted(1), now));
+        tickets.clear();
+        assert_eq!(tickets.redeem(&secret(1), now), None);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! Runs a dataserver: inspects, opens and registers its disks, serves requests, and shuts down.
 
+mod admission;
 mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
@@ -86,6 +87,8 @@ impl Dataserver {
 
         let (directories, registered) =
             disks(&config, &name, (address, endpoint.process()), &metaservers).await?;
+        let mut rules = admission::Rules::new(endpoint.clone());
+        rules.apply(insist(&metaservers, rules.request()).await)?;
         let membership = Membership::new(registered.keys);
         let disks = directories.into_disks();
         if disks.all().next().is_none() {
@@ -116,6 +119,8 @@ impl Dataserver {
         }
         let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
+        let (asked, ends) = (metaservers.clone(), cancel.clone());
+        tasks.spawn(admission::run(rules, Arc::clone(&node), asked, ends));
         let beats = heartbeat::run(Arc::clone(&node), metaservers, cancel.clone());
         let beats = tasks.spawn(beats);
         if !node.membership.wait_for_lease(FIRST_BEAT_WAIT).await {

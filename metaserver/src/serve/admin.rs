@@ -3,16 +3,13 @@
 use super::Service;
 use super::caller::Peer;
 use crate::kv;
-use crate::state::command::Action;
 use crate::state::map_state::place::is_clean;
 use crate::state::map_state::users;
-use quarry_common::identity::{PeerName, USER_VALID};
 use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
-use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus, Settings};
 use quarry_common::{Code, Error, Result};
-use std::time::{Instant, SystemTime};
+use std::time::Instant;
 
 impl Service {
     pub(super) async fn admin(&self, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
@@ -47,6 +44,7 @@ impl Service {
                 warnings.extend(self.certificate_warnings(peer, &servers)?);
                 warnings.extend(kv::warning(&self.settings.dir));
                 warnings.extend(self.failed_schedules()?);
+                warnings.extend(self.endpoint.incompatible_servers());
                 warnings.extend(self.clock_warnings(&servers)?);
                 Ok(AdminReply::Warnings(warnings))
             }
@@ -68,7 +66,7 @@ impl Service {
             AdminOp::RenewUser(name) => {
                 self.check_admin(peer)?;
                 self.consensus.read_barrier().await?;
-                self.renew_user(&name)
+                self.renew_user(&name).await
             }
             AdminOp::Users => {
                 self.consensus.read_barrier().await?;
@@ -90,42 +88,6 @@ impl Service {
                 Ok(AdminReply::Metaservers(self.metaservers().await?))
             }
         }
-    }
-
-    async fn add_user(&self, user: User) -> Result<AdminReply> {
-        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
-        self.propose(Default::default(), Action::AddUser(user))
-            .await?;
-        self.issue(&name)
-    }
-
-    /// The certificates that the user has stay good: nothing is stored.
-    fn renew_user(&self, name: &str) -> Result<AdminReply> {
-        let Some(user) = users::user(&*self.kv, name)? else {
-            let text = format!(
-                "there is no user '{}': 'quarry user list' lists them, 'quarry user add' adds one",
-                name.escape_debug()
-            );
-            return Err(Error::new(Code::NotFound, text));
-        };
-        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
-        tracing::info!(%name, "issuing a new certificate for a user");
-        self.issue(&name)
-    }
-
-    fn issue(&self, name: &PeerName) -> Result<AdminReply> {
-        let identity = self.authority.issue(name, USER_VALID, SystemTime::now())?;
-        let metaservers = self
-            .map()
-            .topology
-            .metaservers
-            .iter()
-            .map(|(id, at)| (*id, at.clone()))
-            .collect();
-        Ok(AdminReply::Identity {
-            pem: identity.to_pem().to_owned(),
-            metaservers,
-        })
     }
 
     fn pgs(&self, id: PoolId, from: PgId) -> Result<Vec<PgStatus>> {

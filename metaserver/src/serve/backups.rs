@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// A backup that failed is tried again after this long, or with the next snapshot.
@@ -181,7 +181,7 @@ impl Backups {
             return Ok(());
         };
         // An error is this schedule's alone: the others run.
-        let (file, path) = (service.client_file(), service.path_of(dir));
+        let (path, service) = (service.path_of(dir), Arc::clone(service));
         let backup = InFlight {
             at,
             target: target.to_owned(),
@@ -192,17 +192,17 @@ impl Backups {
         self.last = Some(key);
         let (target, keep) = (target.to_owned(), schedule.plan.keep_backups.clone());
         self.running.spawn(async move {
-            let ended = match (file, path) {
-                (Ok(file), Ok(path)) => {
+            let ended = match path {
+                Ok(path) => {
                     let job = Job {
                         program,
-                        file,
+                        client_file: Box::new(move || service.client_file()),
                         path,
                         target,
                     };
                     job.run(&snapshot.name, keep.as_deref()).await
                 }
-                (Err(error), _) | (_, Err(error)) => Ended::of(Err(error)),
+                Err(error) => Ended::of(Err(error)),
             };
             (key, ended)
         });
@@ -213,8 +213,8 @@ impl Backups {
 /// The parameters of a backup's processes.
 struct Job {
     program: PathBuf,
-    /// The text of a client file.
-    file: String,
+    /// Issues a client file for each process, because a backup may outlast a certificate.
+    client_file: Box<dyn Fn() -> Result<String> + Send + Sync>,
     /// The directory.
     path: Vec<u8>,
     target: String,
@@ -249,7 +249,7 @@ impl Job {
             .args(["--cluster", "/dev/stdin", "backup", "--while-heard"])
             .args(words)
             .arg(&self.target);
-        run(command, &self.file).await
+        run(command, &(self.client_file)()?).await
     }
 }
 
@@ -265,7 +265,7 @@ impl Service {
         })?;
         let map = self.map();
         let name = PeerName::user(map.topology.cluster, &admin.name)?;
-        let issued = self.authority.issue(&name, WITHIN, SystemTime::now())?;
+        let issued = self.issue_unrevoked(&name, WITHIN)?;
         let mut text = format!(
             "cluster = '{}'\nuser = '{}'\nidentity = '''\n{}'''\n",
             map.topology.cluster,
@@ -352,7 +352,7 @@ exit 3
         assert!(shell.arg(INCOMPLETE_BACKUP).status().unwrap().success());
         let job = Job {
             program,
-            file: String::new(),
+            client_file: Box::new(|| Ok(String::new())),
             path: b"/d".to_vec(),
             target: "/backups".to_owned(),
         };

@@ -1,18 +1,19 @@
 //! Identifies the peer of a request, and the user whose permissions apply.
 
 use super::Service;
+use super::accounts::Protected;
 use crate::session::InvalidationStreamId;
+use crate::state::accounts;
 use crate::state::map_state::users;
-use quarry_common::identity::{PeerName, Role};
-use quarry_common::ids::{InodeId, ServerId, Uid};
+use quarry_common::identity::{PeerName, Revocations, Role};
+use quarry_common::ids::{InodeId, ServerId};
 use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
 use quarry_common::net::Connection;
-use quarry_common::time::Nanos;
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, PoisonError, RwLock};
 
 /// The other end of a connection, from its certificate.
 #[derive(Debug)]
@@ -25,8 +26,38 @@ pub struct Peer {
     pub connection: Connection,
     /// The watch on the connection; 0: there was none.
     watch: AtomicU64,
-    /// The user that it is, once that was looked up: users are never changed nor removed.
-    known: OnceLock<User>,
+    /// The account as it was last read.
+    account: RwLock<Option<Arc<Account>>>,
+}
+
+/// A user's rights, which hold until the accounts change.
+#[derive(Debug)]
+struct Account {
+    /// The value of [`accounts::changes`] before the rest was read.
+    changes: u64,
+    user: User,
+    /// Set for a gateway.
+    protected: Option<Protected>,
+}
+
+impl Account {
+    fn check_may_act_as(&self, other: &Caller) -> Result<()> {
+        let name = &self.user.name;
+        let text = match &self.protected {
+            _ if self.user.admin => return Ok(()),
+            Some(protected) => match protected.objection(other) {
+                Some(what) => format!(
+                    "gateway '{name}' may not act as {what}: map the request to an ordinary user"
+                ),
+                None => return Ok(()),
+            },
+            None => format!(
+                "'{name}' may not act as uid {}: only members of quarry-admin or quarry-gateway may do that",
+                other.uid
+            ),
+        };
+        Err(Error::new(Code::NotPermitted, text))
+    }
 }
 
 fn refuse(peer: &Peer, what: &str) -> Error {
@@ -41,7 +72,7 @@ impl Peer {
             certificate: connection.peer_hash(),
             connection,
             watch: AtomicU64::new(0),
-            known: OnceLock::new(),
+            account: RwLock::default(),
         }
     }
 
@@ -78,58 +109,81 @@ impl Peer {
     }
 }
 
-/// Seconds since 1970, as tokens have them.
-pub(super) fn now_in_seconds() -> u64 {
-    Nanos::now().parts().0.max(0).unsigned_abs()
-}
-
 impl Service {
-    /// The user that a peer is.
-    fn user<'a>(&self, peer: &'a Peer) -> Result<&'a User> {
-        if let Some(user) = peer.known.get() {
-            return Ok(user);
+    /// Refuses a revoked certificate. Its connection is closed too, but up to a moment later.
+    pub(super) fn check_not_revoked(&self, peer: &Peer) -> Result<()> {
+        let (role, id) = (peer.name.role, peer.name.id());
+        let mut revocations = Revocations::default();
+        if let Some(until) = accounts::revoked_until(&*self.kv, role, id)? {
+            revocations.insert(role, id, until);
         }
+        revocations.check(peer.connection.peer_credential())
+    }
+
+    /// The current account of a peer. This costs one point read unless the accounts have changed.
+    fn account_of(&self, peer: &Peer) -> Result<Arc<Account>> {
+        let changes = accounts::changes(&*self.kv)?;
+        let cached = peer.account.read().unwrap_or_else(PoisonError::into_inner);
+        if let Some(account) = cached.as_ref().filter(|known| known.changes == changes) {
+            return Ok(Arc::clone(account));
+        }
+        drop(cached);
         let name = peer.user()?;
-        let user = users::user(&*self.kv, name)?.ok_or_else(|| {
+        let view = self.kv.view();
+        let user = users::user(&*view, name)?;
+        // After the read, so that a user who was just removed is told of the revocation.
+        self.check_not_revoked(peer)?;
+        let user = user.ok_or_else(|| {
             let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
             Error::new(Code::AccessDenied, text)
         })?;
-        Ok(peer.known.get_or_init(|| user))
+        let protected = match accounts::is_gateway(&*view, name)? {
+            true => Some(Protected::of(&accounts::all(&*view)?)),
+            false => None,
+        };
+        let account = Arc::new(Account {
+            changes,
+            user,
+            protected,
+        });
+        *peer.account.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&account));
+        Ok(account)
     }
 
-    /// As whom a peer's requests are checked. Groups beyond the first are sorted out by the state machine.
+    /// Completes when a peer's groups or admin rights differ from those it has at the first poll, or with the error
+    /// that its requests would get.
+    pub(super) async fn rights_changed(&self, peer: &Peer) -> Result<()> {
+        let mut changed = self.admitted.subscribe();
+        let first = self.account_of(peer)?;
+        while changed.changed().await.is_ok() && self.account_of(peer)?.user == first.user {}
+        Ok(())
+    }
+
+    /// The credentials against which a peer's request is checked.
     pub(super) fn caller(
         &self,
         peer: &Peer,
         act_as: Option<Caller>,
         opened: &[OpenFileToken],
     ) -> Result<Caller> {
-        let user = self.user(peer)?;
-        let own = Caller {
+        let account = self.account_of(peer)?;
+        let opened = self.opened(peer, opened);
+        if let Some(other) = act_as {
+            account.check_may_act_as(&other)?;
+            return Ok(Caller { opened, ..other });
+        }
+        let user = &account.user;
+        Ok(Caller {
             uid: user.uid,
             gids: user.gids.clone(),
             superuser: user.admin,
-            opened: self.opened(peer, opened),
-        };
-        match act_as {
-            None => Ok(own),
-            Some(other) if user.admin => Ok(Caller {
-                opened: own.opened,
-                ..other
-            }),
-            Some(Caller { uid: Uid(uid), .. }) => {
-                let name = &user.name;
-                let text = format!(
-                    "'{name}' may not act as uid {uid}: only members of quarry-admin may do that"
-                );
-                Err(Error::new(Code::NotPermitted, text))
-            }
-        }
+            opened,
+        })
     }
 
     /// What a peer has open. An opening that is not good counts for nothing: the mode decides then.
     fn opened(&self, peer: &Peer, openings: &[OpenFileToken]) -> Vec<(InodeId, u8)> {
-        let now = now_in_seconds();
+        let now = self.clock.steady().seconds();
         let good = openings.iter().take(OPEN_FILE_TOKENS_MAX).filter(|opening| {
             let is_good = opening.is_good(&self.opening_key, &peer.certificate, now);
             if !is_good {
@@ -142,13 +196,13 @@ impl Service {
 
     /// Signs an opening for a peer.
     pub(super) fn sign(&self, peer: &Peer, opening: OpenFileToken) -> OpenFileToken {
-        let expires_at = now_in_seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
+        let expires_at = self.clock.now().seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
         opening.signed(&self.opening_key, &peer.certificate, expires_at)
     }
 
     /// Whether a peer is a member of `quarry-admin`.
     pub(super) fn check_admin(&self, peer: &Peer) -> Result<()> {
-        let user = self.user(peer)?;
+        let user = &self.account_of(peer)?.user;
         if user.admin {
             return Ok(());
         }

@@ -40,7 +40,12 @@ async fn serve(serving: Arc<Service>, raft: Arc<Raft>, connection: Connection, s
                 }
                 StreamType::Raft => raft.serve(&peer.name, send, receive).await,
                 StreamType::RaftSnapshot => raft.serve_snapshot(&peer.name, send, receive).await,
-                StreamType::Push => serving.push(&peer, send, receive).await,
+                // A client drops its cache when this stream ends, including the permissions in it.
+                StreamType::Push => tokio::select! {
+                    biased;
+                    changed = serving.rights_changed(&peer) => changed,
+                    ended = serving.push(&peer, send, receive) => ended,
+                },
                 StreamType::DataRequests | StreamType::WriteChunk | StreamType::ReadChunk => {
                     net::refuse_stream(send, receive);
                     Err(Error::malformed("a metaserver does not serve data streams"))

@@ -155,6 +155,8 @@ impl Service {
             named.join(", ")
         );
         let keys = keys_of(&*self.kv, server)?;
+        // After the read: keys that replace those of a revoked server must not reach it.
+        self.check_not_revoked(peer)?;
         Ok(MetaReply::Registered(Registered {
             cluster: map.topology.cluster,
             disks,
@@ -171,6 +173,8 @@ impl Service {
         self.consensus.read_barrier().await?;
         let map = self.map();
         let keys = keys_of(&*self.kv, server)?;
+        // After the read: keys that replace those of a revoked server must not reach it.
+        self.check_not_revoked(peer)?;
         let map = map.update_since(heartbeat.epoch, None);
         Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
     }

@@ -133,6 +133,7 @@ impl Service {
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
         *self.leases() = Leases::with_length(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
+        self.update_admission()?;
         self.set_serving(true);
         Ok(())
     }

@@ -5,6 +5,7 @@
 
 mod accounts;
 mod admin;
+mod admission;
 mod backups;
 mod caller;
 mod certificates;
@@ -30,6 +31,7 @@ mod survey;
 mod upgrade;
 
 pub use crate::deprecated::serve::*;
+pub use admission::follow_admission;
 pub use clock::keep_time;
 pub use connection::accept_loop;
 pub use gc::collect_garbage;
@@ -129,6 +131,8 @@ pub struct Service {
     survey: Arc<survey::Survey>,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
+    /// The state that the endpoint's admission rules were last read from.
+    admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
     /// Wakes the placement controller.
     map_changed: Notify,
 }
@@ -171,6 +175,7 @@ impl Service {
             introducing: Mutex::default(),
             status_cache: Default::default(),
             pending_deletes: Default::default(),
+            admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
         }
     }

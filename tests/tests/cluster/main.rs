@@ -1,5 +1,6 @@
 //! Tests of whole clusters, in one binary so that it is linked once. `scripts/test.sh` runs each test in its own process.
 
+mod accounts;
 mod backups;
 mod bad_input;
 mod certificates;

@@ -327,6 +327,7 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
             Ok(MetaReply::GroupChunks { chunks, next })
         }
         MetaBody::Map { since, from } => Ok(MetaReply::Map(map.update_since(since, from))),
+        MetaBody::Admin(_) => Err(Error::new(Code::NotSupported, "as the first release")),
         other => Err(Error::malformed(format!("{other:?}"))),
     }
 }

@@ -4,10 +4,10 @@ use super::homes;
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::command::Reply;
 use crate::state::data_records::UserRecord;
-use crate::state::keys;
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
 use crate::state::txn::{Txn, load};
+use crate::state::{accounts, keys};
 use quarry_common::ids::Gid;
 use quarry_common::limits::GROUPS_MAX;
 use quarry_common::wire::meta::User;
@@ -29,8 +29,37 @@ pub fn user(state: &dyn KvRead, name: &str) -> Result<Option<User>> {
     Ok(record.map(|record| record.0))
 }
 
-/// Refuses with `Invalid` a name that can not stand in a certificate and a path.
+/// Stores a new or changed user.
+pub(in crate::state) fn put_user(txn: &mut Txn<'_>, user: User) {
+    txn.put(Family::Users, keys::user(&user.name), &UserRecord(user));
+}
+
+/// The error for a name that no user has.
+pub(crate) fn unknown(name: &str) -> Error {
+    let text = format!(
+        "there is no user '{}': 'quarry user list' lists them, 'quarry user add' adds one",
+        name.escape_debug()
+    );
+    Error::new(Code::NotFound, text)
+}
+
+/// The error for adding a user with the name of `existing`.
+pub(in crate::state) fn name_taken(existing: &User) -> Error {
+    let User { name, uid, .. } = existing;
+    let text = format!(
+        "user '{name}' already exists (uid {uid}): choose another name, or issue a new client file \
+         with 'quarry user renew {name}'"
+    );
+    Error::new(Code::Exists, text)
+}
+
+/// Refuses with `Invalid` a name that cannot be part of a certificate and a path.
 pub fn check_name(name: &str) -> Result<()> {
+    check_name_of("user", name)
+}
+
+/// Like [`check_name`]. `what` is "user" or "group".
+pub(in crate::state) fn check_name_of(what: &str, name: &str) -> Result<()> {
     let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
     let first = name
         .bytes()
@@ -43,10 +72,20 @@ pub fn check_name(name: &str) -> Result<()> {
     Err(Error::new(
         Code::Invalid,
         format!(
-            "invalid user name '{shown}': expected at most {USER_NAME_LEN_MAX} letters, digits, \
+            "invalid {what} name '{shown}': expected at most {USER_NAME_LEN_MAX} letters, digits, \
              '_', '-' and '.', not starting with '-' or '.'"
         ),
     ))
+}
+
+/// Refuses with `Invalid` a user in too many groups.
+pub(in crate::state) fn check_group_count(user: &User) -> Result<()> {
+    let (name, count) = (&user.name, user.gids.len());
+    if count <= GROUPS_MAX {
+        return Ok(());
+    }
+    let text = format!("user '{name}' has {count} groups, the limit is {GROUPS_MAX}");
+    Err(Error::new(Code::Invalid, text))
 }
 
 /// `AddUser`: does nothing when repeated.
@@ -55,35 +94,27 @@ pub fn check_name(name: &str) -> Result<()> {
 /// `Invalid` for the name or its groups, `Exists` if name, uid or directory are taken.
 pub fn add_user(txn: &mut Txn<'_>, user: User) -> OpResult<Reply> {
     check_name(&user.name)?;
+    check_group_count(&user)?;
     let name = &user.name;
-    if user.gids.len() > GROUPS_MAX {
-        let text = format!(
-            "user '{name}' has {} groups, the limit is {GROUPS_MAX}",
-            user.gids.len()
-        );
-        return Err(Error::new(Code::Invalid, text).into());
-    }
     for other in users(txn.state()).map_err(OpError::Broken)? {
         if other == user {
             return Ok(Reply::Nothing);
         }
-        let taken = match (other.name == user.name, other.uid == user.uid) {
-            (true, _) => format!(
-                "user '{name}' already exists (uid {}): choose another name, or issue a new \
-                 client file with 'quarry user renew {name}'",
-                other.uid
-            ),
-            (_, true) => format!(
+        if other.name == user.name {
+            return Err(name_taken(&other).into());
+        }
+        if other.uid == user.uid {
+            let text = format!(
                 "uid {} belongs to user '{}': choose another uid for '{name}'",
                 user.uid, other.name
-            ),
-            _ => continue,
-        };
-        return Err(Error::new(Code::Exists, taken).into());
+            );
+            return Err(Error::new(Code::Exists, text).into());
+        }
     }
+    accounts::claim_uid(txn, &user)?;
     // Without a group, files belong to the group of the user's own number, as on Linux.
     let gid = user.gids.first().copied().unwrap_or(Gid(user.uid.0));
     homes::make_home(txn, name, user.uid, gid)?;
-    txn.put(Family::Users, keys::user(name), &UserRecord(user.clone()));
+    put_user(txn, user);
     Ok(Reply::Nothing)
 }

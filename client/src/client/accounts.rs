@@ -1,0 +1,168 @@
+//! Administration of users, groups, gateways and revocations.
+
+use crate::client::Client;
+use crate::config::client_file::ClientFile;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::{Gid, ServerId};
+use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply, Accounts, Group};
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::{AdminOp, User};
+
+impl Client {
+    /// Returns the named groups, sorted by name. There are none before feature level 2.
+    ///
+    /// # Errors
+    /// Same as [`Client::admin`].
+    pub async fn groups(&self) -> Result<Vec<Group>> {
+        match self.account(AccountOp::Groups).await {
+            Ok(AccountReply::Groups(groups)) => Ok(groups),
+            Ok(_) => Err(unexpected("groups")),
+            Err(error) if error.code == Code::NotSupported => Ok(Vec::new()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns all users, groups, gateways and revocations. Before feature level 2 there are only users.
+    ///
+    /// # Errors
+    /// Same as [`Client::admin`].
+    pub async fn accounts(&self) -> Result<Accounts> {
+        match self.account(AccountOp::Accounts).await {
+            Ok(AccountReply::Accounts(accounts)) => Ok(*accounts),
+            Ok(_) => Err(unexpected("accounts")),
+            Err(error) if error.code == Code::NotSupported => Ok(Accounts {
+                users: self.users().await?,
+                ..Accounts::default()
+            }),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Client::add_user`], but also adds the user to `groups`, and accepts the uid of a removed user. With
+    /// [`GATEWAY_GROUP`](quarry_common::wire::meta::account::GATEWAY_GROUP) the user is a gateway.
+    ///
+    /// # Errors
+    /// `Exists` if the name or the uid is taken; `NotFound` for an unknown group; and those of
+    /// [`Client::change_accounts`].
+    pub async fn add_user_to_groups(&self, user: User, groups: &[String]) -> Result<ClientFile> {
+        let (name, groups) = (user.name.clone(), groups.to_vec());
+        self.change_accounts(AccountChange::AddUser { user, groups })
+            .await?;
+        self.renew_user(&name).await.map_err(|error| {
+            error.context(format_args!(
+                "user '{name}' was added, but has no client file yet ('quarry user renew {name}' issues one)"
+            ))
+        })
+    }
+
+    /// Revokes all certificates that a user has now, and ends the user's sessions. [`Client::renew_user`] issues a new
+    /// one.
+    ///
+    /// # Errors
+    /// `NotFound`; `Busy` for this client's own user, unless `force` is set; and those of [`Client::change_accounts`].
+    pub async fn revoke_user(&self, name: &str, force: bool) -> Result<()> {
+        let is_own = self.file().identity()?.name().id() == name;
+        let name = name.to_owned();
+        let revoked = self.change_accounts(AccountChange::RevokeUser { name, force });
+        match revoked.await {
+            // The revocation closes this connection before the reply is sent.
+            Err(error) if is_own && force && error.code == Code::WrongRole => Ok(()),
+            revoked => revoked,
+        }
+    }
+
+    /// Removes a user and revokes the user's certificates. The files stay, and the uid stays reserved.
+    ///
+    /// # Errors
+    /// `NotFound`; `Busy` for the last admin or this client's own user; and those of [`Client::change_accounts`].
+    pub async fn remove_user(&self, name: &str) -> Result<()> {
+        self.change_accounts(AccountChange::RemoveUser(name.to_owned()))
+            .await
+    }
+
+    /// Adds a group with `gid`, or with a gid that was never used.
+    ///
+    /// # Errors
+    /// `Exists` if the name or the gid is taken; `Invalid` for the name; and those of [`Client::change_accounts`].
+    pub async fn add_group(&self, name: &str, gid: Option<Gid>) -> Result<()> {
+        let name = name.to_owned();
+        self.change_accounts(AccountChange::AddGroup { name, gid })
+            .await
+    }
+
+    /// Removes a group and all memberships in it. Files keep its gid.
+    ///
+    /// # Errors
+    /// `NotFound`; `Invalid` for a built-in group; and those of [`Client::change_accounts`].
+    pub async fn remove_group(&self, name: &str) -> Result<()> {
+        self.change_accounts(AccountChange::RemoveGroup(name.to_owned()))
+            .await
+    }
+
+    /// Adds all of `users` to a group, or none. It takes effect with their next request.
+    ///
+    /// # Errors
+    /// `NotFound`; `Invalid` if a gateway would be an admin; and those of [`Client::change_accounts`].
+    pub async fn add_members(&self, group: &str, users: &[String]) -> Result<()> {
+        let (group, users) = (group.to_owned(), users.to_vec());
+        self.change_accounts(AccountChange::AddMembers { group, users })
+            .await
+    }
+
+    /// Removes all of `users` from a group, or none. It takes effect with their next request.
+    ///
+    /// # Errors
+    /// `NotFound`; `Busy` if no admin would remain; and those of [`Client::change_accounts`].
+    pub async fn remove_members(&self, group: &str, users: &[String]) -> Result<()> {
+        let (group, users) = (group.to_owned(), users.to_vec());
+        self.change_accounts(AccountChange::RemoveMembers { group, users })
+            .await
+    }
+
+    /// Revokes a dataserver's certificates. Its disks go down at once, and are rebuilt elsewhere when they are out.
+    ///
+    /// # Errors
+    /// Unless `force` is set, `NotFound` if it never registered and `Busy` if some data would have no replica that is
+    /// up; and those of [`Client::change_accounts`].
+    pub async fn revoke_dataserver(&self, id: ServerId, force: bool) -> Result<()> {
+        self.change_accounts(AccountChange::RevokeDataserver { id, force })
+            .await
+    }
+
+    /// Removes a metaserver from the Raft group if it is a member, and revokes its certificates. Its copy of the
+    /// certificate authority's key stays valid.
+    ///
+    /// # Errors
+    /// `NotFound` if the cluster never had that id, unless `force` is set; and those of [`Client::remove_metaserver`]
+    /// and [`Client::change_accounts`].
+    pub async fn revoke_metaserver(&self, id: ServerId, force: bool) -> Result<()> {
+        let change = AccountChange::RevokeMetaserver { id, force };
+        // Ask first, so that nothing is removed if the revocation is refused for another reason.
+        match self.change_accounts(change.clone()).await {
+            Err(error) if error.code == Code::Busy => self.remove_metaserver(id).await?,
+            done => return done,
+        }
+        self.change_accounts(change).await
+    }
+
+    /// Applies a change to users, groups or revocations once, across retries and failovers.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the caller is an administrator; `NotSupported` before feature level 2; otherwise the
+    /// error of the change, or the same as [`Client::admin`].
+    pub async fn change_accounts(&self, change: AccountChange) -> Result<()> {
+        let request = rand::random();
+        match self.account(AccountOp::Change { request, change }).await? {
+            AccountReply::Done => Ok(()),
+            _ => Err(unexpected("confirmation of the change")),
+        }
+    }
+
+    async fn account(&self, op: AccountOp) -> Result<AccountReply> {
+        match self.admin(AdminOp::Account(op)).await? {
+            AdminReply::Account(reply) => Ok(reply),
+            _ => Err(unexpected("a reply about accounts")),
+        }
+    }
+}

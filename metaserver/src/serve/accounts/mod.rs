@@ -1,0 +1,100 @@
+//! Handles requests about users, groups and revocation.
+
+mod gateway;
+mod revocation;
+
+pub(super) use gateway::Protected;
+
+use super::Service;
+use super::caller::Peer;
+use crate::state::accounts;
+use crate::state::command::Action;
+use crate::state::map_state::users;
+use quarry_common::Result;
+use quarry_common::identity::{Identity, PeerName, USER_VALID};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::User;
+use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
+use quarry_common::wire::meta::admin::AdminReply;
+use std::time::Duration;
+
+impl Service {
+    pub(super) async fn account(&self, peer: &Peer, op: AccountOp) -> Result<AccountReply> {
+        match op {
+            AccountOp::Groups => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                Ok(AccountReply::Groups(accounts::groups(&*self.kv)?))
+            }
+            AccountOp::Accounts => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                let all = accounts::all(&*self.kv.view())?;
+                Ok(AccountReply::Accounts(Box::new(all)))
+            }
+            AccountOp::Change { request, change } => {
+                self.change_account(peer, request, change).await?;
+                Ok(AccountReply::Done)
+            }
+            AccountOp::Admission { known } => {
+                peer.dataserver()?;
+                self.admission_for_dataserver(known).await
+            }
+        }
+    }
+
+    async fn change_account(&self, peer: &Peer, request: u64, change: AccountChange) -> Result<()> {
+        let by = peer.user()?.to_owned();
+        self.consensus.read_barrier().await?;
+        // A retry is not checked again: its first attempt may have taken the admin's rights.
+        if accounts::was_applied(&*self.kv, request)? {
+            return self.enforce_revocation(&change).await;
+        }
+        self.check_admin(peer)?;
+        let feature = "changing groups, gateways and revocations";
+        self.level()?.require(FeatureLevel::V2, feature)?;
+        self.check_revocation(&change)?;
+        let command = accounts::Change::Request {
+            request,
+            by: by.clone(),
+            clock: self.clock.latest(),
+            change: change.clone(),
+        };
+        self.propose(Default::default(), Action::Account(command))
+            .await?;
+        tracing::info!(%by, ?change, "changed the accounts");
+        self.enforce_revocation(&change).await
+    }
+
+    /// Adds a user, and issues the first certificate.
+    pub(super) async fn add_user(&self, user: User) -> Result<AdminReply> {
+        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
+        self.propose(Default::default(), Action::AddUser(user))
+            .await?;
+        self.issue_client_file(&name).await
+    }
+
+    /// Issues a further certificate to a user. Earlier ones stay valid.
+    pub(super) async fn renew_user(&self, name: &str) -> Result<AdminReply> {
+        let user = users::user(&*self.kv, name)?.ok_or_else(|| users::unknown(name))?;
+        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
+        tracing::info!(%name, "issuing a new certificate for a user");
+        self.issue_client_file(&name).await
+    }
+
+    async fn issue_client_file(&self, name: &PeerName) -> Result<AdminReply> {
+        let identity = self.issue_unrevoked(name, USER_VALID)?;
+        let metaservers = self.map().topology.metaservers.clone();
+        Ok(AdminReply::Identity {
+            pem: identity.to_pem().to_owned(),
+            metaservers: metaservers.into_iter().collect(),
+        })
+    }
+
+    /// Issues a certificate that earlier revocations of the name do not cover, whatever the clock says.
+    pub(super) fn issue_unrevoked(&self, name: &PeerName, valid: Duration) -> Result<Identity> {
+        let revoked_until = accounts::revoked_until(&*self.kv, name.role, name.id())?;
+        self.authority
+            .issue_after(name, valid, self.clock.now().into(), revoked_until)
+    }
+}
