@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 #[derive(Default)]
 struct Origin {
     files: Vec<IdentityFile>,
-    /// What a client that started with this identity uses now.
+    /// The renewed or reissued identity that replaces this one.
     successor: Option<Arc<Identity>>,
     status: Option<RenewalStatus>,
 }

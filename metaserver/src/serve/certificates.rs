@@ -36,6 +36,7 @@ impl Service {
     }
 
     async fn renew_certificate(&self, peer: &Peer, expires_at: Nanos) -> Result<CertificateReply> {
+        self.check_not_revoked(peer)?;
         match peer.name.role {
             Role::Dataserver => {}
             Role::User => {

@@ -3,6 +3,7 @@
 //! There is one record for each user and dataserver, in the family `servers` under `certificate/ROLE/ID`. Certificates
 //! that are issued offline appear when they are first used.
 
+use super::accounts::revoked_until;
 use super::op_error::{OpError, OpResult};
 use super::records::Record;
 use super::txn::{Txn, load};
@@ -63,10 +64,6 @@ impl CertificatesRecord {
     }
 }
 
-/// The state stores no revocations yet.
-fn revoked_until(_: &dyn KvRead, _: Role, _: &str) -> Result<Option<Nanos>> {
-    Ok(None)
-}
 fn key(role: Role, id: &str) -> Vec<u8> {
     format!("certificate/{role}/{id}").into_bytes()
 }
@@ -85,7 +82,7 @@ pub fn longest_valid(state: &dyn KvRead, role: Role, id: &str) -> Result<Option<
     Ok(record(state, role, id)?.map(|record| record.longest))
 }
 
-/// What the state says about a peer's certificate.
+/// The recorded dates of a peer's certificate, unless it is revoked.
 pub fn known(state: &dyn KvRead, role: Role, id: &str) -> Result<Known> {
     let revoked_until = revoked_until(state, role, id)?;
     Ok(match longest_valid(state, role, id)? {

@@ -56,7 +56,7 @@ pub struct Issue {
     issued_after: Option<Nanos>,
 }
 
-/// What is at the output path.
+/// The current contents of the output file.
 enum Existing {
     Nothing,
     Server(Identity),
@@ -84,7 +84,7 @@ impl Existing {
         })
     }
 
-    /// Whose file it is, and when its certificate was issued.
+    /// The holder of the file, and when its certificate was issued.
     fn holder(&self) -> Result<Option<(PeerName, Option<Nanos>)>> {
         let of =
             |identity: &Identity| (identity.name().clone(), Some(identity.credential().issued));
@@ -224,7 +224,7 @@ impl Issue {
         })
     }
 
-    /// Prints what was written, or the file's `text` if there is no output file.
+    /// Prints a summary, or the file's `text` if there is no output file.
     fn report(&self, context: &Context, identity: &Identity, text: &str) -> Result<()> {
         let (name, validity) = (identity.name(), identity.credential().validity());
         let mut fields = json!({

@@ -118,6 +118,27 @@ fn status_warns_about_a_server_that_does_not_renew() -> Result<()> {
     wait_until("it has renewed", || Ok(cluster.warnings()?.is_empty()))
 }
 
+#[test]
+fn a_revoked_dataserver_is_neither_renewed_nor_warned_about() -> Result<()> {
+    let mut cluster = Cluster::start(1)?;
+    let revoked = cluster.processes.folder("dataserver-2");
+    let before = of_server(&revoked)?;
+    cluster.run("server revoke dataserver 2 --force")?;
+    cluster.servers.pop();
+    cluster.set_day(70)?;
+    cluster.wait_for_renewals(&[])?;
+    let status = cluster.json("cert status")?;
+    ensure!(status["servers"][2]["state"] == "revoked", "{status:#}");
+    wait_until("no expiry is reported", || {
+        Ok(cluster
+            .warnings()?
+            .iter()
+            .all(|line| !line.contains("expires")))
+    })?;
+    ensure!(of_server(&revoked)? == before);
+    Ok(())
+}
+
 mod long {
     use super::*;
 

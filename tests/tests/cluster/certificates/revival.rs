@@ -57,7 +57,6 @@ fn running_dataservers_pick_up_reissued_identities() -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs 'quarry user revoke'"]
 fn an_admin_who_is_locked_out_gets_back_in_and_so_does_the_mount() -> Result<()> {
     let cluster = Cluster::start(1)?;
     cluster.run("user add ann --admin --out ann.toml")?;
