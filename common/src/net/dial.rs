@@ -1,101 +1,71 @@
-//! Connects to peers by name and `host:port`, and caches DNS results.
+//! Connects to peers by name and `host:port`. Every connection to a host name goes through here.
 
 use super::connection::Connection;
 use super::endpoint::Endpoint;
 use super::peers::{Peer, Peers};
-use crate::error::{Code, Error, Result};
+use super::race::Race;
+use crate::error::Result;
 use crate::identity::PeerName;
-use std::collections::HashMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
-use tokio::task::JoinSet;
-
-/// How long the address of a host's name is believed.
-const RESOLVED_FOR: Duration = Duration::from_secs(30);
 
 /// Connections by name, made when first needed. Cheap to clone.
+///
+/// An open connection is used without a lookup. Otherwise all callers share one lookup and handshake, which continue
+/// when the callers give up. While DNS fails or is slow, the last good addresses are used.
 #[derive(Clone)]
 pub struct Dial {
     peers: Peers,
-    resolved: Arc<Mutex<HashMap<String, (SocketAddr, Instant)>>>,
+}
+
+impl From<Peers> for Dial {
+    fn from(peers: Peers) -> Dial {
+        Dial { peers }
+    }
 }
 
 impl Dial {
     /// Dials from that endpoint.
     pub fn new(endpoint: Endpoint) -> Dial {
-        Dial {
-            peers: Peers::new(endpoint),
-            resolved: Arc::default(),
-        }
+        Peers::new(endpoint).into()
     }
 
-    /// The peer of that name, connected; `address` is `host:port`.
+    /// The peer of that name, connected; `address` is `host:port`. Cancel-safe.
     ///
     /// # Errors
-    /// `Unreachable`, and the others of [`Endpoint::connect`].
+    /// As [`Peers::get`]; `Unreachable` also if the host name has never resolved.
     pub async fn get(&self, name: &PeerName, address: &str) -> Result<Peer> {
-        if let Ok(address) = address.parse() {
-            return self.peers.get(name, address).await;
-        }
-        let known = self.lock().get(address).copied();
-        if let Some((found, _)) = known.filter(|(_, at)| at.elapsed() < RESOLVED_FOR) {
-            let peer = self.peers.get(name, found).await;
-            if peer.is_err() {
-                self.lock().remove(address);
-            }
-            return peer;
-        }
-        let mut last = unresolved(name, address, "has no DNS record");
-        for found in resolve(name, address).await? {
-            match self.peers.get(name, found).await {
-                Ok(peer) => {
-                    let now = Instant::now();
-                    self.lock().insert(address.to_owned(), (found, now));
-                    return Ok(peer);
-                }
-                Err(error) => last = error,
-            }
-        }
-        Err(last)
+        self.peers.get_at(name, address).await
     }
 
-    /// A connection that did not exist before, and is not kept for others: to find out who is there now.
-    ///
-    /// Cancel-safe.
+    /// Starts to connect in the background, unless the peer is connected. Needs a Tokio runtime.
+    pub fn preconnect(&self, name: &PeerName, address: &str) {
+        if self.connected(name).is_none() {
+            self.peers.attempt(name, address);
+        }
+    }
+
+    /// Resolves `host:port` in the background if it has never resolved, so that a later DNS outage cannot prevent the
+    /// first connection.
+    pub fn preresolve(&self, address: &str) {
+        self.peers.resolver().preresolve(address);
+    }
+
+    /// The peer of that name, if its connection is open.
+    pub fn connected(&self, name: &PeerName) -> Option<Peer> {
+        self.peers.connected(name)
+    }
+
+    /// The address at which the peer was last reached.
+    pub fn last_address(&self, name: &PeerName) -> Option<SocketAddr> {
+        self.peers.last_address(name)
+    }
+
+    /// Makes a new connection that is not cached, to find out which process is at the address now. Cancel-safe.
     ///
     /// # Errors
     /// As [`Dial::get`].
     pub async fn anew(&self, name: &PeerName, address: &str) -> Result<Connection> {
-        let mut last = unresolved(name, address, "has no DNS record");
-        // All addresses of the host at the same time: some may lead nowhere.
-        let mut dialling = JoinSet::new();
-        for found in resolve(name, address).await? {
-            let (endpoint, name) = (self.peers.endpoint().clone(), name.clone());
-            dialling.spawn(async move { endpoint.connect(found, &name).await });
-        }
-        while let Some(dialled) = dialling.join_next().await {
-            match dialled {
-                Ok(Ok(connection)) => return Ok(connection),
-                Ok(Err(error)) => last = error,
-                Err(error) => last = Error::bug(format!("cannot connect to {name}: {error}")),
-            }
-        }
-        Err(last)
+        let race = Race::resolve(self.peers.resolver(), name, address).await?;
+        race.connect(self.peers.endpoint(), None).await
     }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, HashMap<String, (SocketAddr, Instant)>> {
-        self.resolved.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-async fn resolve(name: &PeerName, address: &str) -> Result<impl Iterator<Item = SocketAddr>> {
-    let failed =
-        |error: std::io::Error| unresolved(name, address, &format!("cannot be resolved: {error}"));
-    tokio::net::lookup_host(address).await.map_err(failed)
-}
-
-fn unresolved(name: &PeerName, address: &str, what: &str) -> Error {
-    let text = format!("the address {address} of {name} {what}");
-    Error::new(Code::Unreachable, text)
 }

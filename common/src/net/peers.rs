@@ -3,7 +3,9 @@
 use super::connection::{Connection, StreamType};
 use super::endpoint::Endpoint;
 use super::liveness::Asking;
+use super::race::Race;
 use super::request::Requests;
+use super::resolver::Resolver;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
 use std::collections::HashMap;
@@ -11,10 +13,10 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::Mutex as WaitingMutex;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// After a failure the peer is not dialled again for this long: all who ask get the same answer.
+/// After a failure, callers get the same error for this long instead of a new attempt.
 const BACK_OFF: Duration = Duration::from_millis(200);
 
 /// How long a caller waits for a handshake. The handshake continues in the background for later callers. An
@@ -37,6 +39,11 @@ impl Peer {
     pub fn is_closed(&self) -> bool {
         self.connection.is_closed() || self.requests.is_closed()
     }
+
+    /// The smoothed round-trip time that QUIC has measured on the connection.
+    pub fn round_trip(&self) -> Duration {
+        self.connection.round_trip()
+    }
 }
 
 /// A cache of peers. Cheap to clone.
@@ -47,93 +54,64 @@ pub struct Peers {
 
 struct Inner {
     endpoint: Endpoint,
+    resolver: Resolver,
     kind: Option<StreamType>,
-    slots: Mutex<HashMap<PeerName, Arc<Slot>>>,
+    slots: Mutex<HashMap<PeerName, Slot>>,
 }
 
-/// One peer. The lock is held while it is dialled: that is how the others wait for it.
+/// The state of one peer.
 #[derive(Default)]
-struct Slot(WaitingMutex<State>);
-
-#[derive(Default)]
-enum State {
-    #[default]
-    Unknown,
-    Connected(Peer),
-    Failed {
-        error: Error,
-        address: SocketAddr,
-        at: Instant,
-    },
-}
-
-impl State {
-    fn connected(&self) -> Option<Peer> {
-        match self {
-            State::Connected(peer) if !peer.is_closed() => Some(peer.clone()),
-            State::Connected(_) | State::Failed { .. } | State::Unknown => None,
-        }
-    }
+struct Slot {
+    /// The latest connection, which may be closed.
+    peer: Option<Peer>,
+    /// Running and recently failed attempts, by `host:port`. One to an outdated address does not delay another.
+    attempts: HashMap<String, Attempt>,
 }
 
 impl Slot {
-    async fn dial(&self, inner: &Inner, name: &PeerName, address: SocketAddr) -> Result<Peer> {
-        let mut state = self.0.lock().await;
-        if let Some(peer) = state.connected() {
-            return Ok(peer);
-        }
-        if let State::Failed {
-            error,
-            address: failed_at,
-            at,
-        } = &*state
-            && *failed_at == address
-            && at.elapsed() < BACK_OFF
-        {
-            return Err(error.clone());
-        }
-        match inner.endpoint.connect(address, name).await {
-            Ok(connection) => {
-                let kind = inner.kind.unwrap_or(match name.role {
-                    Role::Metaserver => StreamType::MetaRequests,
-                    Role::Dataserver => StreamType::DataRequests,
-                    Role::User | Role::Join => StreamType::Push,
-                });
-                let peer = Peer {
-                    requests: Requests::new(&connection, kind),
-                    connection,
-                    asking: Arc::default(),
-                };
-                *state = State::Connected(peer.clone());
-                Ok(peer)
-            }
-            Err(error) => {
-                *state = State::Failed {
-                    error: error.clone(),
-                    address,
-                    at: Instant::now(),
-                };
-                Err(error)
-            }
-        }
+    fn connected(&self) -> Option<Peer> {
+        self.peer.as_ref().filter(|peer| !peer.is_closed()).cloned()
+    }
+}
+
+/// A task that connects to a peer, watched by all callers.
+type Attempt = watch::Receiver<Progress>;
+
+/// How far an [`Attempt`] is.
+pub(super) enum Progress {
+    Resolving,
+    Connecting,
+    Connected(Peer),
+    Failed(Error, Instant),
+}
+
+/// Whether a new caller should use this attempt instead of starting another.
+fn is_current(attempt: &Attempt) -> bool {
+    // The task also ends when its runtime does.
+    let is_running = attempt.has_changed().is_ok();
+    match &*attempt.borrow() {
+        Progress::Resolving | Progress::Connecting => is_running,
+        Progress::Connected(peer) => !peer.is_closed(),
+        Progress::Failed(_, at) => at.elapsed() < BACK_OFF,
     }
 }
 
 impl Peers {
     /// Dials with `endpoint`; request streams are those for the peer's role.
     pub fn new(endpoint: Endpoint) -> Peers {
-        Peers::with(endpoint, None)
+        Peers::with(endpoint, None, Resolver::system())
     }
 
     /// As [`Peers::new`], but request streams are of the given kind: Raft has its own.
     pub fn with_stream(endpoint: Endpoint, kind: StreamType) -> Peers {
-        Peers::with(endpoint, Some(kind))
+        Peers::with(endpoint, Some(kind), Resolver::system())
     }
 
-    fn with(endpoint: Endpoint, kind: Option<StreamType>) -> Peers {
+    pub(super) fn with(endpoint: Endpoint, kind: Option<StreamType>, resolver: Resolver) -> Peers {
         Peers {
             inner: Arc::new(Inner {
                 endpoint,
+                resolver,
                 kind,
                 slots: Mutex::default(),
             }),
@@ -145,26 +123,39 @@ impl Peers {
         &self.inner.endpoint
     }
 
-    /// The peer of that name, dialled at `address` if it is not connected. All who ask at the same
-    /// time wait for one attempt, each for a second; for 200 ms after a failure they get its error.
+    pub(super) fn resolver(&self) -> &Resolver {
+        &self.inner.resolver
+    }
+
+    /// The peer of that name, dialled at `address` if it is not connected. Concurrent callers share one attempt, and
+    /// each waits a second for it. For 200 ms after a failure they get its error.
     ///
-    /// Cancel-safe: an attempt goes on when nobody waits for it.
+    /// Cancel-safe: the attempt continues without callers.
     ///
     /// # Errors
     /// As [`Endpoint::connect`]; `Unreachable` also when the attempt takes longer than a second.
     pub async fn get(&self, name: &PeerName, address: SocketAddr) -> Result<Peer> {
-        let slot = self.slot(name);
-        if let Ok(state) = slot.0.try_lock()
-            && let Some(peer) = state.connected()
-        {
+        match self.connected(name) {
+            Some(peer) => Ok(peer),
+            None => self.get_at(name, &address.to_string()).await,
+        }
+    }
+
+    /// Like [`Peers::get`], for `host:port`. The first lookup of a name does not count against the second.
+    pub(super) async fn get_at(&self, name: &PeerName, address: &str) -> Result<Peer> {
+        if let Some(peer) = self.connected(name) {
             return Ok(peer);
         }
-        let (inner, peer) = (self.inner.clone(), name.clone());
-        let attempt = tokio::spawn(async move { slot.dial(&inner, &peer, address).await });
-        match tokio::time::timeout(HANDSHAKE_WAIT, attempt).await {
-            Ok(Ok(dialled)) => dialled,
-            Ok(Err(error)) => Err(Error::bug(format!("cannot connect to {name}: {error}"))),
-            Err(_) => {
+        let mut attempt = self.attempt(name, address);
+        let is_resolved = |now: &Progress| !matches!(now, Progress::Resolving);
+        let has_ended = |now: &Progress| is_resolved(now) && !matches!(now, Progress::Connecting);
+        // Whichever way these waits end, the progress decides.
+        drop(attempt.wait_for(is_resolved).await);
+        drop(tokio::time::timeout(HANDSHAKE_WAIT, attempt.wait_for(has_ended)).await);
+        match &*attempt.borrow() {
+            Progress::Connected(peer) => Ok(peer.clone()),
+            Progress::Failed(error, _) => Err(error.clone()),
+            Progress::Resolving | Progress::Connecting => {
                 let text = format!(
                     "{name} at {address} has not answered within {} ms",
                     HANDSHAKE_WAIT.as_millis()
@@ -174,15 +165,68 @@ impl Peers {
         }
     }
 
-    fn slot(&self, name: &PeerName) -> Arc<Slot> {
-        let mut slots = self.slots();
-        match slots.get(name) {
-            Some(slot) => slot.clone(),
-            None => slots.entry(name.clone()).or_default().clone(),
-        }
+    pub(super) fn connected(&self, name: &PeerName) -> Option<Peer> {
+        self.slots().get(name)?.connected()
     }
 
-    fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<PeerName, Arc<Slot>>> {
+    pub(super) fn last_address(&self, name: &PeerName) -> Option<SocketAddr> {
+        let slots = self.slots();
+        Some(slots.get(name)?.peer.as_ref()?.connection.remote_address())
+    }
+
+    /// Returns the current attempt to connect at `address`, and starts one if there is none.
+    pub(super) fn attempt(&self, name: &PeerName, address: &str) -> Attempt {
+        let (progress, attempt) = watch::channel(Progress::Resolving);
+        {
+            let mut slots = self.slots();
+            let attempts = &mut slots.entry(name.clone()).or_default().attempts;
+            attempts.retain(|_, attempt| is_current(attempt));
+            if let Some(current) = attempts.get(address) {
+                return current.clone();
+            }
+            attempts.insert(address.to_owned(), attempt.clone());
+        }
+        let (peers, name, address) = (self.clone(), name.clone(), address.to_owned());
+        tokio::spawn(async move {
+            let ended = match peers.connect(&name, &address, &progress).await {
+                Ok(peer) => Progress::Connected(peer),
+                Err(error) => Progress::Failed(error, Instant::now()),
+            };
+            progress.send_replace(ended);
+        });
+        attempt
+    }
+
+    async fn connect(
+        &self,
+        name: &PeerName,
+        address: &str,
+        progress: &watch::Sender<Progress>,
+    ) -> Result<Peer> {
+        let race = Race::resolve(self.resolver(), name, address).await?;
+        progress.send_replace(Progress::Connecting);
+        let preferred = self.last_address(name);
+        let connection = race.connect(self.endpoint(), preferred).await?;
+        let mut slots = self.slots();
+        let slot = slots.entry(name.clone()).or_default();
+        // An attempt at another address may have finished first.
+        if let Some(peer) = slot.connected() {
+            return Ok(peer);
+        }
+        let kind = self.inner.kind.unwrap_or(match name.role {
+            Role::Metaserver => StreamType::MetaRequests,
+            Role::Dataserver => StreamType::DataRequests,
+            Role::User | Role::Join => StreamType::Push,
+        });
+        let peer = Peer {
+            requests: Requests::new(&connection, kind),
+            connection,
+            asking: Arc::default(),
+        };
+        Ok(slot.peer.insert(peer).clone())
+    }
+
+    fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<PeerName, Slot>> {
         self.inner
             .slots
             .lock()

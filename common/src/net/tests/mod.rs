@@ -1,6 +1,7 @@
 //! Helpers for transport tests over loopback.
 
 mod bulk;
+mod dial;
 mod hostile;
 mod liveness;
 mod peers;
