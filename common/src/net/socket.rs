@@ -2,18 +2,26 @@
 
 use super::profile::BUFFER_LEN;
 use crate::error::{Code, Error, Result};
+use rustix::io::Errno;
 use rustix::net::sockopt;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Once;
 
-/// A socket bound to `address`. A wildcard of IPv6 takes IPv4 too.
+/// A socket bound to `address`. The IPv6 wildcard accepts IPv4 too, and only IPv4 on a host without IPv6.
 ///
 /// # Errors
 /// `Configuration`: the address is in use or not this machine's; the text says what to do.
 pub fn bind(address: SocketAddr) -> Result<UdpSocket> {
-    open(address).map_err(|error| {
+    let opened = match open(address) {
+        Err(error) if address.ip() == Ipv6Addr::UNSPECIFIED && lacks_ipv6(&error) => {
+            tracing::debug!(%error, "IPv6 is not available: using IPv4 only");
+            open((Ipv4Addr::UNSPECIFIED, address.port()).into())
+        }
+        opened => opened,
+    };
+    opened.map_err(|error| {
         let remedy = match error.kind() {
             io::ErrorKind::AddrInUse => format!(
                 "another process is using the port: `ss -ulpn 'sport = :{}'` shows which; stop it, or configure another port",
@@ -25,6 +33,9 @@ pub fn bind(address: SocketAddr) -> Result<UdpSocket> {
             io::ErrorKind::PermissionDenied => {
                 "ports below 1024 require root: configure a higher one".to_owned()
             }
+            _ if address.is_ipv6() && lacks_ipv6(&error) => {
+                "IPv6 is disabled on this machine: configure an IPv4 address".to_owned()
+            }
             _ => format!("{error}"),
         };
         Error::new(
@@ -33,6 +44,16 @@ pub fn bind(address: SocketAddr) -> Result<UdpSocket> {
         )
         .with_source(error)
     })
+}
+
+/// Whether an IPv6 socket failed because the kernel, or a sandbox, does not provide IPv6.
+fn lacks_ipv6(error: &io::Error) -> bool {
+    let errors = [
+        Errno::AFNOSUPPORT,
+        Errno::PROTONOSUPPORT,
+        Errno::ADDRNOTAVAIL,
+    ];
+    Errno::from_io_error(error).is_some_and(|errno| errors.contains(&errno))
 }
 
 fn open(address: SocketAddr) -> io::Result<UdpSocket> {
