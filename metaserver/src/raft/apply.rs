@@ -3,6 +3,7 @@
 use crate::kv::{Batch, KvRead};
 use bytes::Bytes;
 use quarry_common::Result;
+use quarry_common::version::FeatureLevel;
 
 /// The rules by which entries change the state. Deterministic: the same state and entry give
 /// the same batch and answers on every metaserver, at any time; no clock, no randomness.
@@ -21,4 +22,9 @@ pub trait Apply: Send + Sync + 'static {
 
     /// The state was replaced as a whole by a snapshot: whatever is cached of it is wrong now.
     fn reset(&self);
+
+    /// The feature level of the state once `batch` is written to `base`.
+    fn level(&self, _base: &dyn KvRead, _batch: &Batch) -> Result<FeatureLevel> {
+        Ok(FeatureLevel::V1)
+    }
 }

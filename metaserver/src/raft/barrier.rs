@@ -16,9 +16,6 @@ use tokio::sync::{mpsc, oneshot, watch};
 /// The limit on queued reads. More are refused with `Overloaded`.
 const WAITING_MAX: usize = 16_384;
 
-/// How long a barrier is retried when a majority does not answer at once.
-const BARRIER_WITHIN: Duration = Duration::from_millis(1_000);
-
 /// The delay before retrying a barrier that failed immediately.
 const BARRIER_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
@@ -64,19 +61,20 @@ fn stopping() -> Error {
     Error::new(Code::Stopping, "this metaserver is stopping")
 }
 
-/// One barrier. A majority that does not answer within one request is asked again: a disk that syncs for long is no
-/// reason to send the readers elsewhere.
+/// Runs one barrier. A majority that is late is asked again for up to `within`, because a slow sync is no reason to
+/// redirect the readers.
 pub(super) async fn pass_barrier(
     inner: openraft::Raft<Types>,
     leading: watch::Receiver<Option<u64>>,
+    within: Duration,
 ) -> Result<()> {
-    let until = Instant::now() + BARRIER_WITHIN;
+    let until = Instant::now() + within;
     let own = inner.metrics().borrow().id;
     loop {
         if leading.borrow().is_none() {
             return Err(redirect(&inner));
         }
-        let passed = tokio::time::timeout(BARRIER_WITHIN, inner.ensure_linearizable()).await;
+        let passed = tokio::time::timeout(within, inner.ensure_linearizable()).await;
         let error = match passed {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(error)) => barrier_failed(own, error),

@@ -70,6 +70,11 @@ pub trait Consensus: Send + Sync + 'static {
     /// Who leads, if that is known; one of those who may, if this metaserver was removed.
     fn leader(&self) -> Option<Leader>;
 
+    /// Why no leader can be elected, and the remedy, if this metaserver hears of none and knows the reason.
+    fn election_obstacle(&self) -> Option<String> {
+        None
+    }
+
     /// The term in which this metaserver leads, while it does: what is kept in memory about the cluster lives as
     /// long as that. `None` as soon as a majority has been silent for a while.
     fn leading(&self) -> watch::Receiver<Option<u64>>;

@@ -18,8 +18,8 @@ pub const COMMAND_LEN_MAX: usize = RAFT_ENTRY_LEN_MAX - ENTRY_OVERHEAD_MAX;
 /// The payload of an entry of the Raft log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The leader's clock when it packed the entry: microseconds since 1970, never less than in
-    /// an earlier entry of the same leader. Another leader's clock may be behind.
+    /// The cluster time when the leader packed the entry, in microseconds since 1970. It goes back when a wrong clock
+    /// is corrected.
     pub time_us: u64,
     /// Encoded commands, applied in this order.
     pub commands: Vec<Bytes>,

@@ -1,15 +1,18 @@
 //! This metaserver's member of a Raft group: openraft combined with the log, state machine, batcher and read barrier.
 
+use super::acknowledged::Acknowledged;
 use super::barrier::{Barrier, pass_barrier};
 use super::batcher::{Batcher, Clock, Propose};
 use super::election::{
-    ElectionTimer, LeadershipMonitor, MembershipCache, TermRecovery, VoteEligibility,
-    is_serving_leader, not_leader, redirect,
+    ElectionTimer, LeaderContact, LeadershipMonitor, MembershipCache, TermRecovery,
+    VoteEligibility, is_serving_leader, not_leader, redirect,
 };
 use super::log::{Flushed, Growth, LogStore};
 use super::machine::Machine;
 use super::network::{Members, Network};
+use super::retention::Retention;
 use super::snapshot::Snapshots;
+use super::timing::Timing;
 use super::transfer::Arrivals;
 use super::types::{
     Fatal, LogId, NodeId, Pending, Types, blocking, end_process, node_id, server_id,
@@ -32,19 +35,6 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-/// The leader's heartbeat interval. A request to a member that takes longer is retried.
-const HEARTBEAT: Duration = Duration::from_millis(100);
-
-/// The timeout of one vote request, which allows for a sync or two. It also determines how long openraft refuses votes
-/// after contact with a leader. [`ElectionTimer`] decides when votes are requested.
-const VOTE_WAIT: Duration = Duration::from_millis(350);
-pub(crate) const OPENRAFT_LEASE: Duration = Duration::from_millis(400);
-
-const _: () = {
-    assert!(HEARTBEAT.as_millis() * 3 <= VOTE_WAIT.as_millis());
-    assert!(VOTE_WAIT.as_millis() < OPENRAFT_LEASE.as_millis());
-};
-
 /// The options of this metaserver's member of a Raft group.
 #[derive(Clone)]
 pub struct RaftOptions {
@@ -65,7 +55,11 @@ pub struct RaftOptions {
     pub snapshot_len: u64,
     /// Entries kept in the log before a snapshot, for members that are a little behind.
     pub kept_entries: u64,
-    /// The wall clock in microseconds since 1970.
+    /// The log may grow by this many bytes while it is kept for a member that is catching up.
+    pub kept_len_max: u64,
+    /// The heartbeat interval and the election timeout.
+    pub timing: Timing,
+    /// The time for new entries, in microseconds since 1970.
     pub clock: Clock,
     /// What to do when the log can not be written or the state not be applied.
     pub fatal: Fatal,
@@ -84,6 +78,8 @@ impl RaftOptions {
             snapshot_entries: 20_000,
             snapshot_len: 256 << 20,
             kept_entries: 1_000,
+            kept_len_max: 16 << 30,
+            timing: Timing::default(),
             clock: Arc::new(|| Nanos::now().micros()),
             fatal: end_process(dir),
         }
@@ -103,6 +99,7 @@ pub struct Raft {
     pub(super) term_recovery: TermRecovery,
     pub(super) timer: Arc<ElectionTimer>,
     pub(super) arrivals: Arrivals,
+    pub(super) retention: Arc<Retention>,
     /// The term in which this metaserver leads, while it does.
     leading: watch::Receiver<Option<u64>>,
     /// Taken away by `stop`.
@@ -159,26 +156,16 @@ impl Raft {
         let is_empty = end_at_start.is_none() && machine.applied()?.is_none();
         let eligibility = Arc::new(VoteEligibility::open(&options.dir, is_empty)?);
 
-        let config = openraft::Config {
-            cluster_name: format!("shard-{}", options.shard),
-            heartbeat_interval: HEARTBEAT.as_millis() as u64,
-            election_timeout_min: VOTE_WAIT.as_millis() as u64,
-            election_timeout_max: OPENRAFT_LEASE.as_millis() as u64,
-            enable_elect: false,
-            snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
-            max_in_snapshot_log_to_keep: options.kept_entries,
-            // A purge is one synced write: not for every entry.
-            purge_batch_size: 64.min(options.snapshot_entries),
-            ..openraft::Config::default()
-        };
-        let config = config.validate().map_err(|error| {
-            Error::new(
-                Code::Configuration,
-                format!("invalid Raft options: {error}"),
-            )
-        })?;
-        let id = node_id(options.server);
-        let members = Members::new(options.network.clone(), options.shard, id);
+        let config = openraft_config(&options)?;
+        let (id, timing) = (node_id(options.server), options.timing);
+        let network = options.network.with_timing(timing);
+        let acknowledged = Arc::new(Acknowledged::default());
+        let members = Members::new(
+            network.clone(),
+            options.shard,
+            id,
+            Arc::clone(&acknowledged),
+        );
         let end = log.end();
         let inner = Inner::new(id, Arc::new(config), members, log, machine.clone())
             .await
@@ -197,14 +184,19 @@ impl Raft {
             !eligibility.is_new() || end_at_start.is_some_and(|last| last.index == 0);
         let timer = Arc::new(ElectionTimer {
             inner: inner.clone(),
-            network: options.network.clone(),
+            network: network.clone(),
+            timing,
             shard: options.shard,
             eligibility: Arc::clone(&eligibility),
             end,
             may_campaign: AtomicBool::new(may_campaign),
-            contact: Mutex::default(),
+            contact: Mutex::new(LeaderContact::new(timing)),
         });
         tokio::spawn(Arc::clone(&timer).run(stopped.clone()));
+        let retention = Retention::new(inner.clone(), acknowledged, Arc::clone(&growth), &options);
+        let retention = Arc::new(retention);
+        let purging = Arc::clone(&retention).run();
+        tokio::spawn(stopped.clone().run_until_cancelled_owned(purging));
         tokio::spawn(
             LeadershipMonitor {
                 inner: inner.clone(),
@@ -224,14 +216,20 @@ impl Raft {
         });
         let barrier = {
             let (inner, leading) = (inner.clone(), leading.clone());
-            Barrier::start(move || Box::pin(pass_barrier(inner.clone(), leading.clone())))
+            Barrier::start(move || {
+                Box::pin(pass_barrier(
+                    inner.clone(),
+                    leading.clone(),
+                    timing.barrier_timeout(),
+                ))
+            })
         };
         Ok(Raft {
             batcher: Mutex::new(Some(Arc::new(Batcher::start(proposals, options.clock)))),
             barrier,
             growth,
             server: options.server,
-            network: options.network,
+            network,
             shard: options.shard,
             told_of: options.told_of,
             eligibility,
@@ -239,6 +237,7 @@ impl Raft {
             term_recovery: TermRecovery::default(),
             timer,
             arrivals: Arrivals::default(),
+            retention,
             leading,
             end_at_start,
             stopped,
@@ -336,7 +335,7 @@ impl Raft {
         let mut metrics = self.inner.metrics();
         loop {
             if metrics.borrow_and_update().snapshot >= wanted {
-                return Ok(());
+                return self.retention.purge().await;
             }
             // Asked again after each change, since one that runs already may not hold `wanted`.
             self.inner.trigger().snapshot().await.map_err(failed)?;
@@ -359,6 +358,32 @@ impl Raft {
         }
         Ok(())
     }
+}
+
+fn openraft_config(options: &RaftOptions) -> Result<openraft::Config> {
+    let millis = |time: Duration| time.as_millis() as u64;
+    let timing = options.timing;
+    let config = openraft::Config {
+        cluster_name: format!("shard-{}", options.shard),
+        heartbeat_interval: millis(timing.heartbeat()),
+        // With its election timer off, openraft uses these two only as the vote timeout and the lease.
+        election_timeout_min: millis(timing.vote_timeout()),
+        election_timeout_max: millis(timing.vote_lease()),
+        enable_elect: false,
+        enable_heartbeat: false,
+        snapshot_policy: SnapshotPolicy::LogsSinceLast(options.snapshot_entries),
+        // `Retention` purges instead.
+        max_in_snapshot_log_to_keep: u64::MAX,
+        ..openraft::Config::default()
+    };
+    let mut config = config.validate().map_err(|error| {
+        let text = format!("invalid Raft options: {error}");
+        Error::new(Code::Configuration, text)
+    })?;
+    // openraft also uses its heartbeat interval as the timeout of every append, which a distant member cannot meet.
+    // `ElectionTimer` triggers the heartbeats instead, so the validation's bound on the interval does not apply.
+    config.heartbeat_interval = millis(timing.append_timeout());
+    Ok(config)
 }
 
 fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
@@ -498,7 +523,7 @@ impl Consensus for Raft {
         }
         let metrics = self.metrics_now();
         let id = metrics.current_leader?;
-        if id == metrics.id && !is_serving_leader(&metrics, self.end_at_start) {
+        if id == metrics.id && !is_serving_leader(&metrics, self.end_at_start, self.timer.timing) {
             return None;
         }
         let node = metrics.membership_config.membership().get_node(&id)?;
@@ -506,6 +531,10 @@ impl Consensus for Raft {
             id: server_id(id),
             address: node.addr.clone(),
         })
+    }
+
+    fn election_obstacle(&self) -> Option<String> {
+        self.timer.obstacle()
     }
 
     fn leading(&self) -> watch::Receiver<Option<u64>> {
@@ -558,7 +587,7 @@ impl Consensus for Raft {
         Metrics {
             term: metrics.current_term,
             leader: metrics.current_leader.map(server_id),
-            is_leader: is_serving_leader(&metrics, self.end_at_start),
+            is_leader: is_serving_leader(&metrics, self.end_at_start, self.timer.timing),
             last_log: metrics.last_log_index,
             applied: metrics.last_applied.map(|id| id.index),
             snapshot: metrics.snapshot.map(|id| id.index),

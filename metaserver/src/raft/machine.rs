@@ -12,12 +12,14 @@ use crate::kv::{Batch, Family, Kv, KvRead, Recent};
 use bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use openraft::{BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Serialize, de::DeserializeOwned};
 use std::sync::{Arc, Mutex, PoisonError};
 
 const VERSION: u8 = 1;
-/// Key in [`Family::System`]: the id of the last applied entry.
+/// Key in [`Family::System`]: the id of the last applied entry. Its format version is the feature level. Every release
+/// reads this record first, at startup and in a received snapshot, and so refuses a state that is too new for it.
 const APPLIED: &[u8] = b"raft/applied";
 /// Key in [`Family::System`]: the members as of the applied index.
 const MEMBERSHIP: &[u8] = b"raft/membership";
@@ -153,11 +155,9 @@ impl Shared {
                 (batch, Bytes::new())
             }
         };
-        batch.put(
-            Family::System,
-            APPLIED,
-            codec::encode_record(VERSION, &entry.log_id),
-        );
+        let format = applied_format(self.apply.level(&*state, &batch)?);
+        let applied = codec::encode_record(format, &entry.log_id);
+        batch.put(Family::System, APPLIED, applied);
         state.write(batch)?;
         if matches!(entry.payload, EntryPayload::Normal(_)) {
             self.apply.written();
@@ -224,8 +224,20 @@ fn read<T: DeserializeOwned + Serialize>(kv: &dyn KvRead, key: &[u8]) -> Result<
     }
 }
 
+fn applied_format(level: FeatureLevel) -> u8 {
+    u8::try_from(level.0).unwrap_or(u8::MAX)
+}
+
 fn read_applied(kv: &dyn KvRead) -> Result<Option<LogId>> {
-    read(kv, APPLIED)
+    let Some(record) = kv.get(Family::System, APPLIED)? else {
+        return Ok(None);
+    };
+    let newest = applied_format(FeatureLevel::LATEST);
+    let format = record
+        .first()
+        .map_or(VERSION, |found| VERSION.max(newest.min(*found)));
+    let (applied, _) = codec::decode_record("the metaserver's state", format, &record)?;
+    Ok(Some(applied))
 }
 
 fn read_membership(kv: &dyn KvRead) -> Result<Membership> {

@@ -4,9 +4,13 @@
 //! member of a group. A command passes through `batcher` (packed with others into one [`entry`]), openraft, `log`
 //! (synced) and `machine` (applied in one batch with its index), which returns its reply.
 //!
-//! `network` sends requests to the other members, `transfer` carries snapshots, and `members` changes the membership.
-//! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader.
+//! `network` sends requests to the other members, `appender` entries and `transfer` snapshots. `members` changes the
+//! membership.
+//! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader. `timing`
+//! holds the timeouts, and `retention` purges the log.
 
+mod acknowledged;
+mod appender;
 mod apply;
 mod barrier;
 mod batcher;
@@ -20,9 +24,11 @@ mod log;
 mod machine;
 mod members;
 mod network;
+mod retention;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod timing;
 mod transfer;
 mod types;
 mod wire;
@@ -30,8 +36,9 @@ mod wire;
 pub use apply::Apply;
 pub use batcher::Clock;
 pub use consensus::{Consensus, GroupMember, Leader, Metrics, not_leader};
-pub(crate) use group::OPENRAFT_LEASE;
 pub use group::{Raft, RaftOptions};
 pub use network::Network;
+pub(crate) use timing::OPENRAFT_LEASE;
+pub use timing::Timing;
 pub(crate) use types::blocking;
 pub use types::{Fatal, Pending, end_process};

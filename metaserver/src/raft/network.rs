@@ -1,6 +1,9 @@
-//! Outbound connections to the other members of a Raft group. Requests use one long-lived stream per member, and each
-//! snapshot has its own stream.
+//! Outbound connections to the other members of a Raft group. Small requests share one long-lived stream per member.
+//! Entries have another, and each snapshot has its own.
 
+use super::acknowledged::Acknowledged;
+use super::appender::Appender;
+use super::timing::Timing;
 use super::transfer;
 use super::types::{LogId, NodeId, Types, server_id};
 use super::wire::{RaftCall, RaftReply, RaftRequest};
@@ -14,22 +17,16 @@ use openraft::raft::{
 use openraft::{BasicNode, EntryPayload, OptionalSend, Vote};
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId, ShardId};
-use quarry_common::net::{Endpoint, Peer, Peers, StreamType};
+use quarry_common::net::{Dial, Endpoint, Peer, Peers, StreamType};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// The limit on the bytes of one append request: enough to amortize a sync, and few enough to arrive within openraft's
-/// timeout. A longer entry is sent alone.
+/// The limit on the bytes of one append request: enough to amortize a sync. A longer entry is sent alone.
 const APPEND_LEN_MAX: usize = 1 << 20;
-
-/// Detects a one-way partition. If a member sends no datagram for this long after a request, not even an
-/// acknowledgement, its packets do not reach this metaserver. It may still receive ours, and would then follow a leader
-/// that cannot commit anything until the connection times out, many election timeouts later. So the connection is
-/// closed, and a new one needs both directions to work.
-const DEAF_AFTER: Duration = Duration::from_millis(800);
 
 /// Pause before a member that could not be reached is tried again.
 const BACK_OFF: Duration = Duration::from_millis(100);
@@ -39,68 +36,87 @@ const BACK_OFF: Duration = Duration::from_millis(100);
 pub struct Network {
     /// `None` for a group of one.
     link: Option<Arc<Link>>,
+    timing: Timing,
 }
 
 struct Link {
-    peers: Peers,
+    dial: Dial,
     cluster: ClusterId,
-    /// Who is connected, so that a request needs no task to find out.
-    connected: Mutex<HashMap<ServerId, Connected>>,
+    /// The members whose replies have been late.
+    late: Mutex<HashMap<ServerId, Late>>,
 }
 
-struct Connected {
-    address: String,
-    peer: Peer,
-    /// Datagrams that had come from it when an answer was late, and when it was so many for the first time.
-    late: Option<(u64, Instant)>,
-}
-
-impl Connected {
-    /// An answer is late. Whether nothing at all has come since an earlier one was, long ago.
-    fn is_deaf(&mut self, datagrams: u64, now: Instant) -> bool {
-        match self.late {
-            Some((before, since)) if before == datagrams => {
-                now.saturating_duration_since(since) >= DEAF_AFTER
-            }
-            Some(_) | None => {
-                self.late = Some((datagrams, now));
-                false
-            }
-        }
-    }
+/// The number of datagrams received from a member when its reply was late, and since when that number has not changed.
+struct Late {
+    datagrams: u64,
+    since: Instant,
 }
 
 impl Network {
-    /// No way to anybody: for a group of one.
+    /// A network that reaches no other member, for a group of one.
     pub fn none() -> Network {
-        Network { link: None }
+        Network {
+            link: None,
+            timing: Timing::default(),
+        }
     }
 
-    /// Dials from the endpoint of a metaserver, in whose name it speaks.
+    /// Connects from a metaserver's endpoint, with its identity.
     pub fn over(endpoint: Endpoint) -> Network {
         let cluster = endpoint.identity().name().cluster;
         Network {
             link: Some(Arc::new(Link {
-                peers: Peers::with_stream(endpoint, StreamType::Raft),
+                dial: Peers::with_stream(endpoint, StreamType::Raft).into(),
                 cluster,
-                connected: Mutex::default(),
+                late: Mutex::default(),
             })),
+            timing: Timing::default(),
         }
     }
 
-    /// The member, connected. Cancel-safe.
+    /// The same connections with other timeouts.
+    pub(super) fn with_timing(&self, timing: Timing) -> Network {
+        Network {
+            link: self.link.clone(),
+            timing,
+        }
+    }
+
+    pub(super) fn timing(&self) -> Timing {
+        self.timing
+    }
+
+    /// The member, connected. Cancel-safe: the lookup and the handshake continue.
     pub(crate) async fn peer(&self, to: ServerId, address: &str) -> Result<Peer> {
         let Some(link) = &self.link else {
             let text = format!("cannot reach metaserver {to}: this metaserver has no network");
             return Err(Error::new(Code::Unreachable, text));
         };
-        if let Some(peer) = link.cached(to, address) {
-            return Ok(peer);
-        }
-        link.dial(to, address).await
+        link.dial.get(&link.name(to), address).await
     }
 
-    /// Asks a member, at most for `timeout`. Cancel-safe; the member may act on it.
+    /// Connects in the background to a member that has never been reached. Followers do not talk to each other until an
+    /// election, which must not depend on DNS.
+    pub(super) fn introduce(&self, to: ServerId, address: &str) {
+        if let (Some(link), None) = (&self.link, self.last_address(to)) {
+            link.dial.preconnect(&link.name(to), address);
+        }
+    }
+
+    /// The address at which a member was last reached.
+    pub(super) fn last_address(&self, to: ServerId) -> Option<SocketAddr> {
+        let link = self.link.as_ref()?;
+        link.dial.last_address(&link.name(to))
+    }
+
+    /// The round trip to a member, if it is connected.
+    pub(super) fn round_trip(&self, to: ServerId) -> Option<Duration> {
+        let link = self.link.as_ref()?;
+        Some(link.dial.connected(&link.name(to))?.round_trip())
+    }
+
+    /// Sends a request to a member. It has `timeout` to answer, plus an allowance for its distance. Cancel-safe; the
+    /// member may act on the request.
     pub(crate) async fn call(
         &self,
         shard: ShardId,
@@ -109,79 +125,51 @@ impl Network {
         call: RaftCall,
         timeout: Duration,
     ) -> Result<RaftReply> {
-        let asked = async {
-            let peer = self.peer(to, address).await?;
-            let request = codec::encode(&RaftRequest { shard, call });
-            let answer = peer.requests.call(request.into(), timeout).await?;
-            codec::decode::<Result<RaftReply>>("a metaserver's reply", &answer)?
-        };
-        let answer = tokio::time::timeout(timeout, asked).await;
-        let answer = answer.unwrap_or_else(|_| {
+        let Ok(peer) = tokio::time::timeout(timeout, self.peer(to, address)).await else {
             let text = format!("metaserver {to} at {address} did not answer within {timeout:?}");
-            Err(Error::new(Code::Disconnected, text))
-        });
+            return Err(Error::new(Code::Disconnected, text));
+        };
+        let peer = peer?;
+        let timeout = timeout + self.timing.allowance(peer.round_trip());
+        let request = codec::encode(&RaftRequest { shard, call });
+        let answer = peer.requests.call(request.into(), timeout).await;
         if let (Err(error), Some(link)) = (&answer, &self.link)
             && error.code == Code::Disconnected
         {
-            link.handle_late(to);
+            link.handle_late(to, &peer, self.timing.quorum_timeout());
         }
-        answer
+        codec::decode::<Result<RaftReply>>("a metaserver's reply", &answer?)?
     }
 }
 
 impl Link {
-    /// A member did not answer in time.
-    fn handle_late(&self, to: ServerId) {
-        let mut connected = self.connected();
-        let Some(there) = connected.get_mut(&to) else {
+    fn name(&self, member: ServerId) -> PeerName {
+        PeerName::metaserver(self.cluster, member)
+    }
+
+    /// Detects a one-way partition. If a member sends no datagram for `deaf_after` after a late reply, not even an
+    /// acknowledgement, its packets do not reach this metaserver. It may still receive ours, and would then follow a
+    /// leader that cannot commit anything until the connection times out, many election timeouts later. So the
+    /// connection is closed, and a new one needs both directions to work.
+    fn handle_late(&self, to: ServerId, peer: &Peer, deaf_after: Duration) {
+        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        if peer.is_closed() {
+            late.remove(&to);
             return;
-        };
-        let datagrams = there.peer.connection.stats().udp_rx.datagrams;
-        if there.is_deaf(datagrams, Instant::now()) {
-            tracing::warn!(metaserver = %to, "the metaserver has stopped sending packets: closing the connection");
-            there.peer.connection.close("no packets received from you");
-            connected.remove(&to);
         }
-    }
-
-    fn connected(&self) -> MutexGuard<'_, HashMap<ServerId, Connected>> {
-        self.connected
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn cached(&self, to: ServerId, address: &str) -> Option<Peer> {
-        let connected = self.connected();
-        let there = connected.get(&to)?;
-        let usable = there.address == address && !there.peer.is_closed();
-        usable.then(|| there.peer.clone())
-    }
-
-    async fn dial(&self, to: ServerId, address: &str) -> Result<Peer> {
-        let name = PeerName::metaserver(self.cluster, to);
-        let unknown = |why: String| {
-            let text = format!("the address {address} of metaserver {to} {why}");
-            Error::new(Code::Unreachable, text)
-        };
-        let found = tokio::net::lookup_host(address)
-            .await
-            .map_err(|error| unknown(format!("cannot be resolved: {error}")))?;
-        let mut last = unknown("resolves to no IP address".into());
-        for found in found {
-            match self.peers.get(&name, found).await {
-                Ok(peer) => {
-                    let there = Connected {
-                        address: address.to_owned(),
-                        peer: peer.clone(),
-                        late: None,
-                    };
-                    self.connected().insert(to, there);
-                    return Ok(peer);
-                }
-                Err(error) => last = error,
+        let datagrams = peer.connection.stats().udp_rx.datagrams;
+        match late.get(&to).filter(|late| late.datagrams == datagrams) {
+            Some(Late { since, .. }) if since.elapsed() >= deaf_after => {
+                tracing::warn!(metaserver = %to, "the metaserver has stopped sending packets: closing the connection");
+                peer.connection.close("no packets received from you");
+                late.remove(&to);
+            }
+            Some(_) => {}
+            None => {
+                let since = Instant::now();
+                late.insert(to, Late { datagrams, since });
             }
         }
-        Err(last)
     }
 }
 
@@ -195,42 +183,19 @@ pub(crate) struct Members {
 }
 
 impl Members {
-    /// The others, of whom `own` asks.
-    pub(crate) fn new(network: Network, shard: ShardId, own: NodeId) -> Members {
+    /// Creates the clients of member `own`, which record the others' progress in `acknowledged`.
+    pub(super) fn new(
+        network: Network,
+        shard: ShardId,
+        own: NodeId,
+        acknowledged: Arc<Acknowledged>,
+    ) -> Members {
         Members {
             network,
             shard,
             own,
-            acknowledged: Arc::default(),
+            acknowledged,
         }
-    }
-}
-
-/// The last log id that each member has acknowledged to this leader. openraft relies on these for as long as it leads.
-#[derive(Default)]
-struct Acknowledged(Mutex<HashMap<NodeId, (Vote<NodeId>, LogId)>>);
-
-impl Acknowledged {
-    fn note(&self, member: NodeId, leader: Vote<NodeId>, last: Option<LogId>) {
-        let Some(last) = last else {
-            return;
-        };
-        let mut members = self.members();
-        let known = members.entry(member).or_insert((leader, last));
-        if known.0 != leader || known.1 < last {
-            *known = (leader, last);
-        }
-    }
-
-    /// Whether a member has acknowledged an entry to this leader, which it now says it does not have.
-    fn is_lost(&self, member: NodeId, leader: Vote<NodeId>, entry: Option<LogId>) -> bool {
-        let members = self.members();
-        let known = members.get(&member);
-        known.is_some_and(|(to, last)| *to == leader && entry.is_some_and(|entry| entry <= *last))
-    }
-
-    fn members(&self) -> MutexGuard<'_, HashMap<NodeId, (Vote<NodeId>, LogId)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -241,6 +206,7 @@ pub(crate) struct Member {
     own: NodeId,
     node: NodeId,
     address: String,
+    appender: Appender,
     acknowledged: Arc<Acknowledged>,
 }
 
@@ -254,6 +220,12 @@ impl RaftNetworkFactory<Types> for Members {
             own: self.own,
             node: target,
             address: node.addr.clone(),
+            appender: Appender::new(
+                self.network.clone(),
+                self.shard,
+                server_id(target),
+                node.addr.clone(),
+            ),
             acknowledged: Arc::clone(&self.acknowledged),
         }
     }
@@ -267,7 +239,7 @@ impl Member {
             .await
     }
 
-    /// Anything but lateness is waited out: openraft repeats the others at once, for ever.
+    /// Converts an error. openraft retries a timeout at once, and backs off after the others.
     fn failed(
         &self,
         error: Error,
@@ -286,7 +258,7 @@ impl Member {
     }
 }
 
-fn other_answer() -> Error {
+pub(super) fn unexpected_reply() -> Error {
     Error::malformed("a metaserver sent an unexpected reply")
 }
 
@@ -318,14 +290,13 @@ impl RaftNetwork<Types> for Member {
         let (leader, before) = (request.vote, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
         let timeout = option.hard_ttl();
-        let reply = match self.call(RaftCall::Append(request), timeout).await {
-            Ok(RaftReply::Append(reply)) => Ok(reply),
-            Ok(_) => Err(other_answer()),
-            Err(error) => Err(error),
+        let reply = self.appender.append(request).await;
+        let matched = match &reply {
+            Ok(AppendEntriesResponse::Success) => last,
+            Ok(AppendEntriesResponse::PartialSuccess(matched)) => *matched,
+            _ => None,
         };
-        if matches!(reply, Ok(AppendEntriesResponse::Success)) {
-            self.acknowledged.note(self.node, leader, last);
-        }
+        self.acknowledged.note(self.node, leader, matched);
         match (reply, cut_after) {
             (Ok(AppendEntriesResponse::Success), Some(last)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(Some(last)))
@@ -360,7 +331,7 @@ impl RaftNetwork<Types> for Member {
         let timeout = option.hard_ttl();
         let reply = match self.call(RaftCall::Vote(request), timeout).await {
             Ok(RaftReply::Vote(reply)) => Ok(reply),
-            Ok(_) => Err(other_answer()),
+            Ok(_) => Err(unexpected_reply()),
             Err(error) => Err(error),
         };
         reply.map_err(|error| self.failed(error, RPCTypes::Vote, timeout))
@@ -374,6 +345,7 @@ impl RaftNetwork<Types> for Member {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<NodeId>, StreamingError<Types, Fatal<NodeId>>> {
         let to = server_id(self.node);
+        let _pin = self.acknowledged.pin_after(snapshot.meta.last_log_id);
         let sent = async {
             let peer = self.network.peer(to, &self.address).await?;
             let streams = peer.connection.open(StreamType::RaftSnapshot).await?;
@@ -440,22 +412,6 @@ mod tests {
             let expected = (left < lens.len()).then(|| left as u64 - 1);
             assert_eq!(last.map(|last| last.index), expected, "{lens:?}");
         }
-    }
-
-    #[test]
-    fn an_entry_is_lost_that_was_acknowledged_to_the_same_leader() {
-        let id = |index| Some(LogId::new(CommittedLeaderId::new(1, 1), index));
-        let (leader, next) = (Vote::new_committed(1, 1), Vote::new_committed(2, 1));
-        let acknowledged = Acknowledged::default();
-        assert!(!acknowledged.is_lost(2, leader, id(0)));
-        acknowledged.note(2, leader, id(5));
-        acknowledged.note(2, leader, id(3));
-        acknowledged.note(2, leader, None);
-        assert!(acknowledged.is_lost(2, leader, id(5)));
-        assert!(!acknowledged.is_lost(2, leader, id(6)) && !acknowledged.is_lost(2, leader, None));
-        assert!(!acknowledged.is_lost(3, leader, id(5)) && !acknowledged.is_lost(2, next, id(5)));
-        acknowledged.note(2, next, id(4));
-        assert!(!acknowledged.is_lost(2, next, id(5)) && acknowledged.is_lost(2, next, id(4)));
     }
 
     #[test]

@@ -270,6 +270,7 @@ async fn the_log_is_never_purged_beyond_the_flushed_state() {
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
+        raft.retention.purge().await.unwrap();
         // Through Raft's own queue: the purge after the snapshot is done as well.
         raft.is_initialised().await.unwrap();
         // The log is copied first: what is flushed meanwhile only makes the state longer.

@@ -32,8 +32,11 @@ const NAME_LEN_MAX: usize = 64;
 /// A transfer that makes no progress for this long is aborted.
 const STALLED_AFTER: Duration = Duration::from_secs(15);
 
-/// The timeout for verifying and installing a snapshot, which reads a large state several times.
+/// The receiver reports no progress while it verifies and installs a snapshot, which reads the state several times. It
+/// gets this long after the last byte, plus a second for each [`INSTALLED_LEN_PER_SECOND`]. If it dies, the connection
+/// ends sooner.
 const INSTALLED_WITHIN: Duration = Duration::from_secs(1_800);
+const INSTALLED_LEN_PER_SECOND: u64 = 4 << 20;
 
 /// Space that a received snapshot leaves free: the Raft log beside it must never meet a full disk.
 const SPARE_LEN: u64 = 256 << 20;
@@ -77,29 +80,37 @@ pub(super) async fn send(
         }
         writer.finish()
     };
-    // A receiver that refuses says why at any time, and then reads no more.
-    let refused = async {
+    let answer = async {
         let answer = reader.read_message::<SnapshotAnswer>("the reply to a snapshot");
-        let answer = tokio::time::timeout(INSTALLED_WITHIN, answer).await;
-        let late = |_| {
-            Err(Error::new(
-                Code::Disconnected,
-                "the snapshot was not installed in time",
-            ))
-        };
-        match answer.unwrap_or_else(late)? {
-            Some(answer) => answer,
-            None => Err(Error::malformed("no reply to a snapshot")),
-        }
+        let missing = || Err(Error::malformed("no reply to a snapshot"));
+        answer.await?.unwrap_or_else(missing)
     };
-    tokio::pin!(refused);
+    let install = INSTALLED_WITHIN + Duration::from_secs(head.len / INSTALLED_LEN_PER_SECOND);
+    await_answer(sent, answer, install).await
+}
+
+/// Drives `sent`, which may take any time while it makes progress, and then waits up to `install` for the answer. A
+/// receiver that refuses the snapshot answers early and stops reading.
+async fn await_answer<T>(
+    sent: impl Future<Output = Result<()>>,
+    answer: impl Future<Output = Result<T>>,
+    install: Duration,
+) -> Result<T> {
+    let late = |_| {
+        let text = format!(
+            "the snapshot was sent, but not installed within {} s",
+            install.as_secs()
+        );
+        Err(Error::new(Code::Disconnected, text))
+    };
+    tokio::pin!(answer);
     tokio::select! {
         biased;
-        answer = &mut refused => answer,
+        answer = &mut answer => answer,
         sent = sent => match sent {
-            Ok(()) => refused.await,
+            Ok(()) => tokio::time::timeout(install, answer).await.unwrap_or_else(late),
             // The reason may be on its way.
-            Err(error) => match tokio::time::timeout(Duration::from_secs(1), refused).await {
+            Err(error) => match tokio::time::timeout(Duration::from_secs(1), answer).await {
                 Ok(Err(reason)) if reason.code != Code::Disconnected => Err(reason),
                 _ => Err(error),
             },
@@ -179,6 +190,12 @@ pub(super) struct Turn<'a> {
 }
 
 impl Turn<'_> {
+    /// Whether a later snapshot is waiting for this turn to end.
+    #[cfg(test)]
+    pub(super) fn is_replaced(&self) -> bool {
+        *self.latest.borrow() != self.number
+    }
+
     /// Writes all files of a snapshot, as [`Arriving::receive`] does.
     ///
     /// # Errors
@@ -366,6 +383,22 @@ mod tests {
         ] {
             assert!(!is_file_name(name), "{name:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_time_for_installing_starts_when_all_is_sent() {
+        let install = Duration::from_millis(20);
+        let (done, installed) = tokio::sync::oneshot::channel();
+        let sent = async {
+            tokio::time::sleep(5 * install).await;
+            done.send(()).unwrap();
+            Ok(())
+        };
+        let answer = async { installed.await.map_err(|_| Error::bug("not sent")) };
+        assert_eq!(await_answer(sent, answer, install).await, Ok(()));
+        let never = std::future::pending::<Result<()>>();
+        let error = await_answer(async { Ok(()) }, never, install).await;
+        assert_eq!(error.unwrap_err().code, Code::Disconnected);
     }
 
     #[test]

@@ -7,7 +7,8 @@
 //! ```
 //!
 //! [`Revision::V1`] peers reject trailing bytes and parse the leader out of the error's text. That
-//! text is therefore part of the wire format and must not be reworded.
+//! text is therefore part of the wire format and must not be reworded. A metaserver that knows
+//! why no leader can be elected appends the reason to the text that names no leader.
 
 use super::MetaAnswer;
 use crate::codec;
@@ -25,6 +26,23 @@ pub fn not_leader(leader: Option<(ServerId, &str)>) -> Error {
     };
     let leader = leader.map(ServerAddress::from);
     Error::new(Code::NotLeader, text).with_source(Redirect { leader })
+}
+
+/// What separates the text that names no leader from the reason.
+const BECAUSE: &str = "; ";
+
+/// The `NotLeader` error of a metaserver that knows why no leader can be elected. `reason` must not contain
+/// "metaserver N at", which [`Revision::V1`] peers would take for a redirect.
+pub fn no_leader_because(reason: &str) -> Error {
+    let mut error = not_leader(None);
+    error.text.extend([BECAUSE, reason]);
+    error
+}
+
+/// The reason in an error from [`no_leader_because`], for people to read.
+pub fn no_leader_reason(error: &Error) -> Option<&str> {
+    let rest = error.text.strip_prefix(&not_leader(None).text)?;
+    rest.strip_prefix(BECAUSE)
 }
 
 /// The leader that a `NotLeader` error redirects to; `None` if it names none, and for any other error.
@@ -115,6 +133,20 @@ mod tests {
             result,
             watched: None,
         }
+    }
+
+    #[test]
+    fn the_reason_for_having_no_leader_arrives_and_is_no_redirect() {
+        let reason = "the round trip from metaserver 1 to metaserver 2 takes 900 ms";
+        for revision in [Revision::V1, Revision::V2] {
+            let bytes = answer(Err(no_leader_because(reason))).encode(revision);
+            let error = MetaAnswer::decode(&bytes).unwrap().result.unwrap_err();
+            assert_eq!(no_leader_reason(&error), Some(reason));
+            assert_eq!(leader_named(&error), None);
+            assert_eq!(released_leader_named(&error), None);
+        }
+        assert_eq!(no_leader_reason(&not_leader(None)), None);
+        assert_eq!(no_leader_reason(&not_leader(LEADER)), None);
     }
 
     /// The bytes that a metaserver of the first release sends.

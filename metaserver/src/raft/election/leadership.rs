@@ -5,6 +5,7 @@ use super::timer::ElectionTimer;
 use crate::raft::Leader;
 use crate::raft::group::failed;
 use crate::raft::log::Growth;
+use crate::raft::timing::Timing;
 use crate::raft::types::{Fatal, LogId, NodeId, Types, server_id};
 use openraft::{BasicNode, RaftMetrics, ServerState};
 use quarry_common::Error;
@@ -12,10 +13,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// A leader that has had no reply from a majority for this long redirects its clients. Safety does not depend on it:
-/// reads and mutations need a majority anyway.
-const QUORUM_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Monitors openraft's metrics. It ends the process if openraft fails, triggers a snapshot when the log has grown, and
 /// publishes when this metaserver gains or loses the leadership.
@@ -45,7 +42,8 @@ impl LeadershipMonitor {
                 changed = metrics.changed() => {
                     let (state, term) = {
                         let now = metrics.borrow_and_update();
-                        let term = is_serving_leader(&now, self.end_at_start).then_some(now.current_term);
+                        let serves = is_serving_leader(&now, self.end_at_start, self.timer.timing);
+                        let term = serves.then_some(now.current_term);
                         (now.running_state.clone(), term)
                     };
                     match state {
@@ -82,6 +80,7 @@ impl LeadershipMonitor {
 pub(in crate::raft) fn is_serving_leader(
     metrics: &RaftMetrics<NodeId, BasicNode>,
     end_at_start: Option<LogId>,
+    timing: Timing,
 ) -> bool {
     // Two nodes can lead one after the other in the same term, so comparing terms is not enough.
     let is_own = |applied: LogId| applied.leader_id == metrics.vote.leader_id;
@@ -90,7 +89,7 @@ pub(in crate::raft) fn is_serving_leader(
         && metrics.vote.leader_id.node_id == metrics.id
         && metrics.last_applied.is_some_and(is_own)
         && metrics.last_applied >= end_at_start
-        && silence.is_some_and(|silence| silence < QUORUM_TIMEOUT)
+        && silence.is_some_and(|silence| silence < timing.quorum_timeout())
 }
 
 /// The `NotLeader` error that names the current leader, if one is known.

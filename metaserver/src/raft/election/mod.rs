@@ -19,6 +19,8 @@
 //!    has applied an entry of its own term, its state may lack committed entries. After 0.8 s without a majority it
 //!    redirects its clients, which would otherwise keep waiting for a partitioned leader.
 //!
+//! The times are the defaults of `raft::timing`. [`distance`] reports members that are too far apart for them.
+//!
 //! Three related rules are enforced elsewhere:
 //!
 //! - A metaserver with a damaged log or state refuses to start (`raft::log`, `raft::group`), for the reason of rule 2.
@@ -28,6 +30,7 @@
 //!   heartbeats would suppress elections until QUIC times out, after 10 s.
 
 mod admission;
+mod distance;
 mod eligibility;
 mod leadership;
 mod term_recovery;
@@ -37,4 +40,4 @@ pub(super) use admission::MembershipCache;
 pub(super) use eligibility::VoteEligibility;
 pub(super) use leadership::{LeadershipMonitor, is_serving_leader, not_leader, redirect};
 pub(super) use term_recovery::TermRecovery;
-pub(super) use timer::ElectionTimer;
+pub(super) use timer::{ElectionTimer, LeaderContact};

@@ -1,4 +1,5 @@
-//! The election timer, with pre-vote. It alone starts elections: openraft's own timers are disabled.
+//! The election timer, with pre-vote. It alone starts elections: openraft's own timers are disabled. It also
+//! triggers the leader's heartbeats.
 //!
 //! A follower that loses contact with the leader first asks the other voters whether they would vote for it (the
 //! pre-vote of Ongaro's thesis, §9.6), and campaigns only if a majority would. So a member that returns from a pause or
@@ -8,16 +9,15 @@
 //! closed. The leader's process is then known to be dead, and the timer waits only for openraft's lease.
 
 use super::eligibility::VoteEligibility;
-use crate::raft::group::OPENRAFT_LEASE;
 use crate::raft::log::LogEnd;
 use crate::raft::network::Network;
+use crate::raft::timing::Timing;
 use crate::raft::types::{LogId, NodeId, Types, server_id};
 use crate::raft::wire::{RaftCall, RaftReply};
 use openraft::ServerState;
 use quarry_common::ids::ShardId;
 use quarry_common::{Code, Error, net};
 use rand::Rng;
-use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -29,27 +29,6 @@ use tokio_util::sync::CancellationToken;
 /// for a silent leader.
 const TICK: Duration = Duration::from_millis(50);
 
-/// After this much silence, at least two missed heartbeats, the leader's address is probed.
-const PROBE_AFTER: Duration = Duration::from_millis(300);
-
-/// How long the leader's host has to report a closed port.
-const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
-
-/// Pre-votes are refused for this long after contact with the leader, unless it is known to be dead.
-const LEASE: Duration = Duration::from_millis(600);
-
-/// After this much silence the leader is replaced. It may only be slow: openraft waits while its disk syncs.
-const ELECTION_TIMEOUT: Duration = Duration::from_millis(700);
-
-/// The extra delay for each candidate with a lower id, about the length of an election. It avoids split votes.
-const STAGGER: Duration = Duration::from_millis(100);
-
-/// How long the other voters have to answer a pre-vote.
-const PRE_VOTE_TIMEOUT: Duration = Duration::from_millis(200);
-
-/// The time allowed for one election, which syncs several busy disks. No other election starts meanwhile.
-const CAMPAIGN_TIMEOUT: Duration = Duration::from_millis(350);
-
 /// The interval between warnings that other members reject this metaserver.
 const WARN_REJECTED_EVERY: Duration = Duration::from_secs(60);
 
@@ -57,6 +36,7 @@ const WARN_REJECTED_EVERY: Duration = Duration::from_secs(60);
 pub(in crate::raft) struct ElectionTimer {
     pub(in crate::raft) inner: openraft::Raft<Types>,
     pub(in crate::raft) network: Network,
+    pub(in crate::raft) timing: Timing,
     pub(in crate::raft) shard: ShardId,
     pub(in crate::raft) eligibility: Arc<VoteEligibility>,
     pub(in crate::raft) end: LogEnd,
@@ -68,13 +48,14 @@ pub(in crate::raft) struct ElectionTimer {
 /// Recent contact with the leader, and recent elections.
 #[derive(Default)]
 pub(in crate::raft) struct LeaderContact {
+    timing: Timing,
     /// The number of messages received from leaders, and the time of the last one.
     heard: u64,
     heard_at: Option<Instant>,
     /// The last leader, if its host has reported that its port is closed.
     gone: Option<NodeId>,
-    /// When this metaserver last campaigned or granted a vote.
-    election_at: Option<Instant>,
+    /// The end of the time allowed for the election in which this metaserver last campaigned or voted.
+    electing_until: Option<Instant>,
     /// Set after refusing a candidate with a shorter log: this metaserver campaigns without waiting for its turn.
     skip_stagger: bool,
     /// When the last warning about a rejected membership was logged.
@@ -82,6 +63,13 @@ pub(in crate::raft) struct LeaderContact {
 }
 
 impl LeaderContact {
+    pub(in crate::raft) fn new(timing: Timing) -> LeaderContact {
+        LeaderContact {
+            timing,
+            ..LeaderContact::default()
+        }
+    }
+
     /// Records a message from a leader.
     fn handle_heard(&mut self) {
         self.heard += 1;
@@ -107,7 +95,7 @@ impl LeaderContact {
         gone: Option<NodeId>,
         leader: Option<NodeId>,
     ) -> bool {
-        if gone.is_some() && gone == leader && self.silence() > Some(PROBE_AFTER) {
+        if gone.is_some() && gone == leader && self.silence() > Some(self.timing.probe_after()) {
             self.gone = gone;
         }
         if !self.is_lease_expired() {
@@ -126,15 +114,15 @@ impl LeaderContact {
     }
 
     fn is_electing(&self) -> bool {
-        self.election_at
-            .is_some_and(|at| at.elapsed() < CAMPAIGN_TIMEOUT)
+        self.electing_until
+            .is_some_and(|until| Instant::now() < until)
     }
 
     /// Whether the leader has been silent long enough for pre-votes to be granted.
     fn is_lease_expired(&self) -> bool {
         let expired = |silence| match self.gone {
-            Some(_) => silence > PROBE_AFTER,
-            None => silence > LEASE,
+            Some(_) => silence > self.timing.probe_after(),
+            None => silence > self.timing.pre_vote_lease(),
         };
         self.silence().is_none_or(expired)
     }
@@ -158,7 +146,26 @@ impl ElectionTimer {
 
     /// Records that this metaserver granted a vote.
     pub(in crate::raft) fn handle_voted(&self) {
-        self.contact().election_at = Some(Instant::now());
+        self.begin_election();
+    }
+
+    /// Keeps this metaserver out of other elections while one runs. Returns the time allowed for it.
+    fn begin_election(&self) -> Duration {
+        let allowed = self.timing.campaign_timeout() + self.timing.allowance(self.round_trip());
+        self.contact().electing_until = Some(Instant::now() + allowed);
+        allowed
+    }
+
+    /// The time to reach a majority, or zero if it is unknown.
+    fn round_trip(&self) -> Duration {
+        let measured = self.quorum_round_trip();
+        measured.map_or(Duration::ZERO, |(round_trip, _)| round_trip)
+    }
+
+    /// Whether no leader has been heard for an election timeout.
+    pub(super) fn is_leader_silent(&self) -> bool {
+        let silence = self.contact().silence();
+        silence.is_none_or(|silence| silence > self.timing.election_timeout())
     }
 
     /// Allows or forbids this metaserver to campaign.
@@ -187,7 +194,9 @@ impl ElectionTimer {
             let contact = self.contact();
             contact.silence().filter(|_| contact.gone.is_some())
         };
-        if let Some(rest) = silence.and_then(|silence| OPENRAFT_LEASE.checked_sub(silence)) {
+        if let Some(rest) =
+            silence.and_then(|silence| self.timing.vote_lease().checked_sub(silence))
+        {
             sleep(rest + Duration::from_millis(1)).await;
         }
     }
@@ -198,7 +207,25 @@ impl ElectionTimer {
 
     /// Runs the timer until `stopped` is cancelled.
     pub(in crate::raft) async fn run(self: Arc<Self>, stopped: CancellationToken) {
-        stopped.run_until_cancelled(self.tick_loop()).await;
+        let loops = async {
+            tokio::join!(
+                self.tick_loop(),
+                self.heartbeat_loop(),
+                self.watch_distance()
+            )
+        };
+        stopped.run_until_cancelled(loops).await;
+    }
+
+    /// Heartbeats pass through openraft, so they stop while its disk hangs, and the leader is then replaced.
+    async fn heartbeat_loop(&self) {
+        loop {
+            sleep(self.timing.heartbeat()).await;
+            let leads = self.inner.metrics().borrow().state == ServerState::Leader;
+            if leads && self.inner.trigger().heartbeat().await.is_err() {
+                return;
+            }
+        }
     }
 
     async fn tick_loop(self: &Arc<Self>) {
@@ -222,7 +249,7 @@ impl ElectionTimer {
             ticks += 1;
             let silence = TICK * ticks;
             if let Some((leader, address)) = &candidacy.leader
-                && silence > PROBE_AFTER
+                && silence > self.timing.probe_after()
                 && !is_gone
                 && probe.is_empty()
             {
@@ -230,11 +257,12 @@ impl ElectionTimer {
                 probe.spawn(async move { timer.probe(leader, &address, now).await });
             }
             let after = match is_gone {
-                true => OPENRAFT_LEASE,
-                false => ELECTION_TIMEOUT,
+                true => self.timing.vote_lease(),
+                false => self.timing.election_timeout(),
             };
             let rank = if skip_stagger { 0 } else { candidacy.rank };
-            if silence >= after + STAGGER * rank && self.pre_vote(&candidacy.others).await {
+            let is_due = silence >= after + self.timing.stagger() * rank;
+            if is_due && self.pre_vote(&candidacy.others, heard).await {
                 self.campaign().await;
             }
         }
@@ -242,11 +270,15 @@ impl ElectionTimer {
 
     /// Checks whether the leader's port is closed. `heard` is the current message count.
     async fn probe(&self, leader: NodeId, address: &str, heard: u64) {
-        let refused = async { Some(net::nobody_there(resolve(address).await?).await) };
-        let Ok(Some(_)) = timeout(PROBE_TIMEOUT, refused).await else {
+        // A host name may have other addresses, at which the leader never listened.
+        let reached_at = self.network.last_address(server_id(leader));
+        let Some(address) = address.parse().ok().or(reached_at) else {
             return;
         };
-        self.contact().handle_port_closed(leader, heard);
+        let refused = timeout(self.timing.probe_timeout(), net::nobody_there(address));
+        if refused.await.is_ok() {
+            self.contact().handle_port_closed(leader, heard);
+        }
     }
 
     /// Returns `None` if this metaserver leads, is not a voter or may not campaign.
@@ -272,8 +304,8 @@ impl ElectionTimer {
         })
     }
 
-    /// Whether a majority would vote for this metaserver.
-    async fn pre_vote(&self, others: &[(NodeId, String)]) -> bool {
+    /// Whether a majority would vote for this metaserver. `heard` is the current message count.
+    async fn pre_vote(&self, others: &[(NodeId, String)], heard: u64) -> bool {
         let gone = {
             let contact = self.contact();
             if contact.is_electing() {
@@ -284,12 +316,13 @@ impl ElectionTimer {
         // This metaserver's own vote completes the majority.
         let needed = others.len().div_ceil(2);
         let mut yes = 0;
+        let within = self.timing.pre_vote_timeout();
         let mut asked = JoinSet::new();
         for (id, address) in others.iter().cloned() {
             let (network, shard, end) = (self.network.clone(), self.shard, self.end.get());
             asked.spawn(async move {
                 let call = RaftCall::WouldVote { end, gone };
-                let call = network.call(shard, server_id(id), &address, call, PRE_VOTE_TIMEOUT);
+                let call = network.call(shard, server_id(id), &address, call, within);
                 (id, call.await)
             });
         }
@@ -304,7 +337,10 @@ impl ElectionTimer {
                 _ => {}
             }
         }
-        yes >= needed
+        // While the replies were on their way, a leader or another candidate may have appeared. openraft does not
+        // apply its lease to this metaserver's own vote.
+        let contact = self.contact();
+        yes >= needed && contact.heard == heard && !contact.is_electing()
     }
 
     /// Warns that another member rejects this metaserver, most likely because it was removed while it was down.
@@ -322,24 +358,21 @@ impl ElectionTimer {
         let mut metrics = self.inner.metrics();
         let before = metrics.borrow().current_term;
         tracing::info!("no contact with a leader: starting an election");
-        self.contact().election_at = Some(Instant::now());
+        let allowed = self.begin_election();
         // If another member has a higher term, this only discovers that term.
         if self.inner.trigger().elect().await.is_err() {
             return;
         }
         let ended =
             metrics.wait_for(|now| now.current_term > before && now.current_leader.is_some());
-        let is_over = timeout(CAMPAIGN_TIMEOUT, ended).await.is_ok();
+        let is_over = timeout(allowed, ended).await.is_ok();
         if !is_over {
             // A random delay keeps two candidates from colliding again.
-            let apart = rand::rng().random_range(0..STAGGER.as_millis() as u64);
-            sleep(Duration::from_millis(apart)).await;
+            let spread = self.timing.stagger() + self.timing.allowance(self.round_trip());
+            let apart = rand::rng().random_range(Duration::ZERO..spread);
+            sleep(apart).await;
         }
     }
-}
-
-async fn resolve(address: &str) -> Option<SocketAddr> {
-    tokio::net::lookup_host(address).await.ok()?.next()
 }
 
 #[cfg(test)]
@@ -366,9 +399,10 @@ mod tests {
         contact.would_vote((end(5), end(5)), gone, Some(LEADER))
     }
 
-    const SOON: Duration = PROBE_AFTER.saturating_sub(Duration::from_millis(100));
-    const LATER: Duration = PROBE_AFTER.saturating_add(Duration::from_millis(10));
-    const SILENT: Duration = LEASE.saturating_add(Duration::from_millis(1));
+    /// Just before and after the default `probe_after`, and just after the default `pre_vote_lease`.
+    const SOON: Duration = Duration::from_millis(200);
+    const LATER: Duration = Duration::from_millis(310);
+    const SILENT: Duration = Duration::from_millis(601);
 
     #[test]
     fn nobody_votes_against_a_leader_that_was_just_heard() {
@@ -429,9 +463,9 @@ mod tests {
     #[test]
     fn while_an_election_runs_nobody_begins_another_one() {
         let mut contact = silent_for(SILENT);
-        contact.election_at = Some(Instant::now());
+        contact.electing_until = Some(Instant::now() + Duration::from_secs(60));
         assert!(!would_vote(&mut contact, None));
-        contact.election_at = Instant::now().checked_sub(CAMPAIGN_TIMEOUT);
+        contact.electing_until = Some(Instant::now());
         assert!(would_vote(&mut contact, None));
     }
 }

@@ -78,6 +78,7 @@ impl Flushed {
 #[derive(Debug)]
 pub(crate) struct Growth {
     len: AtomicU64,
+    total_len: AtomicU64,
     len_max: u64,
     /// Notified when `len` passed `len_max`.
     pub(crate) enough: Notify,
@@ -87,12 +88,14 @@ impl Growth {
     pub(crate) fn new(len_max: u64) -> Growth {
         Growth {
             len: AtomicU64::new(0),
+            total_len: AtomicU64::new(0),
             len_max,
             enough: Notify::new(),
         }
     }
 
     fn add(&self, len: u64) {
+        self.total_len.fetch_add(len, Ordering::AcqRel);
         let before = self.len.fetch_add(len, Ordering::AcqRel);
         if before < self.len_max && before + len >= self.len_max {
             self.enough.notify_one();
@@ -106,6 +109,11 @@ impl Growth {
 
     pub(crate) fn len(&self) -> u64 {
         self.len.load(Ordering::Acquire)
+    }
+
+    /// The bytes appended since the log was opened.
+    pub(crate) fn total_len(&self) -> u64 {
+        self.total_len.load(Ordering::Acquire)
     }
 }
 

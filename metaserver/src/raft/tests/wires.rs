@@ -1,10 +1,14 @@
-//! Datagram relays between the members of a test group, which a test can cut to simulate a partition.
+//! Datagram relays between the members of a test group, which a test can cut or slow down.
 
 use quarry_common::ids::ServerId;
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::net::UdpSocket;
+use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// The longest datagram.
@@ -20,6 +24,8 @@ struct State {
     deaf: HashSet<ServerId>,
     /// Who do not hear each other.
     apart: HashSet<(ServerId, ServerId)>,
+    /// The one-way delay of every datagram.
+    delay: Duration,
     /// Ends the relay to a member.
     relays: HashMap<ServerId, CancellationToken>,
 }
@@ -39,6 +45,8 @@ impl State {
         !is_cut_off(from) && !is_cut_off(to) && !is_deaf && !are_apart
     }
 }
+
+type Line = Box<dyn Fn(&[u8]) + Send + Sync>;
 
 /// All wires. Cheap to clone.
 #[derive(Clone, Default)]
@@ -64,6 +72,28 @@ impl Wires {
     /// A member listens there now.
     pub(super) fn set(&self, id: ServerId, at: SocketAddr) {
         self.0.lock().unwrap().at.insert(id, at);
+    }
+
+    pub(super) fn delay(&self, delay: Duration) {
+        self.0.lock().unwrap().delay = delay;
+    }
+
+    /// Returns a function that sends datagrams from `socket` to `to`, in order and after the current delay.
+    fn line(&self, socket: Arc<UdpSocket>, to: SocketAddr) -> Line {
+        let (queue, mut queued) = mpsc::unbounded_channel::<(Instant, Vec<u8>)>();
+        tokio::spawn(async move {
+            while let Some((due, datagram)) = queued.recv().await {
+                if due > Instant::now() {
+                    tokio::time::sleep_until(due).await;
+                }
+                let _lost = socket.send_to(&datagram, to).await;
+            }
+        });
+        let wires = self.clone();
+        Box::new(move |datagram| {
+            let due = Instant::now() + wires.0.lock().unwrap().delay;
+            let _lost = queue.send((due, datagram.to_vec()));
+        })
     }
 
     pub(super) fn cut_off(&self, id: ServerId) {
@@ -103,7 +133,7 @@ impl Wires {
 /// Carries what arrives on `inside` to the member, and back.
 async fn carry(wires: Wires, to: ServerId, inside: Arc<UdpSocket>, open: CancellationToken) {
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
-    let mut ways: HashMap<(SocketAddr, SocketAddr), Arc<UdpSocket>> = HashMap::new();
+    let mut ways: HashMap<(SocketAddr, SocketAddr), Line> = HashMap::new();
     loop {
         // An error is news of a datagram that nobody took.
         let Ok((len, from)) = inside.recv_from(&mut buffer).await else {
@@ -112,9 +142,9 @@ async fn carry(wires: Wires, to: ServerId, inside: Arc<UdpSocket>, open: Cancell
         let Some(at) = wires.passes(from, to) else {
             continue;
         };
-        let way = match ways.get(&(from, at)) {
-            Some(way) => Arc::clone(way),
-            None => {
+        let line = match ways.entry((from, at)) {
+            Entry::Occupied(line) => line.into_mut(),
+            Entry::Vacant(vacant) => {
                 let way = Arc::new(UdpSocket::bind("127.0.0.1:0").await.unwrap());
                 way.connect(at).await.unwrap();
                 let back = carry_back(
@@ -125,11 +155,10 @@ async fn carry(wires: Wires, to: ServerId, inside: Arc<UdpSocket>, open: Cancell
                     Arc::clone(&inside),
                 );
                 tokio::spawn(open.clone().run_until_cancelled_owned(back));
-                ways.insert((from, at), Arc::clone(&way));
-                way
+                vacant.insert(wires.line(way, at))
             }
         };
-        let _lost = way.send(&buffer[..len]).await;
+        line(&buffer[..len]);
     }
 }
 
@@ -140,13 +169,14 @@ async fn carry_back(
     way: Arc<UdpSocket>,
     inside: Arc<UdpSocket>,
 ) {
+    let line = wires.line(inside, to);
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
     loop {
         let Ok(len) = way.recv(&mut buffer).await else {
             continue;
         };
         if wires.passes_back(from, to) {
-            let _lost = inside.send_to(&buffer[..len], to).await;
+            line(&buffer[..len]);
         }
     }
 }

@@ -150,8 +150,7 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
             propose(&raft, &format!("{number}")).await;
         }
         raft.snapshot().await.unwrap();
-        raft.is_initialised().await.unwrap();
-        assert!(raft.metrics().purged > Some(90), "{:?}", raft.metrics());
+        group.until(|| raft.metrics().purged > Some(90)).await;
     }
     group.raft(first).read_barrier().await.unwrap();
     let last = group.raft(first).metrics().applied;

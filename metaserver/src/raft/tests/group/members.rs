@@ -14,12 +14,7 @@ async fn a_new_member_gets_a_snapshot_where_the_log_is_purged_and_then_votes_whi
         propose(&leader, &format!("f{}", i % 50)).await;
     }
     leader.snapshot().await.unwrap();
-    leader.is_initialised().await.unwrap();
-    assert!(
-        leader.metrics().purged > Some(100),
-        "{:?}",
-        leader.metrics()
-    );
+    group.until(|| leader.metrics().purged > Some(100)).await;
     let rafts = group.nodes.values().map(|node| Arc::clone(&node.raft));
     let writer = Writer::start(rafts.collect(), "meanwhile");
     add(&mut group, ServerId(4)).await;

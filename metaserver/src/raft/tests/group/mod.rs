@@ -1,6 +1,8 @@
 //! Tests of groups with several members, in one process and over real connections.
 
 mod bootstrap;
+mod catching_up;
+mod distance;
 mod forged_requests;
 mod leaders;
 mod lost_logs;
@@ -56,10 +58,19 @@ impl Group {
 
     /// Members 1 to 3, of which one leads. All vote.
     async fn of_three(with: fn(RaftOptions) -> RaftOptions) -> Group {
+        let group = Group::started(with, Duration::ZERO).await;
+        group.leader().await;
+        group.settle().await;
+        group
+    }
+
+    /// Members 1 to 3, with a one-way delay between them, before their first election.
+    async fn started(with: fn(RaftOptions) -> RaftOptions, delay: Duration) -> Group {
         let mut group = Group {
             with,
             ..Group::new().await
         };
+        group.wires.delay(delay);
         for id in ids(1..=3) {
             group.invite(id).await;
         }
@@ -69,8 +80,6 @@ impl Group {
         }
         let members: Vec<_> = told_of.into_iter().collect();
         group.raft(ServerId(1)).init(&members).await.unwrap();
-        group.leader().await;
-        group.settle().await;
         group
     }
 
@@ -178,6 +187,14 @@ impl Group {
             .iter()
             .map(|(id, node)| (id, node.raft.metrics()));
         format!("{:#?}", metrics.collect::<Vec<_>>())
+    }
+
+    async fn until(&self, is_so: impl Fn() -> bool) {
+        let begun = Instant::now();
+        while !is_so() {
+            assert!(begun.elapsed() < LONG, "{}", self.report());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
     }
 
     /// Waits until a member's state has a command so often.
