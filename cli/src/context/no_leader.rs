@@ -1,8 +1,8 @@
-//! Detects within seconds that the metaservers have no quorum, and reports which of them respond.
+//! Detects within seconds that the metaservers cannot elect a leader, and reports which of them respond.
 
 use crate::output::table::Table;
 use anyhow::Result;
-use quarry_client::{ClientFile, ProbeResult, QuorumProbe, Role};
+use quarry_client::{ClientFile, Diagnosis, ProbeResult, Role};
 use serde_json::{Value, json};
 use std::fmt;
 use std::time::Duration;
@@ -10,9 +10,9 @@ use std::time::Duration;
 /// How long to wait for a reply before probing each metaserver. An election takes a second or two.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2_500);
 
-/// Too few metaservers respond to elect a leader.
+/// Too few metaservers respond to elect a leader, or they respond to each other too slowly.
 #[derive(Debug)]
-pub struct NoLeader(pub QuorumProbe);
+pub struct NoLeader(pub Diagnosis);
 
 impl fmt::Display for NoLeader {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -22,8 +22,8 @@ impl fmt::Display for NoLeader {
 
 impl std::error::Error for NoLeader {}
 
-/// Runs `work`, but fails as soon as too few metaservers respond to elect a leader, so that an
-/// interactive command does not wait a minute. Keeps waiting while there is a quorum.
+/// Runs `work`, but fails as soon as the metaservers cannot elect a leader, so that an
+/// interactive command does not wait a minute. Keeps waiting while an election can succeed.
 ///
 /// # Errors
 /// [`NoLeader`], or the error of `work`.
@@ -32,12 +32,16 @@ pub async fn require_quorum<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
     let missing = async {
+        let mut had_obstacle = false;
         loop {
             tokio::time::sleep(PROBE_INTERVAL).await;
-            let probe = QuorumProbe::of(file).await?;
-            if !probe.has_majority() {
-                return Ok::<_, anyhow::Error>(probe);
+            let diagnosis = Diagnosis::of(file).await?;
+            // An obstacle must persist, because a burst of packet loss also raises the measured round trip.
+            let has_obstacle = diagnosis.obstacle.is_some();
+            if !diagnosis.probe.has_majority() || (had_obstacle && has_obstacle) {
+                return Ok::<_, anyhow::Error>(diagnosis);
             }
+            had_obstacle = has_obstacle;
         }
     };
     tokio::select! {
@@ -86,7 +90,7 @@ impl NoLeader {
     /// Renders the error and a table of all probed metaservers.
     pub fn text(&self) -> String {
         let mut table = Table::new(&["metaserver", "address", "role", ""], &[0]);
-        for result in &self.0.0 {
+        for result in &self.0.probe.0 {
             table.row(vec![
                 result.server.to_string(),
                 result.address.clone(),
@@ -110,13 +114,14 @@ impl NoLeader {
                 "why": why(result),
             })
         };
-        self.0.0.iter().map(one).collect()
+        self.0.probe.0.iter().map(one).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quarry_client::QuorumProbe;
     use quarry_common::ids::ServerId;
     use quarry_common::{Code, Error};
 
@@ -135,7 +140,7 @@ mod tests {
             says,
             is_removed: id == 4,
         });
-        let no_leader = NoLeader(QuorumProbe(result.collect()));
+        let no_leader = NoLeader(QuorumProbe(result.collect()).into());
         let text = no_leader.text();
         let lines: Vec<&str> = text.lines().collect();
         assert!(

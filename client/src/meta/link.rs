@@ -1,7 +1,7 @@
 //! Sends requests to the metaserver leader, following redirects and retrying as [`RetryPolicy`] decides.
 
 use crate::meta::cache::{PendingRequest, SharedCache};
-use crate::meta::quorum_probe::QuorumProbe;
+use crate::meta::quorum_probe::Diagnosis;
 use crate::meta::retry_policy::{
     Attempt, Decision, Failure, Reason, RetryPolicy, Step, is_retryable,
 };
@@ -13,16 +13,21 @@ use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 /// A leader that has not replied for this long may be dead, so the client asks the other metaservers who
 /// leads. A leader that is merely busy is not abandoned, and the request is not sent twice.
 const PROBE_AFTER: Duration = Duration::from_millis(300);
 const PROBE_INTERVAL: Duration = Duration::from_millis(100);
-const PROBE_TIMEOUT: Duration = Duration::from_millis(400);
+
+/// Allows for a handshake and a read barrier between distant hosts. The probes run concurrently, so a silent metaserver
+/// does not delay the others.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between rounds stays short, because an election takes only a second.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(150));
@@ -261,10 +266,11 @@ impl MetaLink {
             Reason::InDoubt => last.text,
             Reason::WrongServer => format!("{last}; {CLIENT_FILE_ADVICE}"),
             Reason::NoLeader => {
-                let probe = QuorumProbe::over(Arc::clone(&self.transport), self.servers()).await;
+                let transport = Arc::clone(&self.transport);
+                let diagnosis = Diagnosis::over(transport, self.servers()).await;
                 format!(
                     "the metaservers have had no leader for {waited} s: {}",
-                    probe.verdict()
+                    diagnosis.verdict()
                 )
             }
             Reason::NoReply => {
@@ -317,31 +323,51 @@ impl MetaLink {
         tokio::time::sleep(delay).await;
         // Requests that wait for this lock learn the result through the tracker.
         let _probing = self.probing.lock().await;
+        let mut probes = JoinSet::new();
+        let mut pending = BTreeSet::new();
+        let mut due = tokio::time::interval(PROBE_INTERVAL);
+        due.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
-            for other in self.servers() {
-                if other.server == peer.server {
-                    continue;
+            tokio::select! {
+                biased;
+                Some(Ok((server, leader))) = probes.join_next() => {
+                    pending.remove(&server);
+                    if let Some(leader) = Option::filter(leader, |leader| leader != peer) {
+                        return leader;
+                    }
                 }
-                let request = MetaRequest {
-                    shard: ShardId::FIRST,
-                    seen: Version(0),
-                    act_as: None,
-                    opened: Vec::new(),
-                    body: self.leader_check(),
-                };
-                let Ok(answer) = self.transport.meta(&other, &request, PROBE_TIMEOUT).await else {
-                    continue;
-                };
-                let Err(error) = answer.result else {
-                    return other;
-                };
-                if let Some(leader) = redirect_target(&error).filter(|leader| leader != peer) {
-                    return leader;
+                _ = due.tick() => {
+                    for other in self.servers() {
+                        if other.server != peer.server && pending.insert(other.server) {
+                            let (transport, body) = (Arc::clone(&self.transport), self.leader_check());
+                            probes.spawn(ask_for_leader(transport, other, body));
+                        }
+                    }
                 }
             }
-            tokio::time::sleep(PROBE_INTERVAL).await;
         }
     }
+}
+
+/// Sends `body`, which only the leader serves, to `server`. Returns the server's id and the leader that it reports.
+async fn ask_for_leader(
+    transport: Arc<dyn Transport>,
+    server: Peer,
+    body: MetaBody,
+) -> (ServerId, Option<Peer>) {
+    let request = MetaRequest {
+        shard: ShardId::FIRST,
+        seen: Version(0),
+        act_as: None,
+        opened: Vec::new(),
+        body,
+    };
+    let answer = transport.meta(&server, &request, PROBE_TIMEOUT).await;
+    let leader = answer.ok().and_then(|answer| match answer.result {
+        Ok(_) => Some(server.clone()),
+        Err(error) => redirect_target(&error),
+    });
+    (server.server, leader)
 }
 
 fn abandoned(peer: &Peer, leader: &Peer) -> Error {

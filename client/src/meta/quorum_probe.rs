@@ -6,17 +6,42 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::retry::{LeaderTracker, Learned, redirect_target};
 use quarry_common::wire::meta::admin::AdminReply;
-use quarry_common::wire::meta::{AdminOp, Members, MetaBody, MetaReply, MetaRequest};
+use quarry_common::wire::meta::{
+    AdminOp, Members, MetaBody, MetaReply, MetaRequest, no_leader_reason,
+};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
-/// A healthy metaserver replies within milliseconds.
+/// A metaserver that is nearby replies within milliseconds, and a distant one after three round trips.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A failure that took this long is the transport's own timeout for the handshake, which continues in the background.
+const REFUSED_WITHIN: Duration = Duration::from_millis(900);
 
 /// The results of querying every metaserver individually, sorted by server ID. This works without a leader.
 #[derive(Debug)]
 pub struct QuorumProbe(pub Vec<ProbeResult>);
+
+/// A [`QuorumProbe`], and the metaservers' own explanation for having no leader.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Diagnosis {
+    /// The role of each metaserver.
+    pub probe: QuorumProbe,
+    /// Why no leader can be elected, and the remedy, if none leads and a metaserver knows the reason.
+    pub obstacle: Option<String>,
+}
+
+impl From<QuorumProbe> for Diagnosis {
+    fn from(probe: QuorumProbe) -> Diagnosis {
+        Diagnosis {
+            probe,
+            obstacle: None,
+        }
+    }
+}
 
 /// The result of probing one metaserver.
 #[derive(Debug)]
@@ -47,6 +72,7 @@ struct ProbeReply {
     result: ProbeResult,
     leader: Option<Peer>,
     members: Members,
+    obstacle: Option<String>,
 }
 
 impl ProbeResult {
@@ -56,21 +82,21 @@ impl ProbeResult {
     }
 }
 
-impl QuorumProbe {
+impl Diagnosis {
     /// Probes the metaservers in a client file, and any others that they name.
     ///
     /// # Errors
     /// `Configuration` if the identity in the client file is unusable.
-    pub async fn of(file: &ClientFile) -> Result<QuorumProbe> {
+    pub async fn of(file: &ClientFile) -> Result<Diagnosis> {
         let servers = file.metaservers.iter().map(|server| Peer {
             server: server.id,
             address: server.address.clone(),
         });
-        Ok(QuorumProbe::over(Arc::new(Quic::new(file)?), servers.collect()).await)
+        Ok(Diagnosis::over(Arc::new(Quic::new(file)?), servers.collect()).await)
     }
 
-    /// Like [`QuorumProbe::of`], over a custom transport and starting from `servers`.
-    pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> QuorumProbe {
+    /// Like [`Diagnosis::of`], over a custom transport and starting from `servers`.
+    pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> Diagnosis {
         let mut probes = JoinSet::new();
         let mut known = LeaderTracker::default();
         let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
@@ -80,12 +106,13 @@ impl QuorumProbe {
             }
         };
         servers.into_iter().for_each(|peer| ask(&mut probes, peer));
-        let mut found = Vec::new();
+        let (mut found, mut obstacle) = (Vec::new(), None);
         let mut newest = Members::default();
         while let Some(answer) = probes.join_next().await {
             // A panic ends the process.
             let Ok(answer) = answer else { continue };
             found.push(answer.result);
+            obstacle = obstacle.or(answer.obstacle);
             let members = answer.members.voters.iter();
             let members = members.map(|(server, address)| Peer {
                 server: *server,
@@ -103,7 +130,37 @@ impl QuorumProbe {
             result.is_removed = !newest.voters.is_empty() && !votes(result.server);
         }
         found.sort_by_key(|result| result.server);
-        QuorumProbe(found)
+        let probe = QuorumProbe(found);
+        Diagnosis {
+            obstacle: obstacle.filter(|_| !probe.has_leader()),
+            probe,
+        }
+    }
+
+    /// The obstacle if one is known, and otherwise [`QuorumProbe::verdict`].
+    pub fn verdict(&self) -> String {
+        let obstacle = self.obstacle.clone();
+        obstacle.unwrap_or_else(|| self.probe.verdict())
+    }
+}
+
+impl QuorumProbe {
+    /// Probes the metaservers in a client file, and any others that they name.
+    ///
+    /// # Errors
+    /// `Configuration` if the identity in the client file is unusable.
+    pub async fn of(file: &ClientFile) -> Result<QuorumProbe> {
+        Ok(Diagnosis::of(file).await?.probe)
+    }
+
+    /// Like [`QuorumProbe::of`], over a custom transport and starting from `servers`.
+    pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> QuorumProbe {
+        Diagnosis::over(transport, servers).await.probe
+    }
+
+    fn has_leader(&self) -> bool {
+        let leads = |result: &ProbeResult| matches!(result.says, Role::Leads);
+        self.0.iter().any(leads)
     }
 
     fn voters(&self) -> impl Iterator<Item = &ProbeResult> {
@@ -112,11 +169,7 @@ impl QuorumProbe {
 
     /// Returns whether there is a leader, or enough voters replied to elect one.
     pub fn has_majority(&self) -> bool {
-        if self
-            .0
-            .iter()
-            .any(|result| matches!(result.says, Role::Leads))
-        {
+        if self.has_leader() {
             return true;
         }
         let answering = self.voters().filter(|result| result.answers());
@@ -147,12 +200,13 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
         Ok(Ok(MetaReply::Admin(AdminReply::Members(members)))) => members,
         Ok(_) | Err(_) => Members::default(),
     };
-    let mut leader = None;
+    let (mut leader, mut obstacle) = (None, None);
     let says = match leads {
         Err(error) => Role::Nothing(error),
         Ok(Ok(_)) => Role::Leads,
         Ok(Err(error)) => {
             leader = redirect_target(&error);
+            obstacle = no_leader_reason(&error).map(str::to_owned);
             Role::Follows(leader.as_ref().map(|leader| leader.server))
         }
     };
@@ -167,6 +221,7 @@ async fn ask(transport: &dyn Transport, peer: Peer) -> ProbeReply {
         result,
         leader,
         members,
+        obstacle,
     }
 }
 
@@ -179,7 +234,15 @@ async fn call(transport: &dyn Transport, peer: &Peer, body: MetaBody) -> Result<
         opened: Vec::new(),
         body,
     };
-    let answer = transport.meta(peer, &request, PROBE_TIMEOUT);
+    let answer = async {
+        loop {
+            let sent_at = Instant::now();
+            let answer = transport.meta(peer, &request, PROBE_TIMEOUT).await;
+            if answer.is_ok() || sent_at.elapsed() < REFUSED_WITHIN {
+                return answer;
+            }
+        }
+    };
     let answer = tokio::time::timeout(PROBE_TIMEOUT, answer).await;
     let late = || Error::new(Code::Disconnected, "no response");
     Ok(answer.unwrap_or_else(|_| Err(late()))?.result)
