@@ -19,7 +19,9 @@ async fn a_leaders_death_is_overcome_within_three_seconds_and_loses_nothing_that
         let leader = group.leader().await;
         let rafts = group.nodes.values().map(|node| Arc::clone(&node.raft));
         let writer = Writer::start(rafts.collect(), ["a", "b", "c", "d"][round]);
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        let applied = || group.raft(leader).metrics().applied;
+        let enough = applied().map(|index| index + 20);
+        group.until(|| applied() >= enough).await;
         // It dies while it writes.
         group.wires.cut_off(leader);
         let died = Instant::now();
