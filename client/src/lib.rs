@@ -94,7 +94,7 @@ pub use meta::atime::ReadTimes;
 pub use meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
-pub use meta::quorum_probe::{ProbeResult, QuorumProbe, Role};
+pub use meta::quorum_probe::{Diagnosis, ProbeResult, QuorumProbe, Role};
 pub use snapshots::{Change, Difference, Replaced};
 pub use tree::{
     Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree, get_file,

@@ -1,5 +1,6 @@
 //! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
+use crate::raft::Timing;
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
 use quarry_common::limits::{
@@ -58,6 +59,13 @@ pub struct MetaserverConfig {
     /// wait doubles with each further failure, up to 30 times this value. 0 turns the wait off.
     #[serde(default = "default_flap_wait_seconds")]
     pub flap_wait_seconds: u64,
+    /// The interval between the Raft leader's heartbeats, in milliseconds. At most a third of the election timeout.
+    #[serde(default = "default_heartbeat_interval_ms")]
+    pub heartbeat_interval_ms: u64,
+    /// A leader that is silent for this many milliseconds is replaced. It must be more than twice the round trip between
+    /// the metaservers. The default is also the minimum: the clients' cache lease depends on it.
+    #[serde(default = "default_election_timeout_ms")]
+    pub election_timeout_ms: u64,
     /// The program `quarry`, which makes the backups of schedules; without, there are none.
     #[serde(skip)]
     pub program: Option<PathBuf>,
@@ -77,6 +85,8 @@ impl MetaserverConfig {
             session_lease_seconds: default_session_lease_seconds(),
             down_after_seconds: default_down_after_seconds(),
             flap_wait_seconds: default_flap_wait_seconds(),
+            heartbeat_interval_ms: default_heartbeat_interval_ms(),
+            election_timeout_ms: default_election_timeout_ms(),
             program: None,
         }
     }
@@ -137,7 +147,15 @@ impl MetaserverConfig {
                 ));
             }
         }
-        Ok(())
+        self.timing().map(drop)
+    }
+
+    /// The Raft timeouts.
+    ///
+    /// # Errors
+    /// As [`Timing::from_millis`].
+    pub fn timing(&self) -> Result<Timing> {
+        Timing::from_millis(self.heartbeat_interval_ms, self.election_timeout_ms)
     }
 }
 
@@ -159,6 +177,14 @@ fn default_down_after_seconds() -> u64 {
 
 fn default_flap_wait_seconds() -> u64 {
     crate::controller::FLAP_WAIT.as_secs()
+}
+
+fn default_heartbeat_interval_ms() -> u64 {
+    Timing::HEARTBEAT_INTERVAL_MS
+}
+
+fn default_election_timeout_ms() -> u64 {
+    Timing::ELECTION_TIMEOUT_MS
 }
 
 fn default_cache_mib() -> u64 {

@@ -60,6 +60,7 @@ impl Metaserver {
         {
             seed.check().map_err(|error| error.context("the seed"))?;
         }
+        let timing = config.timing()?;
         create_directory(&config.dir)?;
         check_directory(&config.dir)?;
         // The port first: a second metaserver on the same directory must not come near the state.
@@ -95,6 +96,7 @@ impl Metaserver {
             clock: Arc::new(move || entry_clock.entry_time().micros()),
             network: Network::over(endpoint.offering(Revision::LATEST)),
             told_of: founders.chain(config.metaservers).collect(),
+            timing,
             ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
         };
         let told_of = options.told_of.len();

@@ -61,7 +61,9 @@ impl MetaserverFiles<'_> {
              advertise = {}\n\
              # cache_mib = 256\n\
              {} # delay before unreferenced data is deleted\n\
-             {} # delay before a down disk is rebuilt on other disks\n",
+             {} # delay before a down disk is rebuilt on other disks\n\
+             # election_timeout_ms = 700    # raise it if the round trip between metaservers exceeds 300 ms\n\
+             # heartbeat_interval_ms = 100\n",
             self.address.listen(),
             quoted(&self.address.text()),
             setting("doom_grace_seconds", self.doom_grace_seconds, 300),

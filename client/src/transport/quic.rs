@@ -10,9 +10,9 @@ use bytes::Bytes;
 use quarry_common::codec;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::{ClusterId, ServerId};
+use quarry_common::ids::ClusterId;
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
-use quarry_common::net::{self, BulkReader, BulkWriter, Endpoint, MetaCall, Peers, StreamType};
+use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
 use quarry_common::wire::data::ticket::FileTicket;
@@ -20,18 +20,13 @@ use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
 use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply};
-use std::collections::HashMap;
 use std::fs::File;
-use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// A [`Transport`] over QUIC. It connects to each server of the cluster on first use.
 pub struct Quic {
     cluster: ClusterId,
-    peers: Peers,
-    /// Established connections, so that a request need not wait for the peer cache.
-    connected: Mutex<HashMap<(Role, ServerId), (String, net::Peer)>>,
+    dial: Dial,
 }
 
 impl Quic {
@@ -50,38 +45,29 @@ impl Quic {
             return Err(Error::new(Code::Configuration, text));
         }
         let endpoint = Endpoint::client(origins::newest(identity))?;
+        let dial = Dial::new(endpoint.offering(Revision::LATEST));
+        for server in &file.metaservers {
+            dial.preresolve(&server.address);
+        }
         Ok(Quic {
             cluster: file.cluster,
-            peers: Peers::new(endpoint.offering(Revision::LATEST)),
-            connected: Mutex::default(),
+            dial,
         })
     }
 
-    fn connected_peers(&self) -> MutexGuard<'_, HashMap<(Role, ServerId), (String, net::Peer)>> {
-        self.connected
-            .lock()
-            .expect("no holder of this lock panics")
+    fn name(&self, role: Role, to: &Peer) -> PeerName {
+        match role {
+            Role::Metaserver => PeerName::metaserver(self.cluster, to.server),
+            _ => PeerName::dataserver(self.cluster, to.server),
+        }
     }
 
     fn cached(&self, role: Role, to: &Peer) -> Option<net::Peer> {
-        let connected = self.connected_peers();
-        let (address, peer) = connected.get(&(role, to.server))?;
-        (*address == to.address && !peer.is_closed()).then(|| peer.clone())
+        self.dial.connected(&self.name(role, to))
     }
 
     async fn peer(&self, role: Role, to: &Peer) -> Result<net::Peer> {
-        if let Some(peer) = self.cached(role, to) {
-            return Ok(peer);
-        }
-        let name = match role {
-            Role::Metaserver => PeerName::metaserver(self.cluster, to.server),
-            _ => PeerName::dataserver(self.cluster, to.server),
-        };
-        let addresses = resolve(&to.address).await?;
-        let peer = first_of(&addresses, |address| self.peers.get(&name, address)).await?;
-        self.connected_peers()
-            .insert((role, to.server), (to.address.clone(), peer.clone()));
-        Ok(peer)
+        self.dial.get(&self.name(role, to), &to.address).await
     }
 
     async fn ask<A, F: Future<Output = Result<A>>>(
@@ -104,43 +90,6 @@ impl Quic {
             );
             Err(Error::new(Code::Disconnected, text))
         })
-    }
-}
-
-/// Tries each address in turn, and returns the result from the first that is reachable. A name may resolve to both IPv4
-/// and IPv6 while the server listens on only one.
-async fn first_of<T, F: Future<Output = Result<T>>>(
-    addresses: &[SocketAddr],
-    get: impl Fn(SocketAddr) -> F,
-) -> Result<T> {
-    let mut failed = None;
-    for address in addresses {
-        match get(*address).await {
-            Ok(got) => return Ok(got),
-            // Keep the first error, which is that of the preferred address.
-            Err(error) => {
-                failed.get_or_insert(error);
-            }
-        }
-    }
-    Err(failed.unwrap_or_else(|| Error::bug("a host name resolved to no address")))
-}
-
-/// Resolves `host:port` to at least one address, the preferred one first.
-async fn resolve(address: &str) -> Result<Vec<SocketAddr>> {
-    if let Ok(address) = address.parse() {
-        return Ok(vec![address]);
-    }
-    let unknown = |why: String| {
-        let text = format!("cannot resolve {address}: {why}");
-        Error::new(Code::Unreachable, text)
-    };
-    let found = tokio::net::lookup_host(address).await;
-    let found = found.map_err(|error| unknown(error.to_string()))?;
-    let found: Vec<SocketAddr> = found.collect();
-    match found.is_empty() {
-        true => Err(unknown("no addresses found".into())),
-        false => Ok(found),
     }
 }
 
@@ -226,7 +175,7 @@ impl Transport for Quic {
     }
 
     fn endpoint(&self) -> Option<Endpoint> {
-        Some(self.peers.endpoint().clone())
+        Some(self.dial.endpoint().clone())
     }
 
     fn moved(&self, to: &Peer) -> u64 {
@@ -367,31 +316,4 @@ async fn read_frame(reader: &mut BulkReader) -> Result<Option<DataFrame>> {
         pieces,
         crcs: decode_crcs(&crcs),
     }))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn each_address_of_a_name_is_tried_and_the_first_reason_is_told() {
-        let addresses: Vec<SocketAddr> = ["[::1]:1", "127.0.0.1:1", "127.0.0.2:1"]
-            .map(|address| address.parse().unwrap())
-            .to_vec();
-        let at = |good: usize| {
-            let good = addresses.get(good).copied();
-            move |address| {
-                std::future::ready(match Some(address) == good {
-                    true => Ok(address),
-                    false => Err(Error::new(Code::Unreachable, format!("not at {address}"))),
-                })
-            }
-        };
-        for good in 0..3 {
-            let found = first_of(&addresses, at(good)).await;
-            assert_eq!(found, Ok(addresses[good]));
-        }
-        let none = first_of(&addresses, at(3)).await.unwrap_err();
-        assert_eq!(none.text, "not at [::1]:1");
-    }
 }

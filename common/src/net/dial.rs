@@ -29,6 +29,11 @@ impl Dial {
         Peers::new(endpoint).into()
     }
 
+    /// The endpoint that dials.
+    pub fn endpoint(&self) -> &Endpoint {
+        self.peers.endpoint()
+    }
+
     /// The peer of that name, connected; `address` is `host:port`. Cancel-safe.
     ///
     /// # Errors

@@ -18,8 +18,10 @@ mod meta_call;
 mod peers;
 mod probe;
 mod profile;
+mod race;
 mod request;
 mod reset_key;
+mod resolver;
 mod serve;
 mod socket;
 

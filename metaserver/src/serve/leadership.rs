@@ -18,6 +18,7 @@ use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
+use quarry_common::wire::meta::no_leader_because;
 use quarry_common::{Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -154,6 +155,9 @@ impl Service {
     pub(super) fn check_leading(&self) -> Result<()> {
         if self.is_serving() && self.consensus.is_leader() {
             return Ok(());
+        }
+        if let Some(obstacle) = self.consensus.election_obstacle() {
+            return Err(no_leader_because(&obstacle));
         }
         let leader = self.consensus.leader();
         let own = self.identity.name().server_id()?;

@@ -17,6 +17,7 @@ mod lossy_network;
 mod manual;
 mod merging;
 mod mounts;
+mod networks;
 mod power_cut;
 mod same_host;
 mod snapshot_figures;

@@ -25,6 +25,8 @@ pub const KEYS: &[&str] = &[
     "session_lease_seconds",
     "down_after_seconds",
     "flap_wait_seconds",
+    "heartbeat_interval_ms",
+    "election_timeout_ms",
 ];
 
 /// Flags of `quarry metaserver run`. Each one overrides the configuration key of the same name.
@@ -73,6 +75,13 @@ pub struct Run {
     /// How long a disk that failed repeatedly must stay healthy to count as up; doubles with each failure [default: 10]
     #[arg(long, value_name = "SECONDS", env = "QUARRY_FLAP_WAIT_SECONDS")]
     flap_wait_seconds: Option<i64>,
+    /// Interval between the leader's heartbeats to the other metaservers, in milliseconds [default: 100]
+    #[arg(long, value_name = "MS", env = "QUARRY_HEARTBEAT_INTERVAL_MS")]
+    heartbeat_interval_ms: Option<i64>,
+    /// Replace a leader that is silent for this many milliseconds; raise it if the round trip between
+    /// metaservers exceeds 300 ms [default: 700]
+    #[arg(long, value_name = "MS", env = "QUARRY_ELECTION_TIMEOUT_MS")]
+    election_timeout_ms: Option<i64>,
 }
 
 /// The resolved settings of a metaserver.
@@ -169,6 +178,8 @@ impl Run {
         file.set("session_lease_seconds", self.session_lease_seconds);
         file.set("down_after_seconds", self.down_after_seconds);
         file.set("flap_wait_seconds", self.flap_wait_seconds);
+        file.set("heartbeat_interval_ms", self.heartbeat_interval_ms);
+        file.set("election_timeout_ms", self.election_timeout_ms);
         let identity = server::path(&mut file, "identity", &self.identity)?;
         let authority = server::path(&mut file, "authority", &self.authority)?;
         let seed = server::path(&mut file, "seed", &self.seed)?;

@@ -24,7 +24,7 @@ pub use admin::{
     ServerStatus, Settings, Status, User,
 };
 pub use attr::{Attr, FileKind, NewMode, SetAttr, SetTime};
-pub use leader::{leader_named, not_leader};
+pub use leader::{leader_named, no_leader_because, no_leader_reason, not_leader};
 pub use lock::{HeldLock, Lock, LockWait};
 pub use op::{
     Caller, CloneRange, Contents, Expectation, NewExtent, NodeKind, Op, OpReply, Publish, Range,
