@@ -2,7 +2,7 @@
 //!
 //! Messages are the types in [`crate::wire`], encoded with bincode (variable-length integers, little-endian).
 //! Records use the same encoding after a format version byte. bincode does not evolve schemas, so a changed
-//! record needs a new version.
+//! record needs a new version, and keeps a reader for each released one ([`decode_record_with`]).
 
 use crate::error::{Code, Error, Result};
 use crate::limits::MESSAGE_LEN_MAX;
@@ -57,30 +57,46 @@ pub fn encode_record<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
     bytes
 }
 
-/// Decodes a record of one known format version and returns it with the bytes that follow it:
-/// fields that a later revision of the same version appended, to be preserved when it is written.
+/// Decodes a record of which `version` is the only released format. Returns it with the number of bytes that it takes;
+/// fields that a later revision of the same version appended may follow.
 pub fn decode_record<T: DeserializeOwned>(
     what: &str,
     version: u8,
     bytes: &[u8],
 ) -> Result<(T, usize)> {
-    match bytes.first() {
-        Some(found) if *found == version => {}
-        Some(found) if *found > version => {
-            return Err(Error::new(
-                Code::TooNew,
-                format!(
-                    "{what} has format {found}, but this program supports format {version}: use a newer quarry"
-                ),
-            ));
+    decode_record_with(what, version, bytes, None)
+}
+
+/// Decodes the older formats of a record, starting at the version byte, and converts them. Returns the same as
+/// [`decode_record`].
+pub type OlderReader<T> = fn(&[u8]) -> Result<(T, usize)>;
+
+/// [`decode_record`] for a record that may have older released formats, which `older` reads.
+///
+/// # Errors
+/// `TooNew` for a format above `version`. `Malformed` for damage, and for an older format that has no reader.
+pub fn decode_record_with<T: DeserializeOwned>(
+    what: &str,
+    version: u8,
+    bytes: &[u8],
+    older: Option<OlderReader<T>>,
+) -> Result<(T, usize)> {
+    match (bytes.first(), older) {
+        (Some(found), _) if *found == version => {}
+        (Some(found), _) if *found > version => {
+            let text = format!(
+                "{what} has format {found}, but this program supports format {version}: use a newer quarry"
+            );
+            return Err(Error::new(Code::TooNew, text));
         }
-        Some(found) => {
+        (Some(_), Some(older)) => return older(bytes),
+        (Some(found), None) => {
             return Err(Error::malformed(format!(
-                "{what} has format {found}, but this program supports format {version}: an older quarry wrote it; read the files with that release \
-                 and copy them into a new cluster"
+                "{what} has format {found}, but the oldest released format is {version}: it is \
+                 damaged, or a development build wrote it and only that build can read it"
             )));
         }
-        None => return Err(Error::malformed(format!("{what} is empty"))),
+        (None, _) => return Err(Error::malformed(format!("{what} is empty"))),
     }
     let (value, len) = bincode::serde::decode_from_slice(&bytes[1..], configuration())
         .map_err(|error| Error::malformed(format!("cannot decode {what}: {error}")))?;
@@ -134,6 +150,23 @@ mod tests {
                 .unwrap_err()
                 .text
                 .contains("too many")
+        );
+    }
+
+    #[test]
+    fn an_older_record_goes_to_its_reader_or_is_refused_as_unreleased() {
+        let older: OlderReader<String> = |bytes| {
+            let (number, len) = decode_record::<u8>("thing", 2, bytes)?;
+            Ok((number.to_string(), len))
+        };
+        let read = |bytes: &[u8]| decode_record_with("thing", 3, bytes, Some(older));
+        assert_eq!(read(&[3, 1, b'7']), Ok(("7".to_owned(), 3)));
+        assert_eq!(read(&[2, 7]), Ok(("7".to_owned(), 2)));
+        let error = read(&[1, 7]).unwrap_err();
+        assert_eq!(error.code, Code::Malformed);
+        assert!(
+            error.text.contains("oldest released format is 2"),
+            "{error}"
         );
     }
 

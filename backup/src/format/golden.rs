@@ -14,12 +14,16 @@ use quarry_common::codec;
 use quarry_common::ids::{ClusterId, Gid, InodeId, Uid, Version};
 use quarry_common::time::Nanos;
 use serde::Serialize;
+use serde::de::DeserializeOwned;
 
 const SALT: &str = "000102030405060708090a0b0c0d0e0f";
 
-fn check<T: Serialize>(version: u8, value: &T, golden: &[&str]) {
+/// Checks that `value` is written as `golden`, and that `golden` is read as `value`.
+fn check<T: Serialize + DeserializeOwned>(version: u8, value: &T, golden: &[&str]) {
     let bytes = codec::encode_record(version, value);
     assert_eq!(to_hex(&bytes), golden.concat());
+    let read: T = record::decode(version, &bytes).unwrap();
+    assert_eq!(codec::encode(&read), codec::encode(value));
 }
 
 fn entry(node: Node) -> Entry {

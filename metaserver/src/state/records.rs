@@ -1,18 +1,24 @@
 //! The record formats of the namespace. Each record is a version byte followed by its fields in order.
 //!
-//! The field order is the format: new fields go at the end, and have a default for reading older records. Unknown
+//! The field order is the format, so a changed record needs a new version and a [`Previous`] for the old one. Unknown
 //! trailing bytes are preserved when an inode is rewritten.
 
 use super::txn::KEPT_DIRECTORY;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, Gid, InodeId, PoolId, Uid, Version};
 use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Attr, FileKind};
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 #[cfg(test)]
 mod golden;
+mod previous;
+#[cfg(test)]
+mod released;
+
+pub use previous::Previous;
 
 /// A value of the state.
 pub trait Record: Serialize + DeserializeOwned {
@@ -20,6 +26,8 @@ pub trait Record: Serialize + DeserializeOwned {
     const WHAT: &'static str;
     /// The format version: its first byte.
     const VERSION: u8 = 1;
+    /// The released version before [`Record::VERSION`], if there is one.
+    const PREVIOUS: Option<Previous<Self>> = None;
 
     /// Bytes that follow the fields.
     fn unknown(&self) -> &[u8] {
@@ -38,16 +46,25 @@ pub trait Record: Serialize + DeserializeOwned {
         ))
     }
 
-    /// The stored bytes.
+    /// The bytes in the newest version. The state machine writes [`Record::to_bytes_at`].
     fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = codec::encode_record(Self::VERSION, self);
         bytes.extend_from_slice(self.unknown());
         bytes
     }
 
-    /// Reads the stored bytes. Fails with `TooNew` or `Malformed`.
+    /// The bytes in the newest version that every server of a cluster at `level` can read.
+    fn to_bytes_at(&self, level: FeatureLevel) -> Vec<u8> {
+        match Self::PREVIOUS {
+            Some(previous) if level < previous.replaced_at => (previous.write)(self, level),
+            _ => self.to_bytes(),
+        }
+    }
+
+    /// Reads the bytes of any released version. Fails with `TooNew` or `Malformed`.
     fn from_bytes(bytes: &[u8]) -> Result<Self> {
-        let (mut record, len) = codec::decode_record::<Self>(Self::WHAT, Self::VERSION, bytes)?;
+        let older = Self::PREVIOUS.map(|previous| previous.read);
+        let (mut record, len) = codec::decode_record_with(Self::WHAT, Self::VERSION, bytes, older)?;
         if len < bytes.len() {
             record.keep_unknown(&bytes[len..])?;
         }

@@ -87,7 +87,7 @@ pub fn name_removed(
         key: &key,
         modified_at: dentry.modified_at,
         until: txn.version(),
-        value: dentry.to_bytes().into(),
+        value: dentry.to_bytes_at(txn.level()).into(),
         bytes: 0,
     };
     if !keep(txn, &holders, old)? {
