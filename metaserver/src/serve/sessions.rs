@@ -38,7 +38,8 @@ impl Service {
             user,
             certificate: peer.certificate,
         };
-        self.leases().begin_opening(peer.certificate)?;
+        let level = self.level()?;
+        self.leases().begin_opening_at(peer.certificate, level)?;
         let reply = self.propose(Version::default(), action).await;
         if !matches!(reply, Ok(Reply::Session(_))) {
             self.leases().handle_not_opened(peer.certificate);

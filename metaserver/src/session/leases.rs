@@ -2,6 +2,7 @@
 
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::limits::{SESSION_LEASE, SESSIONS_PER_CERTIFICATE_MAX};
+use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result};
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -9,6 +10,9 @@ use std::time::{Duration, Instant};
 
 /// The limit on open inodes across all sessions. Tracking that many takes the leader a few hundred megabytes.
 const OPEN_INODES_IN_ALL_MAX: usize = 1 << 22;
+
+/// Open sessions per certificate from feature level 2 on, enough for a fleet of mounts that share one client file.
+const FLEET_SESSIONS_MAX: usize = 65_536;
 
 /// The hash of a certificate.
 type Certificate = [u8; 32];
@@ -63,19 +67,37 @@ impl Leases {
         leases
     }
 
-    /// A session is to be opened: it counts from now on, until [`Leases::handle_not_opened`] or its end.
+    /// [`Leases::begin_opening_at`] with the limit of feature level 1.
+    pub fn begin_opening(&mut self, certificate: Certificate) -> Result<()> {
+        self.begin_opening_at(certificate, FeatureLevel::V1)
+    }
+
+    /// Counts a session that is about to be opened, until [`Leases::handle_not_opened`] or its end.
     ///
     /// # Errors
-    /// `Overloaded`: the certificate has too many.
-    pub fn begin_opening(&mut self, certificate: Certificate) -> Result<()> {
+    /// `Overloaded`: the certificate has as many sessions as `level` allows.
+    pub fn begin_opening_at(
+        &mut self,
+        certificate: Certificate,
+        level: FeatureLevel,
+    ) -> Result<()> {
+        let limit = match level {
+            FeatureLevel::V1 => SESSIONS_PER_CERTIFICATE_MAX,
+            _ => FLEET_SESSIONS_MAX,
+        };
         let count = self.counts.entry(certificate).or_default();
-        if *count >= SESSIONS_PER_CERTIFICATE_MAX {
-            let text = format!(
-                "this certificate already has {SESSIONS_PER_CERTIFICATE_MAX} open sessions: stop \
-                 some clients, or wait {} s for the sessions of killed clients to expire; give \
-                 other users their own certificates",
+        if *count >= limit {
+            let mut text = format!(
+                "this certificate already has {limit} open sessions, one for each mount or program \
+                 that uses its client file: stop some, wait {} s for the sessions of killed clients \
+                 to expire, or give some machines their own user and client file",
                 self.length.as_secs()
             );
+            if limit < FLEET_SESSIONS_MAX {
+                text += &format!(
+                    "; 'quarry upgrade finalize' raises the limit to {FLEET_SESSIONS_MAX}"
+                );
+            }
             return Err(Error::new(Code::Overloaded, text));
         }
         *count += 1;
@@ -245,6 +267,21 @@ mod tests {
         leases.handle_not_opened(ONE);
         leases.begin_opening(ONE).unwrap();
         assert!(leases.begin_opening(ONE).is_err());
+    }
+
+    #[test]
+    fn level_2_raises_the_limit_for_a_fleet_that_shares_a_certificate() {
+        let sessions = (1..=5_000).map(|session| (SessionId(session), ONE));
+        let mut leases = Leases::new(sessions, Instant::now());
+        let refused = leases.begin_opening_at(ONE, FeatureLevel::V1).unwrap_err();
+        assert!(refused.text.contains("upgrade finalize"), "{refused}");
+        for _ in 5_000..FLEET_SESSIONS_MAX {
+            leases.begin_opening_at(ONE, FeatureLevel::V2).unwrap();
+        }
+        let refused = leases.begin_opening_at(ONE, FeatureLevel::V2).unwrap_err();
+        assert_eq!(refused.code, Code::Overloaded);
+        assert!(refused.text.contains("65536 open sessions"), "{refused}");
+        assert!(!refused.text.contains("upgrade"), "{refused}");
     }
 
     #[test]

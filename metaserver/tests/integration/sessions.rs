@@ -3,9 +3,10 @@
 use crate::fake::{Cluster, Link};
 use quarry_common::Code;
 use quarry_common::ids::{InodeId, SessionId, Version};
-use quarry_common::limits::{OPEN_INODES_MAX, SESSIONS_PER_CERTIFICATE_MAX};
+use quarry_common::limits::OPEN_INODES_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
+use std::collections::HashSet;
 use tokio::task::JoinSet;
 
 async fn open(client: Link) -> quarry_common::Result<SessionId> {
@@ -42,40 +43,15 @@ async fn a_client_does_not_set_the_time_ahead() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_has_so_many_sessions_at_a_time() {
+async fn a_new_cluster_serves_5000_sessions_of_one_certificate() {
     let cluster = Cluster::start(1, 3, 600).await;
-    let mut asked = JoinSet::new();
-    let (mut opened, mut refused) = (Vec::new(), 0);
-    for _ in 0..SESSIONS_PER_CERTIFICATE_MAX + 10 {
-        asked.spawn(open(cluster.client.clone()));
-        while asked.len() >= 500 {
-            take(asked.join_next().await, &mut opened, &mut refused);
-        }
+    let mut opened = HashSet::new();
+    for _ in 0..10 {
+        let asked: JoinSet<_> = (0..500).map(|_| open(cluster.client.clone())).collect();
+        opened.extend(asked.join_all().await.into_iter().map(Result::unwrap));
     }
-    while !asked.is_empty() {
-        take(asked.join_next().await, &mut opened, &mut refused);
-    }
-    assert_eq!((opened.len(), refused), (SESSIONS_PER_CERTIFICATE_MAX, 10));
-    let close = MetaBody::CloseSession(opened[7]);
-    cluster.client.ask(close).await.unwrap();
-    open(cluster.client.clone()).await.unwrap();
-    let error = open(cluster.client.clone()).await.unwrap_err();
-    assert_eq!(error.code, Code::Overloaded, "{error}");
+    assert_eq!(opened.len(), 5_000);
     cluster.stop().await;
-}
-
-fn take(
-    answer: Option<Result<quarry_common::Result<SessionId>, tokio::task::JoinError>>,
-    opened: &mut Vec<SessionId>,
-    refused: &mut usize,
-) {
-    match answer.unwrap().unwrap() {
-        Ok(session) => opened.push(session),
-        Err(error) => {
-            assert_eq!(error.code, Code::Overloaded, "{error}");
-            *refused += 1;
-        }
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
