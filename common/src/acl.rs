@@ -95,29 +95,73 @@ pub struct Entry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Acl(Vec<Entry>);
 
+/// Why the value of an attribute is not an access control list.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum AclFault {
+    /// The header names this unsupported version.
+    #[error("invalid access control list: expected version {LAYOUT}, found {0}")]
+    Version(u32),
+    /// The value is shorter than its header.
+    #[error("invalid access control list: it is too short")]
+    TooShort,
+    /// The last entry is incomplete.
+    #[error("invalid access control list: the last entry is truncated")]
+    Truncated,
+    /// An entry is of an unknown kind.
+    #[error("invalid access control list: an entry has an unknown tag")]
+    UnknownTag,
+    /// An entry has bits other than `rwx`.
+    #[error(
+        "invalid access control list: an entry has permissions other than read, write and execute"
+    )]
+    UnknownPermissions,
+    /// A named user or group has no id.
+    #[error("invalid access control list: a named entry has no valid user or group id")]
+    MissingId,
+    /// Entries are out of order or duplicated.
+    #[error("invalid access control list: entries are out of order or duplicated")]
+    OutOfOrder,
+    /// The entry for the owner, the group or others is missing.
+    #[error("invalid access control list: the owner, group and other entries are required")]
+    MissingClass,
+    /// There are named entries but no mask.
+    #[error("invalid access control list: named users and groups require a mask entry")]
+    MissingMask,
+}
+
+impl AclFault {
+    /// The code for the errno that Linux returns.
+    pub fn code(self) -> Code {
+        match self {
+            AclFault::Version(_) => Code::NotSupported,
+            _ => Code::Invalid,
+        }
+    }
+}
+
 impl Acl {
     /// Reads the value of an attribute; one without entries is no list.
     ///
     /// # Errors
     /// `NotSupported` for another layout; `Invalid` for entries that make no sense, as Linux has it.
     pub fn parse(value: &[u8]) -> Result<Option<Acl>> {
-        let refuse = |why: &str| {
-            let text = format!("invalid access control list: {why}");
-            Err(Error::new(Code::Invalid, text))
-        };
+        Acl::decode(value).map_err(|fault| Error::new(fault.code(), fault.to_string()))
+    }
+
+    /// [`Acl::parse`] with a typed error.
+    pub fn decode(value: &[u8]) -> Result<Option<Acl>, AclFault> {
         if value.is_empty() {
             return Ok(None);
         }
         let Some((head, rest)) = value.split_first_chunk::<HEAD_LEN>() else {
-            return refuse("it is too short");
+            return Err(AclFault::TooShort);
         };
         let layout = u32::from_le_bytes(*head);
         if layout != LAYOUT {
-            let text = format!("expected version {LAYOUT}, found {layout}");
-            return Err(Error::new(Code::NotSupported, text));
+            return Err(AclFault::Version(layout));
         }
         let (entries, []) = rest.as_chunks::<ENTRY_LEN>() else {
-            return refuse("the last entry is truncated");
+            return Err(AclFault::Truncated);
         };
         if entries.is_empty() {
             return Ok(None);
@@ -127,16 +171,16 @@ impl Acl {
             let tag = u16::from_le_bytes([*tag0, *tag1]);
             let may = u16::from_le_bytes([*may0, *may1]);
             let Some(whose) = Whose::of(tag, u32::from_le_bytes(*id)) else {
-                return refuse("an entry has an unknown tag");
+                return Err(AclFault::UnknownTag);
             };
             if may > 7 {
-                return refuse("an entry has permissions other than read, write and execute");
+                return Err(AclFault::UnknownPermissions);
             }
             if matches!(
                 whose,
                 Whose::User(Uid(NO_ID)) | Whose::NamedGroup(Gid(NO_ID))
             ) {
-                return refuse("a named entry has no valid user or group id");
+                return Err(AclFault::MissingId);
             }
             list.push(Entry { whose, may });
         }
@@ -145,17 +189,17 @@ impl Acl {
             one.rank() < next.rank() || one.rank() == next.rank() && one.is_named()
         };
         if !list.windows(2).all(in_order) {
-            return refuse("entries are out of order or duplicated");
+            return Err(AclFault::OutOfOrder);
         }
         let has = |whose| list.iter().any(|entry| entry.whose == whose);
         if ![Whose::Owner, Whose::Group, Whose::Other]
             .into_iter()
             .all(has)
         {
-            return refuse("the owner, group and other entries are required");
+            return Err(AclFault::MissingClass);
         }
         if list.iter().any(|entry| entry.whose.is_named()) && !has(Whose::Mask) {
-            return refuse("named users and groups require a mask entry");
+            return Err(AclFault::MissingMask);
         }
         Ok(Some(Acl(list)))
     }

@@ -92,6 +92,20 @@ impl Durable {
     }
 }
 
+/// Why a receipt is rejected. The text follows "the receipt for chunk C of pool P".
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReceiptFault {
+    /// It has more MACs than a placement group can have members.
+    #[error("has {0} MACs")]
+    TooManyMacs(usize),
+    /// This member did not sign it.
+    #[error("lacks a MAC from disk {0}")]
+    MissingMac(DiskId),
+    /// The MAC of this member is wrong, or its key is unknown.
+    #[error("has an invalid MAC for disk {0}")]
+    InvalidMac(DiskId),
+}
+
 impl Receipt {
     /// What it is about.
     pub fn durable(&self) -> Durable {
@@ -104,7 +118,7 @@ impl Receipt {
         }
     }
 
-    /// Checks that each of `members` gave its word; `key_of` finds a disk's key of that number.
+    /// Checks that each of `members` signed the receipt; `key_of` finds a disk's key of that number.
     ///
     /// # Errors
     /// `BadReceipt`, with what is wrong.
@@ -113,26 +127,30 @@ impl Receipt {
         members: impl IntoIterator<Item = DiskId>,
         key_of: impl Fn(DiskId, KeyNumber) -> Option<Key>,
     ) -> Result<()> {
-        let refuse = |what: String| {
-            Err(Error::new(
-                Code::BadReceipt,
-                format!(
-                    "the receipt for chunk {} of pool {} {what}",
-                    self.chunk, self.pool
-                ),
-            ))
-        };
+        self.verify(members, key_of).map_err(|fault| {
+            let (chunk, pool) = (self.chunk, self.pool);
+            let text = format!("the receipt for chunk {chunk} of pool {pool} {fault}");
+            Error::new(Code::BadReceipt, text)
+        })
+    }
+
+    /// [`Receipt::check`] with a typed error.
+    pub fn verify(
+        &self,
+        members: impl IntoIterator<Item = DiskId>,
+        key_of: impl Fn(DiskId, KeyNumber) -> Option<Key>,
+    ) -> Result<(), ReceiptFault> {
         if self.macs.len() > REPLICAS_MAX {
-            return refuse(format!("has {} MACs", self.macs.len()));
+            return Err(ReceiptFault::TooManyMacs(self.macs.len()));
         }
         for disk in members {
             let Some(word) = self.macs.iter().find(|word| word.disk == disk) else {
-                return refuse(format!("lacks a MAC from disk {disk}"));
+                return Err(ReceiptFault::MissingMac(disk));
             };
             let key = key_of(disk, word.key);
             let good = key.is_some_and(|key| same(&self.durable().compute(&key, disk), &word.mac));
             if !good {
-                return refuse(format!("has an invalid MAC for disk {disk}"));
+                return Err(ReceiptFault::InvalidMac(disk));
             }
         }
         Ok(())

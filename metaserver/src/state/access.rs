@@ -3,9 +3,8 @@
 
 pub use crate::deprecated::state_access::*;
 
-use super::keys;
 use super::records::InodeRecord;
-use super::text::quoted;
+use super::refusal::{OwnerAction, Refusal, Subject};
 use quarry_common::acl::{Acl, Whose};
 use quarry_common::ids::Gid;
 use quarry_common::wire::meta::Caller;
@@ -93,24 +92,16 @@ pub fn check(
     if permits(caller, record, acl, want) {
         return Ok(());
     }
-    let doing = match want {
-        AccessMask::READ => "read",
-        AccessMask::WRITE => "write",
-        AccessMask::SEARCH => "search",
-        _ => "modify",
+    let refusal = Refusal::Denied {
+        user: caller.uid,
+        want,
+        file: Subject::of(record),
+        mode: record.mode,
+        has_acl: acl.is_some(),
+        owner: record.uid,
+        group: record.gid,
     };
-    Err(Error::new(
-        Code::AccessDenied,
-        format!(
-            "user {} may not {doing} {} (mode {:04o}{}, owner {}, group {})",
-            caller.uid,
-            shown(record),
-            record.mode,
-            if acl.is_some() { " with an ACL" } else { "" },
-            record.uid,
-            record.gid
-        ),
-    ))
+    Err(refusal.into())
 }
 
 /// Refuses with `AccessDenied` who may not open a file in any way, and so may not lock it.
@@ -121,19 +112,33 @@ pub fn check_lock(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>) -> R
     }
 }
 
-/// Refuses with `NotPermitted` who is not the owner.
+/// Refuses with `NotPermitted` a caller who is not the owner.
+pub(crate) fn require_owner(
+    caller: &Caller,
+    record: &InodeRecord,
+    action: OwnerAction,
+) -> Result<()> {
+    if owns(caller, record) {
+        return Ok(());
+    }
+    let (owner, file) = (record.uid, Subject::of(record));
+    Err(Refusal::NotOwner {
+        owner,
+        action,
+        file,
+    }
+    .into())
+}
+
+/// Refuses with `NotPermitted` a caller who is not the owner. `doing` describes the action in free text, so the error
+/// must not be stored at feature level 1.
 pub fn check_owner(caller: &Caller, record: &InodeRecord, doing: &str) -> Result<()> {
     if owns(caller, record) {
         return Ok(());
     }
-    Err(Error::new(
-        Code::NotPermitted,
-        format!(
-            "only the owner, user {}, may {doing} {}",
-            record.uid,
-            shown(record)
-        ),
-    ))
+    let (owner, file) = (record.uid, shown(record));
+    let text = format!("only the owner, user {owner}, may {doing} {file}");
+    Err(Error::new(Code::NotPermitted, text))
 }
 
 /// Refuses with `NotPermitted` what the sticky bit does not allow.
@@ -141,27 +146,14 @@ pub fn check_sticky(caller: &Caller, directory: &InodeRecord, victim: &InodeReco
     if sticky_permits(caller, directory, victim) {
         return Ok(());
     }
-    Err(Error::new(
-        Code::NotPermitted,
-        format!(
-            "user {} owns neither {} nor its directory, which has the sticky bit set",
-            caller.uid,
-            shown(victim)
-        ),
-    ))
+    let user = caller.uid;
+    let file = Subject::of(victim);
+    Err(Refusal::Sticky { user, file }.into())
 }
 
 /// An inode by its primary name, for texts.
 pub fn shown(record: &InodeRecord) -> String {
-    if let Some(key) = record.removed_name() {
-        let name = keys::parse_removed(key).map_or(key, |(_, name, _)| name);
-        return format!("'{}', which was removed", quoted(name));
-    }
-    match (record.name.is_empty(), record.is_directory()) {
-        (true, true) => "'/'".to_owned(),
-        (true, false) => "an unnamed file".to_owned(),
-        (false, _) => format!("'{}'", quoted(&record.name)),
-    }
+    Subject::of(record).to_string()
 }
 
 #[cfg(test)]

@@ -1,17 +1,18 @@
 //! Stores access control lists among an inode's extended attributes. A flag in the inode record marks their presence,
 //! so inodes without one cost nothing extra.
 
-use super::access::{self, AccessMask, check_owner, in_group, shown};
+use super::access::{self, AccessMask, in_group, require_owner};
 use super::keys;
 use super::op_error::{OpError, OpResult};
 use super::ops::xattrs;
 use super::records::{Flags, InodeRecord, XattrRecord};
+use super::refusal::{OwnerAction, Refusal, Subject};
 use super::txn::{Actor, Txn, load};
 use crate::kv::{Family, KvRead};
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, XattrMode};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 
 /// The limit on the size of a list. The kernel accepts no longer one from a mount, so the file would be unusable there.
 const LEN_MAX: usize = 4_096;
@@ -66,20 +67,14 @@ pub fn check(
 /// Refuses who may not change the lists of an inode, and what has none.
 pub fn check_may_set(actor: &Actor<'_>, record: &InodeRecord, name: &[u8]) -> Result<()> {
     if record.kind == FileKind::Symlink {
-        let text = format!(
-            "{} is a symbolic link, which cannot have an access control list",
-            shown(record)
-        );
-        return Err(Error::new(Code::NotSupported, text));
+        let file = Subject::of(record);
+        return Err(Refusal::AclOnSymlink { file }.into());
     }
     if name == DEFAULT && !record.is_directory() {
-        let text = format!(
-            "{} is not a directory, so it cannot have a default access control list",
-            shown(record)
-        );
-        return Err(Error::new(Code::AccessDenied, text));
+        let file = Subject::of(record);
+        return Err(Refusal::DefaultAclOnFile { file }.into());
     }
-    check_owner(actor.caller, record, "change the access control lists of")
+    require_owner(actor.caller, record, OwnerAction::SetAcl)
 }
 
 /// Sets a list, as setfacl(1) does. The mode says what it can say of an access list, and one that says no more is not kept.
@@ -92,10 +87,9 @@ pub fn set(
     value: &[u8],
 ) -> OpResult<()> {
     if value.len() > LEN_MAX {
-        let text = format!("an access control list is limited to {LEN_MAX} bytes");
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(Refusal::AclTooLong { limit: LEN_MAX }.into());
     }
-    let acl = Acl::parse(value)?;
+    let acl = Acl::decode(value).map_err(|fault| Refusal::InvalidAcl { fault })?;
     if acl.is_none() && name == DEFAULT && !record.is_directory() {
         // What can have none has none.
         return Ok(());

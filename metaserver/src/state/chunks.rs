@@ -4,11 +4,12 @@ use super::data_records::Present;
 use super::keys::{self, SystemKey};
 use super::op_error::{OpError, OpResult};
 use super::records::ChunkRecord;
+use super::refusal::Refusal;
 use super::txn::Txn;
 use crate::kv::Family;
+use quarry_common::Error;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
-use quarry_common::{Code, Error};
 
 /// What the state knows of a chunk, if it was ever committed.
 pub fn find(txn: &Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<Option<ChunkRecord>> {
@@ -29,12 +30,15 @@ pub fn commit(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId, len: u32, crc: Cr
             referenced: 0,
         },
         Some(known) if known.len == len && known.crc != crc => {
-            let text = format!(
-                "the receipt for chunk {chunk} of pool {pool} has CRC {crc:?} over {len} bytes, \
-                 but the committed data has {:?}: write the data again to a new chunk",
-                known.crc
-            );
-            return Err(Error::new(Code::BadReceipt, text).into());
+            let committed = known.crc;
+            return Err(Refusal::ChunkCrcDiffers {
+                pool,
+                chunk,
+                crc,
+                len,
+                committed,
+            }
+            .into());
         }
         Some(known) if known.len >= len => return Ok(()),
         Some(known) => ChunkRecord { len, crc, ..known },

@@ -3,11 +3,11 @@
 //! Moving a directory can push its descendants beyond the limit. They can still be read, moved up and removed.
 
 use super::op_error::OpResult;
+use super::refusal::Refusal;
 use super::txn::Txn;
 use super::usage::parent_of;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::DIRECTORY_DEPTH_MAX;
-use quarry_common::{Code, Error};
 
 /// Refuses with `NameTooLong` to use a directory that is too deep: for a new name that is `levels` below it (1 for a directory,
 /// 0 for a file), or for bytes of a file in it.
@@ -24,11 +24,7 @@ pub fn check(txn: &mut Txn<'_>, directory: InodeId, levels: usize) -> OpResult<(
     if depth.saturating_add(levels) <= DIRECTORY_DEPTH_MAX {
         return Ok(());
     }
-    let text = format!(
-        "directory {directory} is nested too deeply: the limit is {DIRECTORY_DEPTH_MAX} levels; \
-         use fewer levels or move it up"
-    );
-    Err(Error::new(Code::NameTooLong, text).into())
+    Err(Refusal::TooDeep { dir: directory }.into())
 }
 
 /// Directories above it; one more than the most if there are more than that.
@@ -47,6 +43,7 @@ mod tests {
     use super::*;
     use crate::state::consistency::faults;
     use crate::state::testing::{World, publish, refusal, root};
+    use quarry_common::Code;
     use quarry_common::ids::FileOffset;
     use quarry_common::wire::meta::{NewExtent, Op, RenameMode, SetAttr, Source};
 

@@ -7,13 +7,14 @@ use super::data_records::{LockRecord, Present};
 use super::keys::{self, SessionKey};
 use super::op_error::{OpError, OpResult};
 use super::records::{NumberRecord, Record};
+use super::refusal::Refusal;
 use super::txn::Txn;
 use crate::kv::{Family, KvRead, read_all};
+use quarry_common::Result;
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::limits::{LOCKS_PER_FILE_MAX, LOCKS_PER_SESSION_MAX};
 use quarry_common::locks::{Held, LockKind, Ranges};
 use quarry_common::wire::meta::{HeldLock, Lock};
-use quarry_common::{Code, Error, Result};
 
 /// The holder or requester of a lock: an owner within a session.
 pub type Holder = (SessionId, LockOwner);
@@ -103,11 +104,8 @@ pub fn change(
         return Ok(());
     }
     if after.len() > before.len() && all.len() - before.len() + after.len() > LOCKS_PER_FILE_MAX {
-        let text = format!(
-            "inode {inode} has {} locks, the limit is {LOCKS_PER_FILE_MAX}: lock fewer, longer ranges",
-            all.len()
-        );
-        return Err(Error::new(Code::TooManyLocks, text).into());
+        let count = all.len();
+        return Err(Refusal::TooManyLocksOnFile { inode, count }.into());
     }
     for held in before.iter() {
         txn.delete(Family::Locks, keys::lock(inode, kind, held.start, holder));
@@ -140,11 +138,8 @@ fn count(txn: &mut Txn<'_>, session: SessionId, less: usize, more: usize) -> OpR
     let before: NumberRecord = txn.get(Family::Sessions, &key)?.unwrap_or_default();
     let after = (before.0 + more as u64).saturating_sub(less as u64);
     if after > before.0 && after > LOCKS_PER_SESSION_MAX {
-        let text = format!(
-            "this client has {} locks, the limit is {LOCKS_PER_SESSION_MAX}: release some",
-            before.0
-        );
-        return Err(Error::new(Code::TooManyLocks, text).into());
+        let count = before.0;
+        return Err(Refusal::TooManyLocksInSession { count }.into());
     }
     match after {
         after if after == before.0 => {}

@@ -1,5 +1,6 @@
 //! The error type of state machine operations.
 
+use super::refusal::Refusal;
 use quarry_common::Error;
 
 /// Why an operation failed. The two cases must stay apart: a refusal is the same on every metaserver and becomes the
@@ -19,6 +20,12 @@ impl From<Error> for OpError {
     /// An error of a check. What reads the state makes its own errors [`OpError::Broken`].
     fn from(error: Error) -> OpError {
         OpError::Refused(error)
+    }
+}
+
+impl From<Refusal> for OpError {
+    fn from(refusal: Refusal) -> OpError {
+        OpError::Refused(refusal.into())
     }
 }
 

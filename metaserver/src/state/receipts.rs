@@ -6,6 +6,7 @@ use super::chunks;
 use super::keys;
 use super::map_state::{self, keys::receipt_key};
 use super::op_error::{OpError, OpResult};
+use super::refusal::Refusal;
 use super::session;
 use super::txn::{Actor, Txn};
 use crate::kv::{Family, KvRead};
@@ -36,24 +37,19 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
         crc,
         ..
     } = *receipt;
-    let refuse = |what: &str| {
-        let text =
-            format!("chunk {chunk} of pool {pool} {what}: write the data again to a new chunk");
-        Err(OpError::Refused(Error::new(Code::BadReceipt, text)))
-    };
     let topology = map_state::topology(txn)?;
     let Some(in_pool) = topology.pools.get(&pool) else {
-        return refuse("belongs to a pool that does not exist");
+        return Err(Refusal::ChunkOfUnknownPool { pool, chunk }.into());
     };
     session::check_own(txn, actor.session, pool, chunk)?;
     if txn
         .get_bytes(Family::Doomed, &keys::doomed(pool, chunk))?
         .is_some()
     {
-        return refuse("is pending deletion");
+        return Err(Refusal::ChunkPendingDeletion { pool, chunk }.into());
     }
     if len == 0 || len > in_pool.chunk_len_max {
-        return refuse("is empty or exceeds the pool's chunk size");
+        return Err(Refusal::InvalidChunkLen { pool, chunk }.into());
     }
     let pg = pg_of(chunk, in_pool.pg_count);
     let row = map_state::row(txn, pool, pg)?;
@@ -77,12 +73,15 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     };
     let (present, min) = (row.present(), in_pool.redundancy.min_members());
     if present < min {
-        let text = format!(
-            "placement group {pool}.{pg} has {present} members, but {min} are required: start \
-             more dataservers for pool '{}'",
-            in_pool.name
-        );
-        return Err(Error::new(Code::TooFewDisks, text).into());
+        let pool_name = in_pool.name.clone();
+        return Err(Refusal::TooFewMembers {
+            pool,
+            pg,
+            present,
+            min,
+            pool_name,
+        }
+        .into());
     }
     let members: Vec<DiskId> = row.chain().collect();
     check_signatures(txn.state(), &topology, receipt, &members).map_err(OpError::Broken)??;
@@ -106,7 +105,9 @@ pub fn check_signatures(
         let (_, key) = keys.iter().find(|(member, _)| *member == disk)?;
         key.clone().filter(|key| key.number == number)
     };
-    Ok(receipt.check(disks.iter().copied(), key_of))
+    let (pool, chunk) = (receipt.pool, receipt.chunk);
+    let verified = receipt.verify(disks.iter().copied(), key_of);
+    Ok(verified.map_err(|fault| Refusal::InvalidReceipt { pool, chunk, fault }.into()))
 }
 
 fn find_key(

@@ -1,11 +1,12 @@
 //! Stores snapshot schedules and their last runs. The leader decides when they are due.
 
-use super::access::check_owner;
+use super::access::require_owner;
 use super::history::SnapshotRecord;
 use super::keys;
 use super::op_error::{OpError, OpResult};
 use super::ops::snapshot;
 use super::records::Record;
+use super::refusal::{OwnerAction, Refusal, stored_text};
 use super::txn::{Actor, Txn};
 use crate::kv::{Family, KvRead, read_all};
 use quarry_common::ids::{InodeId, Version};
@@ -13,7 +14,7 @@ use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{OpReply, Plan, Schedule, ScheduleChange};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Result};
 use serde::{Deserialize, Serialize};
 
 /// `schedules`: a schedule. The key has its directory and its number.
@@ -81,17 +82,13 @@ impl ScheduleRecord {
 /// Adds a schedule to a directory.
 pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "schedule snapshots of")?;
+    require_owner(actor.caller, &record, OwnerAction::AddSchedule)?;
     if plan.backup.is_some() && !actor.caller.superuser {
-        let text = "only an admin may schedule backups";
-        return Err(Error::new(Code::NotPermitted, text).into());
+        return Err(Refusal::BackupNeedsAdmin.into());
     }
     let others = schedules(txn.state(), Some(dir)).map_err(OpError::Broken)?;
     if others.len() >= SCHEDULES_PER_DIRECTORY_MAX {
-        let text = format!(
-            "the directory has reached the limit of {SCHEDULES_PER_DIRECTORY_MAX} schedules: remove one first"
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(Refusal::TooManySchedules.into());
     }
     let is_other = |other: &Plan| {
         plan.backup.is_some()
@@ -99,10 +96,7 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
             && other.keep_backups != plan.keep_backups
     };
     if others.iter().any(|(.., other)| is_other(&other.plan)) {
-        let text = "another schedule of the directory uses the same target with a different retention \
-             rule, so each would remove the other's backups: use the same rule, or another \
-             target";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(Refusal::BackupTargetShared.into());
     }
     let others = others.iter().map(|(.., other)| &*other.plan.keep);
     check_keep(&plan.keep, others)?;
@@ -128,18 +122,18 @@ fn check_keep<'a>(keep: &str, others: impl Iterator<Item = &'a str>) -> Result<(
         others.map(count).fold(0, usize::saturating_add),
     );
     // One is taken before another one is dropped for it.
-    let most = SNAPSHOTS_PER_DIRECTORY_MAX - 1;
-    if own.saturating_add(others) <= most {
+    let limit = SNAPSHOTS_PER_DIRECTORY_MAX - 1;
+    if own.saturating_add(others) <= limit {
         return Ok(());
     }
-    let besides = match others {
-        0 => String::new(),
-        others => format!(", and the directory's other schedules keep {others}"),
-    };
-    let text = format!(
-        "'{keep}' keeps up to {own} snapshots{besides}: the schedules of a directory can keep at most {most}"
-    );
-    Err(Error::new(Code::TooBig, text))
+    let keep = keep.to_owned();
+    Err(Refusal::KeepsTooMany {
+        keep,
+        own,
+        others,
+        limit,
+    }
+    .into())
 }
 
 /// Changes a schedule, or removes it.
@@ -150,11 +144,10 @@ pub fn change(
     change: ScheduleChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "change schedules of")?;
+    require_owner(actor.caller, &record, OwnerAction::ChangeSchedule)?;
     let key = keys::snapshot(dir, number);
     let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
-        let text = format!("the directory has no schedule {number}");
-        return Err(Error::new(Code::NotFound, text).into());
+        return Err(Refusal::ScheduleMissing { number }.into());
     };
     match change {
         ScheduleChange::Remove => {
@@ -180,7 +173,7 @@ pub fn run(txn: &mut Txn<'_>, (dir, number): (InodeId, Version), run: &Run) -> O
         Err(OpError::Refused(error)) => {
             txn.roll_back(mark);
             let is_gone = matches!(error.code, Code::NotFound | Code::Stale);
-            (!is_gone).then(|| [NOT_TAKEN, &error.text].concat())
+            (!is_gone).then(|| [NOT_TAKEN, &stored_text(&error, txn.level())].concat())
         }
         Err(broken) => return Err(broken),
     };
@@ -238,6 +231,7 @@ mod tests {
     use super::*;
     use crate::state::command::Action;
     use crate::state::testing::{World, refusal, root, user};
+    use quarry_common::Error;
     use quarry_common::wire::meta::{Op, Read, ReadReply, When};
 
     fn snapshots(world: &World, dir: InodeId) -> Vec<(String, Version)> {

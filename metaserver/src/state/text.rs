@@ -2,7 +2,9 @@
 
 use std::fmt;
 
-/// A name or path for a text: as UTF-8, everything that is none or can not be printed escaped.
+/// Displays a name or path as UTF-8, with invalid bytes and unprintable characters escaped.
+///
+/// At feature level 1 the result is stored with refusals, so it must stay as it was released.
 pub fn quoted(name: &[u8]) -> impl fmt::Display + '_ {
     Quoted(name)
 }

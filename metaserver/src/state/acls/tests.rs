@@ -3,6 +3,7 @@
 use super::*;
 use crate::state::consistency::faults;
 use crate::state::testing::{World, on_both, publish, refusal, root, user};
+use quarry_common::Code;
 use quarry_common::acl::Whose;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::{

@@ -11,11 +11,11 @@ use crate::state::history::{self, Holders, Old};
 use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{ExtentRecord, ExtentSource, Flags, InodeRecord, Record};
+use crate::state::refusal::Refusal;
 use crate::state::txn::Txn;
 use crate::state::undelete;
 use crate::state::usage::UsageChange;
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId, Version};
-use quarry_common::{Code, Error};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
@@ -108,10 +108,8 @@ impl<'t, 'a> Edit<'t, 'a> {
         })
         .map_err(OpError::Broken)?;
         if full {
-            let text = format!(
-                "the write would overwrite more than {OVERWRITTEN_MAX} extents at once: write it in smaller parts"
-            );
-            return Err(Error::new(Code::TooBig, text).into());
+            let limit = OVERWRITTEN_MAX;
+            return Err(Refusal::OverwritesTooMany { limit }.into());
         }
         self.overwritten += touched.len();
         let mut removed = false;
@@ -180,7 +178,7 @@ impl<'t, 'a> Edit<'t, 'a> {
             key: &keys::extent(self.inode, FileOffset(offset)),
             modified_at: extent.modified_at,
             until,
-            value: extent.to_bytes().into(),
+            value: extent.to_bytes_at(self.txn.level()).into(),
             bytes: extent.len,
         };
         if history::keep(self.txn, &holders, old)? {

@@ -5,8 +5,9 @@ use super::{is_dead, span_of};
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
 use crate::state::keys;
 use crate::state::records::{ExtentRecord, InodeRecord, Record};
+use crate::state::refusal::Refusal;
 use quarry_common::ids::{FileOffset, InodeId, Version};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 use std::ops::{Bound, ControlFlow};
 
 /// Visits the stored extents of an inode that touch `span`, in ascending order, also those that
@@ -82,12 +83,8 @@ pub struct TooMany;
 
 impl From<TooMany> for Error {
     fn from(_: TooMany) -> Error {
-        let text = format!(
-            "the operation would scan more than {} extents: request a smaller range, or try \
-             again when truncated data has been purged",
-            ScanBudget::OF_A_COMMAND.0
-        );
-        Error::new(Code::TooBig, text)
+        let limit = ScanBudget::OF_A_COMMAND.0;
+        Refusal::ScansTooMany { limit }.into()
     }
 }
 

@@ -4,7 +4,7 @@ use super::SnapshotRecord;
 use crate::kv::{Family, KvRead, after_prefix};
 use crate::state::keys;
 use crate::state::records::Record;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::load;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::{Code, Error, Result};
@@ -144,11 +144,6 @@ pub fn find(state: &dyn KvRead, dir: InodeId, at: Version) -> Result<SnapshotRec
 
 /// That a directory has snapshots, which keep it from being removed.
 pub fn has_snapshots(name: &[u8], count: usize) -> Error {
-    let text = format!(
-        "directory '{}' has {count} snapshot{}: delete them first (quarry snapshot delete), or \
-         remove them with the directory (quarry rm -r --snapshots)",
-        quoted(name),
-        if count == 1 { "" } else { "s" }
-    );
-    Error::new(Code::NotEmpty, text)
+    let name = Name::of(name);
+    Refusal::HasSnapshots { name, count }.into()
 }

@@ -3,12 +3,12 @@
 use super::contents;
 use crate::state::extents::Edit;
 use crate::state::op_error::OpResult;
+use crate::state::refusal::Refusal;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, OpReply};
-use quarry_common::{Code, Error};
 
 /// Appends `len` bytes; what no extent covers of them is a hole. An extent that turns out to cross a
 /// multiple of 64 MiB is cut there, since the client can not know where the end is.
@@ -28,11 +28,7 @@ pub fn append(
         .ok_or_else(contents::too_long)?;
     let pieces = contents::accept(txn, actor, offset, extents, receipts, true)?;
     if pieces.iter().any(|piece| piece.goes_beyond(end)) {
-        return Err(Error::new(
-            Code::Invalid,
-            format!("an extent ends beyond the {len} appended bytes"),
-        )
-        .into());
+        return Err(Refusal::ExtentBeyondAppend { len }.into());
     }
     let mut edit = Edit::new(txn, inode, &mut record);
     contents::write(&mut edit, pieces)?;

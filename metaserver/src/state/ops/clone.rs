@@ -5,11 +5,11 @@ use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
 use crate::state::op_error::OpResult;
 use crate::state::records::{ExtentSource, InodeRecord};
+use crate::state::refusal::Refusal;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{ChunkOffset, InodeId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX};
 use quarry_common::wire::meta::{CloneRange, OpReply, View};
-use quarry_common::{Code, Error};
 
 /// Holes of the file read become holes of the file written.
 pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResult<OpReply> {
@@ -26,11 +26,7 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
         .filter(|to| to.end <= FILE_LEN_MAX)
         .ok_or_else(contents::too_long)?;
     if range.view == View::Live && range.from == range.to && from.common(to).is_some() {
-        return Err(Error::new(
-            Code::Invalid,
-            "cannot clone a range of a file onto an overlapping range",
-        )
-        .into());
+        return Err(Refusal::CloneOverlaps.into());
     }
     if len == 0 {
         // It may have lost a right by that.
@@ -93,10 +89,7 @@ fn pieces(
         ));
     }
     if more || pieces.len() > EXTENTS_PER_COMMAND_MAX {
-        let text = format!(
-            "cannot clone more than {EXTENTS_PER_COMMAND_MAX} extents at once: clone the range in smaller parts"
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        return Err(Refusal::ClonesTooMany.into());
     }
     Ok(pieces)
 }

@@ -4,7 +4,7 @@
 use super::set_attr::drop_privileges;
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
-use crate::state::access::{self, AccessMask, shown};
+use crate::state::access::{self, AccessMask};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
@@ -14,13 +14,14 @@ use crate::state::keys;
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::receipts;
 use crate::state::records::{ExtentSource, InodeRecord};
+use crate::state::refusal::{ExtentFault, Refusal, Subject};
 use crate::state::session;
 use crate::state::txn::{Actor, Txn, load, stale};
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
 use quarry_common::token::{OpenFileToken, Receipt};
 use quarry_common::wire::meta::{FileKind, NewExtent, Source, View};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 
 /// A file that the caller may read: `Stale`, `IsDirectory`, `Invalid`, `AccessDenied`.
 pub fn readable(
@@ -55,7 +56,7 @@ fn readable_then(
     let then = AtSnapshot::new(state, at);
     let record = load::<InodeRecord>(&then, Family::Inodes, &keys::inode(inode));
     let record = record.map_err(OpError::Broken)?.filter(|_| is_there);
-    let record = record.ok_or_else(|| stale(inode).context("in the snapshot"))?;
+    let record = record.ok_or(Refusal::NotInSnapshot { inode })?;
     check_file(inode, &record)?;
     let acl = acls::access(&then, inode, &record).map_err(OpError::Broken)?;
     access::check(actor.caller, &record, acl.as_ref(), AccessMask::READ)?;
@@ -97,15 +98,12 @@ pub fn check_file(inode: InodeId, record: &InodeRecord) -> Result<()> {
     match record.kind {
         FileKind::File => Ok(()),
         FileKind::Directory => {
-            let text = format!("{} ({inode}) is a directory, not a file", shown(record));
-            Err(Error::new(Code::IsDirectory, text))
+            let dir = Subject::of(record);
+            Err(Refusal::ContentsOfDirectory { dir, inode }.into())
         }
         _ => {
-            let text = format!(
-                "{} ({inode}) is not a regular file, so it has no contents",
-                shown(record)
-            );
-            Err(Error::new(Code::Invalid, text))
+            let file = Subject::of(record);
+            Err(Refusal::ContentsOfSpecialFile { file, inode }.into())
         }
     }
 }
@@ -144,11 +142,8 @@ pub fn accept(
 ) -> OpResult<Vec<Piece>> {
     session::check_open(txn, actor.session)?;
     if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
-        let text = format!(
-            "too many extents in one operation: {}, the limit is {EXTENTS_PER_COMMAND_MAX}; commit them in parts",
-            extents.len().max(receipts.len())
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        let count = extents.len().max(receipts.len());
+        return Err(Refusal::TooManyExtents { count }.into());
     }
     let mut pieces = Vec::with_capacity(extents.len());
     let mut used = vec![false; receipts.len()];
@@ -156,7 +151,7 @@ pub fn accept(
         let span = place(base, extent)?;
         if !split && !matches!(extent.source, Source::Hole | Source::Punch) && span.crosses_window()
         {
-            return Err(refuse(extent, "crosses a multiple of 64 MiB: split it there").into());
+            return Err(refuse(extent, ExtentFault::CrossesWindow).into());
         }
         let source = source(extent, receipts)?;
         if let Source::Chunk { receipt, .. } = extent.source {
@@ -170,11 +165,8 @@ pub fn accept(
         .windows(2)
         .find(|pair| pair[0].0.end > pair[1].0.start)
     {
-        let text = format!(
-            "two extents of one operation overlap at offset {}",
-            pair[1].0.start
-        );
-        return Err(Error::new(Code::Invalid, text).into());
+        let offset = pair[1].0.start;
+        return Err(Refusal::ExtentsOverlap { offset }.into());
     }
     for (receipt, used) in receipts.iter().zip(used) {
         // What nothing refers to needs no record.
@@ -195,19 +187,14 @@ pub fn accept(
         .collect())
 }
 
-fn refuse(extent: &NewExtent, why: &str) -> Error {
-    Error::new(
-        Code::Invalid,
-        format!(
-            "the extent at offset {} ({} bytes) {why}",
-            extent.offset, extent.len
-        ),
-    )
+fn refuse(extent: &NewExtent, fault: ExtentFault) -> Error {
+    let (offset, len) = (extent.offset, extent.len);
+    Refusal::InvalidExtent { offset, len, fault }.into()
 }
 
 fn place(base: u64, extent: &NewExtent) -> Result<Span> {
     if extent.len == 0 {
-        return Err(refuse(extent, "is empty"));
+        return Err(refuse(extent, ExtentFault::Empty));
     }
     let start = base.checked_add(extent.offset.0);
     let span = start.and_then(|start| Span::new(start, extent.len));
@@ -217,10 +204,7 @@ fn place(base: u64, extent: &NewExtent) -> Result<Span> {
 
 /// That a file would become longer than one can be.
 pub fn too_long() -> Error {
-    Error::new(
-        Code::FileTooBig,
-        format!("a file is limited to {FILE_LEN_MAX} bytes"),
-    )
+    Refusal::FileTooLong.into()
 }
 
 fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSource>> {
@@ -228,13 +212,7 @@ fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSourc
         Source::Hole | Source::Punch => Ok(None),
         Source::Inline(bytes) => {
             if bytes.len() as u64 != extent.len || bytes.len() > INLINE_LEN_MAX {
-                return Err(refuse(
-                    extent,
-                    &format!(
-                        "has {} bytes of inline data: expected as many as its length, and at most {INLINE_LEN_MAX}",
-                        bytes.len()
-                    ),
-                ));
+                return Err(refuse(extent, ExtentFault::InlineLen(bytes.len())));
             }
             Ok(Some(ExtentSource::Inline(bytes.clone())))
         }
@@ -244,16 +222,10 @@ fn source(extent: &NewExtent, receipts: &[Receipt]) -> Result<Option<ExtentSourc
         } => {
             let receipt = receipts
                 .get(*receipt as usize)
-                .ok_or_else(|| refuse(extent, "refers to a receipt that was not sent"))?;
+                .ok_or_else(|| refuse(extent, ExtentFault::ReceiptMissing))?;
             let end = u64::from(*chunk_offset).checked_add(extent.len);
             if end.is_none_or(|end| end > u64::from(receipt.len)) {
-                return Err(refuse(
-                    extent,
-                    &format!(
-                        "ends beyond the {} bytes that its chunk's receipt confirms",
-                        receipt.len
-                    ),
-                ));
+                return Err(refuse(extent, ExtentFault::BeyondReceipt(receipt.len)));
             }
             Ok(Some(ExtentSource::Chunk {
                 pool: receipt.pool,

@@ -2,12 +2,11 @@
 
 use super::{make, names};
 use crate::state::op_error::OpResult;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
-use quarry_common::{Code, Error};
 
 /// Without `exclusive`, what has the name already is returned as it is, unless it is a directory.
 pub fn create(
@@ -35,8 +34,8 @@ pub fn create(
         }
         Some(_) if exclusive => Err(names::exists(&parent_record, name).into()),
         Some(found) if found.kind == FileKind::Directory => {
-            let text = format!("'{}' is a directory, not a file", quoted(name));
-            Err(Error::new(Code::IsDirectory, text).into())
+            let name = Name::of(name);
+            Err(Refusal::CreateOverDirectory { name }.into())
         }
         Some(found) => {
             let record = txn.referred_inode(found.inode)?;
@@ -63,6 +62,7 @@ pub fn opened(actor: &Actor<'_>, made: OpReply) -> OpReply {
 mod tests {
     use super::*;
     use crate::state::testing::{on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::ids::{Gid, Uid};
     use quarry_common::wire::meta::Op;
 

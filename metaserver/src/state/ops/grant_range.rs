@@ -2,14 +2,15 @@
 
 use crate::state::map_state;
 use crate::state::op_error::OpResult;
+use crate::state::refusal::Refusal;
 use crate::state::session;
 use crate::state::txn::{Actor, Txn};
+use quarry_common::Error;
 use quarry_common::ids::{ChunkId, KeyNumber, PgId, PoolId, Slot};
 use quarry_common::limits::RANGE_CHUNKS_MAX;
 use quarry_common::map::{DiskState, Pool, Topology};
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::meta::{OpReply, Range, RangeGrant};
-use quarry_common::{Code, Error};
 use std::collections::BTreeSet;
 
 /// Ids of the home slot. The capability has no MAC and no expiry: the leader, which has a clock, adds
@@ -26,13 +27,11 @@ pub fn grant_range(
 ) -> OpResult<OpReply> {
     session::check_open(txn, actor.session)?;
     if count == 0 || count > RANGE_CHUNKS_MAX {
-        let text =
-            format!("invalid request for {count} chunk ids: expected 1 to {RANGE_CHUNKS_MAX}");
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(Refusal::InvalidChunkCount { count }.into());
     }
     let topology = map_state::topology(txn)?;
     let Some(pool) = topology.pools.get(&pool_id) else {
-        return Err(Error::new(Code::NotFound, format!("there is no pool {pool_id}")).into());
+        return Err(Refusal::PoolMissing { pool: pool_id }.into());
     };
     // Later the leader looks, which has the rows at hand: here each would be read and decoded for every range.
     if !pool.in_use {
@@ -75,20 +74,10 @@ pub fn too_few(topology: &Topology, pool: &Pool) -> Error {
         .filter_map(|disk| topology.servers.get(&disk.server))
         .map(|server| server.host.as_str())
         .collect();
-    let known = match hosts.len() {
-        0 => "none has registered".to_owned(),
-        count => {
-            let shown: Vec<&str> = hosts.iter().take(8).copied().collect();
-            let rest = if count > shown.len() { ", ..." } else { "" };
-            format!("{count} have disks ({}{rest})", shown.join(", "))
-        }
+    let refusal = Refusal::PoolNotWritable {
+        pool: pool.name.clone(),
+        min: pool.redundancy.min_members(),
+        hosts: hosts.into_iter().map(str::to_owned).collect(),
     };
-    let min = pool.redundancy.min_members();
-    let text = format!(
-        "pool '{}' is not writable yet: each placement group needs disks on {min} hosts, and \
-         {known}; start dataservers on more hosts, or wait until the running ones have been \
-         placed",
-        pool.name
-    );
-    Error::new(Code::TooFewDisks, text)
+    refusal.into()
 }

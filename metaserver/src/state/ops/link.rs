@@ -2,14 +2,13 @@
 
 use super::names;
 use crate::kv::Family;
-use crate::state::access::shown;
 use crate::state::depth;
 use crate::state::keys::{self, SessionKey};
 use crate::state::op_error::OpResult;
+use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 
 /// A file that has no name gets its first one from the session that holds it, and from nobody
 /// once it was unlinked.
@@ -28,18 +27,13 @@ pub fn link(
     names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, 0)?;
     if record.is_directory() {
-        let text = format!(
-            "{} is a directory, which cannot have hard links",
-            shown(&record)
-        );
-        return Err(Error::new(Code::NotPermitted, text).into());
+        let dir = Subject::of(&record);
+        return Err(Refusal::LinkToDirectory { dir }.into());
     }
     if record.links == 0 {
         let held = keys::session(actor.session, SessionKey::Unnamed(inode));
         if txn.get_bytes(Family::Sessions, &held)?.is_none() {
-            let text =
-                format!("inode {inode} has no names left, and this session does not hold it");
-            return Err(Error::new(Code::NotFound, text).into());
+            return Err(Refusal::LinkToUnlinked { inode }.into());
         }
         txn.delete(Family::Sessions, held);
     }
@@ -53,6 +47,7 @@ pub fn link(
 mod tests {
     use super::*;
     use crate::state::testing::{on_both, refusal, root};
+    use quarry_common::Code;
     use quarry_common::wire::meta::Op;
 
     const ROOT: InodeId = InodeId::ROOT;

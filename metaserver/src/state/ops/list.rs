@@ -5,13 +5,12 @@ use crate::state::acls;
 use crate::state::extents::span::Span;
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::InodeRecord;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal, in_list};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
-use quarry_common::{Code, Error};
 
 /// The limit on the records that a list changes, not counting its last operation. Applying that many takes a few
 /// milliseconds. Creating a thousand files needs a third of it, but a small request could otherwise change a million
@@ -44,15 +43,15 @@ pub fn list(
         false => (LIST_OPS_MAX, CHANGES_MAX),
     };
     if ops.len() > ops_max || expectations.len() > ops_max {
-        let text = format!(
-            "the list has {} operations and {} expectations, the limit is {ops_max} of each: split it",
-            ops.len(),
-            expectations.len()
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        let refusal = Refusal::ListTooLong {
+            ops: ops.len(),
+            expectations: expectations.len(),
+            limit: ops_max,
+        };
+        return Err(refusal.into());
     }
     if ops.iter().any(|op| matches!(op, Op::List { .. })) {
-        return Err(Error::new(Code::Invalid, "operation lists cannot be nested").into());
+        return Err(Refusal::ListNested.into());
     }
     for expectation in expectations {
         check(txn, actor, expectation)?;
@@ -66,32 +65,23 @@ pub fn list(
         )
     };
     if ops.iter().any(stands_alone) {
-        let text = "a list cannot grant chunk ranges or take, change or schedule snapshots: send that operation on its own";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(Refusal::NotAllowedInList.into());
     }
     let before = txn.mark();
     let mut replies = Vec::with_capacity(ops.len());
     for (at, op) in ops.iter().enumerate() {
         if txn.names_seen() > NAMES_MAX {
-            let text = format!(
-                "the first {at} operations of the list examine more than {NAMES_MAX} names and \
-                 directories: split the list"
-            );
-            return Err(Error::new(Code::TooBig, text).into());
+            let (ops, limit) = (at, NAMES_MAX);
+            return Err(Refusal::ListExaminesTooMany { ops, limit }.into());
         }
         let reply = super::run(txn, actor, op).map_err(|stop| match stop {
-            OpError::Refused(error) => {
-                OpError::Refused(error.context(format!("operation {} of the list", at + 1)))
-            }
+            OpError::Refused(error) => OpError::Refused(in_list(error, at + 1)),
             OpError::Broken(error) => OpError::Broken(error),
         })?;
         replies.push(reply);
         if txn.changes_since(before) > changes_max {
-            let text = format!(
-                "the first {} operations of the list change more than {changes_max} records: split the list",
-                at + 1
-            );
-            return Err(Error::new(Code::TooBig, text).into());
+            let (ops, limit) = (at + 1, changes_max);
+            return Err(Refusal::ListChangesTooMany { ops, limit }.into());
         }
     }
     Ok(OpReply::List(replies))
@@ -99,20 +89,18 @@ pub fn list(
 
 /// `Changed` if it does not hold. Whether contents have changed is told to those who may read them or have them open: else `AccessDenied`.
 fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpResult<()> {
-    let changed = |what: String| {
-        Err(Error::new(Code::Changed, format!("{what} changed concurrently")).into())
-    };
+    let changed = |refusal: Refusal| Err(refusal.into());
     match expectation {
         Expectation::Inode { inode, modified_at } => match txn.find_inode(*inode)? {
             Some(record) if record.modified_at == *modified_at => Ok(()),
-            _ => changed(format!("inode {inode}")),
+            _ => changed(Refusal::InodeChanged { inode: *inode }),
         },
         Expectation::Data {
             inode,
             data_version,
         } => match readable(txn, actor, *inode)? {
             Some(file) if file.data_version == *data_version => Ok(()),
-            _ => changed(format!("the contents of inode {inode}")),
+            _ => changed(Refusal::ContentsChanged { inode: *inode }),
         },
         Expectation::Dentry {
             parent,
@@ -122,7 +110,10 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
             let found = txn.dentry(*parent, name)?.map(|dentry| dentry.inode);
             match found == *inode {
                 true => Ok(()),
-                false => changed(format!("'{}' in directory {parent}", quoted(name))),
+                false => changed(Refusal::NameChanged {
+                    name: Name::of(name),
+                    dir: *parent,
+                }),
             }
         }
         Expectation::Range {
@@ -141,7 +132,10 @@ fn check(txn: &mut Txn<'_>, actor: &Actor<'_>, expectation: &Expectation) -> OpR
             };
             match holds {
                 true => Ok(()),
-                false => changed(format!("inode {inode} from byte {offset} onward")),
+                false => changed(Refusal::RangeChanged {
+                    inode: *inode,
+                    offset: *offset,
+                }),
             }
         }
     }
@@ -163,6 +157,7 @@ fn readable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<Option
 mod tests {
     use super::*;
     use crate::state::testing::{World, on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::ids::{FileOffset, Version};
     use quarry_common::wire::meta::{CloneRange, NewExtent, SetAttr, Source, View};
 

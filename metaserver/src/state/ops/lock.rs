@@ -2,12 +2,13 @@
 
 use crate::state::locks::{self, HeldBy};
 use crate::state::op_error::{OpError, OpResult};
+use crate::state::refusal::Refusal;
 use crate::state::txn::{Actor, Txn};
 use crate::state::{access, acls};
 use quarry_common::ids::{InodeId, LockOwner};
-use quarry_common::locks::{END, LockKind, LockMode};
+use quarry_common::locks::{END, LockKind};
 use quarry_common::wire::meta::{Lock, OpReply};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 use std::ops::Range;
 
 fn check(kind: LockKind, range: &Range<u64>) -> Result<()> {
@@ -16,30 +17,15 @@ fn check(kind: LockKind, range: &Range<u64>) -> Result<()> {
         LockKind::Ranges => range.start < range.end && range.end <= END,
     };
     if !is_good {
-        let text = format!("invalid lock range: bytes {} to {}", range.start, range.end);
-        return Err(Error::new(Code::Invalid, text));
+        let Range { start, end } = *range;
+        return Err(Refusal::InvalidLockRange { start, end }.into());
     }
     Ok(())
 }
 
 /// Why a lock is refused: who has which.
 pub fn refused(inode: InodeId, by: &HeldBy) -> Error {
-    let how = match by.held.mode {
-        LockMode::Shared => "shared",
-        LockMode::Exclusive => "exclusive",
-    };
-    let what = match by.kind {
-        LockKind::Whole => "the whole file".to_owned(),
-        LockKind::Ranges if by.held.end == END => {
-            format!("everything from byte {} onward", by.held.start)
-        }
-        LockKind::Ranges => format!("bytes {} to {}", by.held.start, by.held.end - 1),
-    };
-    let text = format!(
-        "inode {inode} is locked: process {} of session {} holds {what} ({how})",
-        by.held.pid, by.holder.0
-    );
-    Error::new(Code::Locked, text)
+    Refusal::Locked { inode, by: *by }.into()
 }
 
 /// Locks a range for an owner of the session. What the owner had locked there before takes the new mode in the same step, and
@@ -91,8 +77,10 @@ mod tests {
     use crate::state::keys;
     use crate::state::records::Record;
     use crate::state::testing::{World, on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::ids::SessionId;
     use quarry_common::limits::LOCKS_PER_FILE_MAX;
+    use quarry_common::locks::LockMode;
     use quarry_common::wire::meta::{Op, Read, ReadReply, View};
 
     const SHARED: LockMode = LockMode::Shared;

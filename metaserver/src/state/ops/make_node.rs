@@ -2,11 +2,10 @@
 
 use super::make;
 use crate::state::op_error::OpResult;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, NodeKind, OpReply};
-use quarry_common::{Code, Error};
 
 /// Devices are for superusers, as `mknod` says.
 pub fn make_node(
@@ -24,8 +23,8 @@ pub fn make_node(
         NodeKind::BlockDevice(device) => (FileKind::BlockDevice, Some(device)),
     };
     if device.is_some() && !actor.caller.superuser {
-        let text = format!("only a superuser may create the device '{}'", quoted(name));
-        return Err(Error::new(Code::NotPermitted, text).into());
+        let name = Name::of(name);
+        return Err(Refusal::DeviceNeedsSuperuser { name }.into());
     }
     make::make(txn, actor, parent, name, kind, mode, |record| {
         record.device = device.unwrap_or(0)
@@ -36,6 +35,7 @@ pub fn make_node(
 mod tests {
     use super::*;
     use crate::state::testing::{on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::wire::meta::Op;
 
     #[test]

@@ -5,20 +5,20 @@
 //! checks permissions first, and writes the inode records.
 
 use crate::kv::{Family, after_prefix};
-use crate::state::access::{self, AccessMask, shown};
+use crate::state::access::{self, AccessMask};
 use crate::state::acls;
 use crate::state::history;
 use crate::state::keys;
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{DentryRecord, InodeRecord, NameRecord};
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal, Subject};
 use crate::state::txn::{Actor, HIDDEN_DIRECTORY, Txn};
 use crate::state::undelete;
 use crate::state::usage::{self, UsageChange};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{LINKS_MAX, NAME_LEN_MAX};
 use quarry_common::wire::meta::FileKind;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 use std::ops::ControlFlow;
 
 /// The name under which the snapshots of every directory appear.
@@ -26,48 +26,41 @@ const RESERVED: &[u8] = b".snapshot";
 
 /// Refuses what can not be a name: `NameTooLong`, `Invalid`.
 pub fn check_name(name: &[u8]) -> Result<()> {
-    let refuse = |why: &str| {
-        Err(Error::new(
-            Code::Invalid,
-            format!("invalid name '{}': {why}", quoted(name)),
-        ))
+    let refusal = match name {
+        _ if name.len() > NAME_LEN_MAX => Refusal::NameTooLong {
+            start: Name::of(&name[..32]),
+            len: name.len(),
+        },
+        b"" => Refusal::NameEmpty,
+        b"." | b".." => Refusal::NameIsDots {
+            name: Name::of(name),
+        },
+        RESERVED => Refusal::NameReserved {
+            name: Name::of(name),
+        },
+        _ if name.contains(&b'/') => Refusal::NameHasSlash {
+            name: Name::of(name),
+        },
+        _ if name.contains(&0) => Refusal::NameHasNul {
+            name: Name::of(name),
+        },
+        _ => return Ok(()),
     };
-    if name.len() > NAME_LEN_MAX {
-        let text = format!(
-            "invalid name '{}...': it has {} bytes, the limit is {NAME_LEN_MAX}",
-            quoted(&name[..32]),
-            name.len()
-        );
-        return Err(Error::new(Code::NameTooLong, text));
-    }
-    match name {
-        b"" => refuse("it is empty"),
-        b"." | b".." => refuse("it refers to an existing directory"),
-        RESERVED => refuse("it is reserved for snapshots"),
-        _ if name.contains(&b'/') => refuse("it contains a '/'"),
-        _ if name.contains(&0) => refuse("it contains a NUL byte"),
-        _ => Ok(()),
-    }
+    Err(refusal.into())
 }
 
 /// That a directory has no such name.
 pub fn not_found(record: &InodeRecord, name: &[u8]) -> Error {
-    let text = format!(
-        "there is no '{}' in directory {}",
-        quoted(name),
-        shown(record)
-    );
-    Error::new(Code::NotFound, text)
+    let name = Name::of(name);
+    let dir = Subject::of(record);
+    Refusal::NameMissing { name, dir }.into()
 }
 
 /// That a directory has such a name already.
 pub fn exists(record: &InodeRecord, name: &[u8]) -> Error {
-    let text = format!(
-        "'{}' already exists in directory {}",
-        quoted(name),
-        shown(record)
-    );
-    Error::new(Code::Exists, text)
+    let name = Name::of(name);
+    let dir = Subject::of(record);
+    Refusal::NameExists { name, dir }.into()
 }
 
 /// A directory in which the caller may look up names, and what `name` leads to.
@@ -93,8 +86,7 @@ pub fn check_may_add(
 ) -> OpResult<()> {
     acls::check(txn, actor, parent, record, AccessMask::CHANGE_NAMES)?;
     if record.links == 0 {
-        let text = format!("directory {parent} was removed: nothing can be created in it");
-        return Err(Error::new(Code::NotFound, text).into());
+        return Err(Refusal::CreateInRemoved { dir: parent }.into());
     }
     Ok(())
 }
@@ -121,11 +113,8 @@ pub fn insert(
     record: &mut InodeRecord,
 ) -> OpResult<()> {
     if record.links >= LINKS_MAX {
-        let text = format!(
-            "{} has reached the limit of {LINKS_MAX} hard links",
-            shown(record)
-        );
-        return Err(Error::new(Code::TooManyLinks, text).into());
+        let file = Subject::of(record);
+        return Err(Refusal::TooManyLinks { file }.into());
     }
     count(txn, parent, parent_record, record.kind, 1)?;
     put_dentry(txn, parent, name, inode, record.kind)?;
@@ -382,6 +371,8 @@ fn first_name(txn: &Txn<'_>, inode: InodeId) -> OpResult<(InodeId, Vec<u8>, Vers
 mod tests {
     use super::*;
     use crate::state::testing::{World, refusal, root};
+    use crate::state::text::quoted;
+    use quarry_common::Code;
 
     #[test]
     fn names_that_can_not_be_are_refused_with_the_name() {

@@ -6,16 +6,15 @@ use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::session;
-use crate::state::text::quoted;
-use crate::state::txn::{Actor, Txn, stale};
+use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{
     Contents, FileKind, NewExtent, NewMode, OpReply, Publish, XattrMode,
 };
-use quarry_common::{Code, Error};
 
 /// What had the name before loses it, and goes when it has no other and nobody has it open. A
 /// directory is never replaced.
@@ -27,11 +26,8 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     depth::check(txn, *parent, 0)?;
     if let Some(dentry) = dentry {
         if dentry.kind == FileKind::Directory {
-            let text = format!(
-                "'{}' is a directory and cannot be replaced by a file",
-                quoted(name)
-            );
-            return Err(Error::new(Code::IsDirectory, text).into());
+            let name = Name::of(name);
+            return Err(Refusal::PublishOverDirectory { name }.into());
         }
         if !publish.replace {
             return Err(names::exists(&parent_record, name).into());
@@ -99,11 +95,7 @@ fn fill(
     }
     let pieces = contents::accept(txn, actor, 0, extents, receipts, false)?;
     if pieces.iter().any(|piece| piece.goes_beyond(size)) {
-        return Err(Error::new(
-            Code::Invalid,
-            format!("an extent ends beyond the {size} bytes of the file"),
-        )
-        .into());
+        return Err(Refusal::ExtentBeyondFile { size }.into());
     }
     let mut edit = Edit::new(txn, inode, record);
     contents::write(&mut edit, pieces)?;
@@ -122,9 +114,7 @@ fn take(
     let mut record = txn.inode(inode)?;
     let unnamed = record.links == 0 && record.orphaned_at.is_none();
     if !unnamed || !session::holds(txn, actor.session, inode)? {
-        return Err(stale(inode)
-            .context("only an unnamed file that this session created can be published")
-            .into());
+        return Err(Refusal::PublishNotHeld { inode }.into());
     }
     session::release(txn, actor.session, inode);
     record.mode = make::bare_inode(txn, actor, parent_record, FileKind::File, mode.bits).mode;

@@ -4,12 +4,11 @@ use super::names::{self, Place};
 use super::rmdir::check_directory;
 use super::snapshot;
 use crate::state::op_error::OpResult;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::{Actor, HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
 use crate::state::{undelete, usage};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 
 /// Moves the tree to a hidden directory, from where it is emptied in bounded commands, as soon as it is not kept any more. Nobody
 /// asks whether each directory in it may be changed, so it is for superusers. With `snapshots` those of directories in it go
@@ -23,11 +22,8 @@ pub fn remove_tree(
 ) -> OpResult<OpReply> {
     let (parent_record, dentry) = names::look_up(txn, actor, parent, name)?;
     if !actor.caller.superuser {
-        let text = format!(
-            "only a superuser may remove the tree '{}' in one operation",
-            quoted(name)
-        );
-        return Err(Error::new(Code::NotPermitted, text).into());
+        let name = Name::of(name);
+        return Err(Refusal::RemoveTreeNeedsSuperuser { name }.into());
     }
     let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
     let mut record = txn.referred_inode(dentry.inode)?;
@@ -61,6 +57,7 @@ mod tests {
     use crate::state::command::{Action, Reply};
     use crate::state::consistency::faults;
     use crate::state::testing::{on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::wire::meta::{Op, RenameMode};
 
     const ROOT: InodeId = InodeId::ROOT;

@@ -2,16 +2,15 @@
 
 use super::names::{self, Place};
 use super::rmdir::{check_directory, check_empty};
-use crate::state::access::{AccessMask, shown};
+use crate::state::access::AccessMask;
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::op_error::OpResult;
 use crate::state::records::{DentryRecord, InodeRecord};
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{OpReply, RenameMode};
-use quarry_common::{Code, Error};
 
 /// One of the two names of a rename.
 struct Side {
@@ -93,11 +92,8 @@ fn replace(
     if source.record.is_directory() {
         check_directory(&target.record)?;
     } else if target.record.is_directory() {
-        let text = format!(
-            "{} is a directory and cannot be replaced by a file",
-            shown(&target.record)
-        );
-        return Err(Error::new(Code::IsDirectory, text).into());
+        let dir = Subject::of(&target.record);
+        return Err(Refusal::RenameOverDirectory { dir }.into());
     }
     check_may_move(
         txn,
@@ -198,8 +194,8 @@ pub fn check_may_hold(
     loop {
         txn.see_names(1);
         if at == moved {
-            let text = format!("cannot move directory '{}' into itself", quoted(name));
-            return Err(Error::new(Code::Invalid, text).into());
+            let name = Name::of(name);
+            return Err(Refusal::MoveIntoItself { name }.into());
         }
         let record = txn.referred_inode(at)?;
         if record.parent == at || record.name.is_empty() {
@@ -208,8 +204,7 @@ pub fn check_may_hold(
         at = record.parent;
     }
     if at != InodeId::ROOT {
-        let text = format!("directory {directory} was removed: nothing can be moved into it");
-        return Err(Error::new(Code::NotFound, text).into());
+        return Err(Refusal::MoveIntoRemoved { dir: directory }.into());
     }
     Ok(())
 }
@@ -220,6 +215,7 @@ mod tests {
     use crate::state::consistency::faults;
     use crate::state::testing::{World, on_both, refusal, root, user};
     use RenameMode::{Exchange, NoReplace, Replace};
+    use quarry_common::Code;
 
     const ROOT: InodeId = InodeId::ROOT;
 

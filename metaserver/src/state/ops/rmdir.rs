@@ -1,13 +1,13 @@
 //! Removes an empty directory.
 
 use super::names;
-use crate::state::access::shown;
 use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
+use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
+use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error, Result};
 
 /// The directory stays readable, empty, for who has it open.
 pub fn rmdir(
@@ -40,10 +40,8 @@ pub fn check_directory(record: &InodeRecord) -> Result<()> {
     if record.is_directory() {
         return Ok(());
     }
-    Err(Error::new(
-        Code::NotDirectory,
-        format!("{} is not a directory", shown(record)),
-    ))
+    let file = Subject::of(record);
+    Err(Refusal::NotDirectory { file }.into())
 }
 
 /// `NotEmpty` for a directory with names in it.
@@ -51,12 +49,9 @@ pub fn check_empty(record: &InodeRecord) -> Result<()> {
     if record.entries == 0 {
         return Ok(());
     }
-    let entries = match record.entries {
-        1 => "1 entry".to_owned(),
-        entries => format!("{entries} entries"),
-    };
-    let text = format!("directory {} is not empty: it has {entries}", shown(record));
-    Err(Error::new(Code::NotEmpty, text))
+    let dir = Subject::of(record);
+    let entries = record.entries;
+    Err(Refusal::NotEmpty { dir, entries }.into())
 }
 
 #[cfg(test)]
@@ -64,6 +59,7 @@ mod tests {
     use super::*;
     use crate::state::consistency::faults;
     use crate::state::testing::{on_both, refusal, root};
+    use quarry_common::Code;
 
     const ROOT: InodeId = InodeId::ROOT;
 

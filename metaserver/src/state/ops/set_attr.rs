@@ -2,20 +2,21 @@
 
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
-use crate::state::access::{self, AccessMask, check_owner, in_group, shown};
+use crate::state::access::{self, AccessMask, in_group, require_owner};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
 use crate::state::records::{AtimeRecord, Flags, InodeRecord};
+use crate::state::refusal::{OwnerAction, Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
+use quarry_common::Result;
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{FileKind, OpReply, SetAttr, SetTime};
-use quarry_common::{Code, Error, Result};
 
 const SET_UID: u16 = 0o4000;
 const SET_GID: u16 = 0o2000;
@@ -99,20 +100,14 @@ fn check_owners(actor: &Actor<'_>, record: &InodeRecord, set: &SetAttr) -> Resul
     if (uid.is_none() && gid.is_none()) || actor.caller.superuser {
         return Ok(());
     }
-    check_owner(actor.caller, record, "change the owner or group of")?;
-    let refuse = |text: String| Err(Error::new(Code::NotPermitted, text));
+    require_owner(actor.caller, record, OwnerAction::SetOwner)?;
     if uid.is_some_and(|uid: Uid| uid != record.uid) {
-        return refuse(format!(
-            "only a superuser may change the owner of {}",
-            shown(record)
-        ));
+        let file = Subject::of(record);
+        return Err(Refusal::ChownNeedsSuperuser { file }.into());
     }
     if gid.is_some_and(|gid: Gid| gid != record.gid && !in_group(actor.caller, gid)) {
-        return refuse(format!(
-            "user {} is not a member of the new group of {}",
-            actor.caller.uid,
-            shown(record)
-        ));
+        let (user, file) = (actor.caller.uid, Subject::of(record));
+        return Err(Refusal::NotInNewGroup { user, file }.into());
     }
     Ok(())
 }
@@ -121,13 +116,10 @@ fn check_mode(actor: &Actor<'_>, record: &InodeRecord, mode: Option<u16>) -> Res
     if mode.is_none() {
         return Ok(());
     }
-    check_owner(actor.caller, record, "change the mode of")?;
+    require_owner(actor.caller, record, OwnerAction::SetMode)?;
     if record.kind == FileKind::Symlink {
-        let text = format!(
-            "{} is a symbolic link, whose mode cannot be changed",
-            shown(record)
-        );
-        return Err(Error::new(Code::NotSupported, text));
+        let file = Subject::of(record);
+        return Err(Refusal::ModeOfSymlink { file }.into());
     }
     Ok(())
 }
@@ -143,7 +135,7 @@ fn check_time(
     match time {
         SetTime::Now if access::owns(actor.caller, record) => Ok(()),
         SetTime::Now => acls::check(txn, actor, inode, record, AccessMask::WRITE),
-        SetTime::To(_) => Ok(check_owner(actor.caller, record, "set the times of")?),
+        SetTime::To(_) => Ok(require_owner(actor.caller, record, OwnerAction::SetTimes)?),
     }
 }
 
@@ -158,26 +150,20 @@ fn check_size(
     match record.kind {
         FileKind::File => {}
         FileKind::Directory => {
-            let text = format!("{} is a directory and cannot be truncated", shown(record));
-            return Err(Error::new(Code::IsDirectory, text).into());
+            let dir = Subject::of(record);
+            return Err(Refusal::TruncateDirectory { dir }.into());
         }
         _ => {
-            let text = format!(
-                "{} is not a regular file and cannot be truncated",
-                shown(record)
-            );
-            return Err(Error::new(Code::Invalid, text).into());
+            let file = Subject::of(record);
+            return Err(Refusal::TruncateSpecialFile { file }.into());
         }
     }
     if !access::owns(actor.caller, record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
         acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
     }
     if size > FILE_LEN_MAX {
-        let text = format!(
-            "cannot resize {} to {size} bytes: the limit is {FILE_LEN_MAX}",
-            shown(record)
-        );
-        return Err(Error::new(Code::FileTooBig, text).into());
+        let file = Subject::of(record);
+        return Err(Refusal::SizeTooBig { file, size }.into());
     }
     Ok(())
 }
@@ -203,6 +189,7 @@ fn point(txn: &Txn<'_>, time: SetTime) -> Nanos {
 mod tests {
     use super::*;
     use crate::state::testing::{World, inline, on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::wire::meta::{Attr, Caller, Op, XattrMode};
 
     const ROOT: InodeId = InodeId::ROOT;

@@ -2,28 +2,28 @@
 
 use super::names::check_name;
 use crate::kv::Family;
-use crate::state::access::{check_owner, shown};
+use crate::state::access::require_owner;
 use crate::state::data_records::Present;
 use crate::state::history::{self, SnapshotRecord, Table};
 use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{InodeRecord, UsageRecord};
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
 use crate::state::usage::parent_of;
+use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{
     SNAPSHOT_HOLDS_MAX, SNAPSHOT_LOCK_DAYS_MAX, SNAPSHOTS_PER_DIRECTORY_MAX,
 };
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{OpReply, SnapshotChange};
-use quarry_common::{Code, Error, Result};
 
 /// Whatever is below the directory costs nothing: the snapshot is its number and the version.
 pub fn take(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, name: &[u8]) -> OpResult<OpReply> {
     check_name(name)?;
     let record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "take snapshots of")?;
+    require_owner(actor.caller, &record, OwnerAction::TakeSnapshot)?;
     let others = check_may_have_more(txn, dir, &record)?;
     check_free(&record, &others, name)?;
     let snapshot = put(txn, dir, name, None)?;
@@ -53,17 +53,14 @@ fn check_may_have_more(
     record: &InodeRecord,
 ) -> OpResult<Vec<(Version, SnapshotRecord)>> {
     if !is_below(txn, dir, InodeId::ROOT)? {
-        let text = format!("directory {} was removed", shown(record));
-        return Err(Error::new(Code::NotFound, text).into());
+        let dir = Subject::of(record);
+        return Err(Refusal::SnapshotOfRemoved { dir }.into());
     }
     let others = all(txn, dir)?;
     if others.len() >= SNAPSHOTS_PER_DIRECTORY_MAX {
-        let text = format!(
-            "directory {} has reached the limit of {} snapshots: delete some first",
-            shown(record),
-            others.len()
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        let dir = Subject::of(record);
+        let count = others.len();
+        return Err(Refusal::TooManySnapshots { dir, count }.into());
     }
     Ok(others)
 }
@@ -103,12 +100,9 @@ fn check_free(
     if !others.iter().any(|(_, other)| other.name == name) {
         return Ok(());
     }
-    let text = format!(
-        "directory {} already has a snapshot '{}'",
-        shown(record),
-        quoted(name)
-    );
-    Err(Error::new(Code::Exists, text))
+    let dir = Subject::of(record);
+    let name = Name::of(name);
+    Err(Refusal::SnapshotExists { dir, name }.into())
 }
 
 /// For the owner of the directory.
@@ -120,11 +114,11 @@ pub fn change(
     change: &SnapshotChange,
 ) -> OpResult<OpReply> {
     let record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "change snapshots of")?;
+    require_owner(actor.caller, &record, OwnerAction::ChangeSnapshot)?;
     let key = keys::snapshot(dir, at);
     let Some(mut snapshot) = txn.get::<SnapshotRecord>(Family::Snapshots, &key)? else {
-        let text = format!("directory {} no longer has that snapshot", shown(&record));
-        return Err(Error::new(Code::NotFound, text).into());
+        let dir = Subject::of(&record);
+        return Err(Refusal::SnapshotMissing { dir }.into());
     };
     match change {
         SnapshotChange::Rename(name) => {
@@ -141,21 +135,16 @@ pub fn change(
         }
         SnapshotChange::LetGo(word) => {
             if !snapshot.holds.contains(word) {
-                let text = format!(
-                    "snapshot '{}' has no hold named '{word}'",
-                    quoted(&snapshot.name)
-                );
-                return Err(Error::new(Code::NotFound, text).into());
+                let name = Name::of(&snapshot.name);
+                let hold = word.clone();
+                return Err(Refusal::HoldMissing { name, hold }.into());
             }
             snapshot.holds.retain(|known| known != word);
         }
         SnapshotChange::LockUntil(until) => {
             if *until < snapshot.locked_until {
-                let text = format!(
-                    "snapshot '{}' is already locked for longer, and a lock cannot be shortened",
-                    quoted(&snapshot.name)
-                );
-                return Err(Error::new(Code::NotPermitted, text).into());
+                let name = Name::of(&snapshot.name);
+                return Err(Refusal::SnapshotLockShortened { name }.into());
             }
             check_may_lock(txn, actor, *until)?;
             snapshot.locked_until = *until;
@@ -172,15 +161,11 @@ pub fn change(
 
 fn hold(snapshot: &mut SnapshotRecord, word: &str) -> Result<()> {
     if word.is_empty() || word.len() > usize::from(u8::MAX) {
-        let text = "invalid hold name: expected 1 to 255 bytes";
-        return Err(Error::new(Code::Invalid, text));
+        return Err(Refusal::InvalidHoldName.into());
     }
     if snapshot.holds.len() >= SNAPSHOT_HOLDS_MAX {
-        let text = format!(
-            "snapshot '{}' has reached the limit of {SNAPSHOT_HOLDS_MAX} holds",
-            quoted(&snapshot.name)
-        );
-        return Err(Error::new(Code::TooBig, text));
+        let name = Name::of(&snapshot.name);
+        return Err(Refusal::TooManyHolds { name }.into());
     }
     snapshot.holds.push(word.to_owned());
     Ok(())
@@ -193,36 +178,19 @@ fn check_may_lock(txn: &Txn<'_>, actor: &Actor<'_>, until: Nanos) -> Result<()> 
     if actor.caller.superuser || days <= SNAPSHOT_LOCK_DAYS_MAX as i64 {
         return Ok(());
     }
-    let text = format!(
-        "a snapshot can be locked for at most {SNAPSHOT_LOCK_DAYS_MAX} days from now, because \
-         its space cannot be freed until then; an admin can lock it for longer"
-    );
-    Err(Error::new(Code::NotPermitted, text))
+    Err(Refusal::SnapshotLockTooLong.into())
 }
 
 /// Refuses to delete what somebody needs: `Busy`, `NotPermitted`.
 fn check_may_go(txn: &Txn<'_>, snapshot: &SnapshotRecord) -> Result<()> {
-    let name = quoted(&snapshot.name);
+    let name = Name::of(&snapshot.name);
     if let Some(word) = snapshot.holds.first() {
-        let text = format!(
-            "snapshot '{name}' is held by '{word}': wait until the hold is released, or release \
-             it with 'quarry snapshot hold --release DIR \"{name}\" \"{word}\"'"
-        );
-        return Err(Error::new(Code::Busy, text));
+        let hold = word.clone();
+        return Err(Refusal::SnapshotHeld { name, hold }.into());
     }
     if snapshot.locked_until > txn.time() {
         let seconds = (snapshot.locked_until.0 - txn.time().0) / 1_000_000_000 + 1;
-        let (len, unit) = match seconds {
-            ..=120 => (1, "seconds"),
-            121..=7_200 => (60, "minutes"),
-            7_201..=172_800 => (3_600, "hours"),
-            _ => (86_400, "days"),
-        };
-        let left = seconds / len;
-        let text = format!(
-            "snapshot '{name}' is locked for {left} more {unit} and cannot be deleted until then"
-        );
-        return Err(Error::new(Code::NotPermitted, text));
+        return Err(Refusal::SnapshotLocked { name, seconds }.into());
     }
     Ok(())
 }
@@ -294,6 +262,7 @@ fn is_below(txn: &Txn<'_>, dir: InodeId, top: InodeId) -> OpResult<bool> {
 mod tests {
     use super::*;
     use crate::state::testing::{World, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::wire::meta::Op;
 
     #[test]

@@ -2,13 +2,12 @@
 
 use super::{make, names};
 use crate::state::op_error::OpResult;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{FileKind, OpReply};
-use quarry_common::{Code, Error};
 
 /// A link to `target`, which need not exist: 1 to 4,095 bytes without NUL, as in Linux.
 pub fn symlink(
@@ -20,25 +19,7 @@ pub fn symlink(
     mtime: Option<Nanos>,
 ) -> OpResult<OpReply> {
     names::check_name(name)?;
-    let refuse = |code, why: String| {
-        Err(Error::new(code, format!("cannot create '{}': {why}", quoted(name))).into())
-    };
-    match target.len() {
-        0 => return refuse(Code::NotFound, "a symbolic link needs a target".to_owned()),
-        len if len >= PATH_LEN_MAX => {
-            return refuse(
-                Code::NameTooLong,
-                format!(
-                    "its target has {len} bytes, the limit is {}",
-                    PATH_LEN_MAX - 1
-                ),
-            );
-        }
-        _ if target.contains(&0) => {
-            return refuse(Code::Invalid, "its target contains a NUL byte".to_owned());
-        }
-        _ => {}
-    }
+    check_target(name, target)?;
     make::make(
         txn,
         actor,
@@ -53,10 +34,22 @@ pub fn symlink(
     )
 }
 
+fn check_target(name: &[u8], target: &[u8]) -> OpResult<()> {
+    let name = Name::of(name);
+    let refusal = match target.len() {
+        0 => Refusal::TargetEmpty { name },
+        len if len >= PATH_LEN_MAX => Refusal::TargetTooLong { name, len },
+        _ if target.contains(&0) => Refusal::TargetHasNul { name },
+        _ => return Ok(()),
+    };
+    Err(refusal.into())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::state::testing::{on_both, refusal, root};
+    use quarry_common::Code;
     use quarry_common::wire::meta::{Op, Read, ReadReply, View};
 
     #[test]

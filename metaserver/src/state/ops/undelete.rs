@@ -3,17 +3,16 @@
 use super::names::{self, Place};
 use super::rename::{check_may_hold, check_may_move};
 use crate::kv::Family;
-use crate::state::access::{check_owner, shown};
+use crate::state::access::require_owner;
 use crate::state::depth;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, OwnerAction, Refusal, Subject};
 use crate::state::txn::{Actor, KEPT_DIRECTORY, Txn};
 use crate::state::undelete::{self, RemovedRecord};
 use crate::state::usage;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 
 /// Whoever may remove a name may have it back, and elsewhere whoever might have moved it there.
 pub fn undelete(
@@ -25,12 +24,9 @@ pub fn undelete(
     let directory = txn.directory(from.parent)?;
     let key = keys::removed(from.parent, from.name, at);
     let Some(removed) = txn.get::<RemovedRecord>(Family::Removed, &key)? else {
-        let text = format!(
-            "cannot undelete '{}': it was not removed from directory {}, or its undelete period has ended",
-            quoted(from.name),
-            shown(&directory)
-        );
-        return Err(Error::new(Code::NotFound, text).into());
+        let name = Name::of(from.name);
+        let dir = Subject::of(&directory);
+        return Err(Refusal::NothingToUndelete { name, dir }.into());
     };
     let inode = removed.inode;
     let mut record = txn.referred_inode(inode)?;
@@ -74,10 +70,9 @@ pub fn set_period(
     seconds: Option<u32>,
 ) -> OpResult<OpReply> {
     let mut record = txn.directory(dir)?;
-    check_owner(actor.caller, &record, "set the undelete policy of")?;
+    require_owner(actor.caller, &record, OwnerAction::SetUndelete)?;
     if dir == InodeId::ROOT && seconds.is_none() {
-        let text = "/ has no parent to inherit a policy from: specify a period";
-        return Err(Error::new(Code::Invalid, text).into());
+        return Err(Refusal::RootCannotInherit.into());
     }
     undelete::set_period(txn, dir, &mut record, seconds);
     record.ctime = txn.time();
@@ -91,6 +86,7 @@ mod tests {
     use crate::state::command::{Action, Reply};
     use crate::state::consistency::faults;
     use crate::state::testing::{World, publish, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::limits::FILE_LEN_MAX;
     use quarry_common::wire::meta::{
         Caller, Op, Read, ReadReply, Removed, RenameMode, SetAttr, View,

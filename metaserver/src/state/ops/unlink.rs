@@ -1,12 +1,11 @@
 //! Removes a name that is not a directory.
 
 use super::names;
-use crate::state::access::shown;
 use crate::state::op_error::OpResult;
+use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::OpReply;
-use quarry_common::{Code, Error};
 
 /// Touches the name and the inode only: what had its last name is emptied later.
 pub fn unlink(
@@ -20,8 +19,8 @@ pub fn unlink(
     let mut record = txn.referred_inode(dentry.inode)?;
     names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
     if record.is_directory() {
-        let text = format!("{} is a directory: remove it with rmdir", shown(&record));
-        return Err(Error::new(Code::IsDirectory, text).into());
+        let dir = Subject::of(&record);
+        return Err(Refusal::UnlinkDirectory { dir }.into());
     }
     names::remove(
         txn,
@@ -41,6 +40,7 @@ mod tests {
     use super::*;
     use crate::state::consistency::faults;
     use crate::state::testing::{on_both, refusal, root, user};
+    use quarry_common::Code;
 
     const ROOT: InodeId = InodeId::ROOT;
 

@@ -1,19 +1,19 @@
 //! Sets and removes extended attributes, with the semantics of xattr(7).
 
 use crate::kv::Family;
-use crate::state::access::{self, AccessMask, owns, shown};
+use crate::state::access::{self, AccessMask, owns};
 use crate::state::acls;
 use crate::state::history::{self, Holders, Old};
 use crate::state::keys;
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{Flags, InodeRecord, Record, XattrRecord};
-use crate::state::text::quoted;
+use crate::state::refusal::{Name, Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{NAME_LEN_MAX, XATTR_LEN_MAX};
 use quarry_common::wire::meta::{Caller, FileKind, OpReply, XattrMode};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 
 /// The attribute that holds a program's file capabilities (capabilities(7)).
 pub const CAPABILITIES: &[u8] = b"security.capability";
@@ -48,12 +48,9 @@ pub fn set(
     }
     check_may_set(txn, actor, inode, record, name)?;
     if value.len() > XATTR_LEN_MAX {
-        let text = format!(
-            "attribute '{}' cannot have {} bytes: the limit is {XATTR_LEN_MAX}",
-            quoted(name),
-            value.len()
-        );
-        return Err(Error::new(Code::TooBig, text).into());
+        let name = Name::of(name);
+        let len = value.len();
+        return Err(Refusal::XattrTooLong { name, len }.into());
     }
     keep(txn, inode, record, name, value, mode)?;
     record.ctime = txn.time();
@@ -84,12 +81,9 @@ pub fn keep(
     let is_there = before.is_some();
     match (mode, is_there) {
         (XattrMode::Create, true) => {
-            let text = format!(
-                "{} already has an attribute '{}'",
-                shown(record),
-                quoted(name)
-            );
-            return Err(Error::new(Code::Exists, text).into());
+            let file = Subject::of(record);
+            let name = Name::of(name);
+            return Err(Refusal::XattrExists { file, name }.into());
         }
         (XattrMode::Replace, false) => return Err(no_attribute(record, name).into()),
         _ => {}
@@ -97,11 +91,8 @@ pub fn keep(
     if !is_there {
         let names_len = record.xattr_names_len as usize + listed_len(name);
         if names_len > XATTR_LEN_MAX {
-            let text = format!(
-                "{} has too many attributes: their names exceed the size limit of a listing",
-                shown(record)
-            );
-            return Err(Error::new(Code::TooBig, text).into());
+            let file = Subject::of(record);
+            return Err(Refusal::TooManyXattrs { file }.into());
         }
         record.xattr_names_len = names_len as u32;
     }
@@ -137,7 +128,7 @@ pub fn replace(
         key,
         modified_at: before.modified_at,
         until: txn.version(),
-        value: before.to_bytes().into(),
+        value: before.to_bytes_at(txn.level()).into(),
         bytes: 0,
     };
     history::keep(txn, &holders, old)?;
@@ -212,8 +203,9 @@ fn listed_len(name: &[u8]) -> usize {
 
 /// That an inode has no such attribute.
 pub fn no_attribute(record: &InodeRecord, name: &[u8]) -> Error {
-    let text = format!("{} has no attribute '{}'", shown(record), quoted(name));
-    Error::new(Code::NoAttribute, text)
+    let file = Subject::of(record);
+    let name = Name::of(name);
+    Refusal::XattrMissing { file, name }.into()
 }
 
 /// The namespace of an attribute, given by the prefix of its name.
@@ -231,18 +223,12 @@ enum Namespace {
 
 fn namespace(name: &[u8]) -> Result<Namespace> {
     if name.len() > NAME_LEN_MAX {
-        let text = format!(
-            "the attribute name has {} bytes, the limit is {NAME_LEN_MAX}",
-            name.len()
-        );
-        return Err(Error::new(Code::OutOfRange, text));
+        let len = name.len();
+        return Err(Refusal::XattrNameTooLong { len }.into());
     }
     if name.contains(&0) {
-        let text = format!(
-            "invalid attribute name '{}': it contains a NUL byte",
-            quoted(name)
-        );
-        return Err(Error::new(Code::Invalid, text));
+        let name = Name::of(name);
+        return Err(Refusal::XattrNameHasNul { name }.into());
     }
     if let ACCESS | DEFAULT = name {
         return Ok(Namespace::Acl);
@@ -255,21 +241,15 @@ fn namespace(name: &[u8]) -> Result<Namespace> {
     for (prefix, namespace) in known {
         match name.strip_prefix(prefix) {
             Some(b"") => {
-                let text = format!(
-                    "invalid attribute name '{}': nothing follows the dot",
-                    quoted(name)
-                );
-                return Err(Error::new(Code::Invalid, text));
+                let name = Name::of(name);
+                return Err(Refusal::XattrNameIsPrefix { name }.into());
             }
             Some(_) => return Ok(namespace),
             None => {}
         }
     }
-    let text = format!(
-        "unsupported attribute name '{}': expected the prefix 'user.', 'trusted.' or 'security.'",
-        quoted(name)
-    );
-    Err(Error::new(Code::NotSupported, text))
+    let name = Name::of(name);
+    Err(Refusal::XattrNamespaceUnknown { name }.into())
 }
 
 fn check_may_set(
@@ -280,28 +260,23 @@ fn check_may_set(
     name: &[u8],
 ) -> OpResult<()> {
     let caller = actor.caller;
-    let refuse = |why: &str| {
-        let text = format!(
-            "cannot set attribute '{}' of {}: {why}",
-            quoted(name),
-            shown(record)
-        );
-        Err(Error::new(Code::NotPermitted, text).into())
+    let refuse = |refusal: fn(Subject, Name) -> Refusal| {
+        Err(refusal(Subject::of(record), Name::of(name)).into())
     };
     match namespace(name)? {
         Namespace::Trusted | Namespace::Security if !caller.superuser => {
-            refuse("only a superuser may set it")
+            refuse(|file, name| Refusal::XattrNeedsSuperuser { file, name })
         }
         Namespace::Trusted | Namespace::Security => Ok(()),
         Namespace::Acl => Ok(acls::check_may_set(actor, record, name)?),
         Namespace::User => match record.kind {
             FileKind::Directory if record.mode & 0o1000 != 0 && !owns(caller, record) => {
-                refuse("only the owner may set it on a directory with the sticky bit")
+                refuse(|file, name| Refusal::XattrOnSticky { file, name })
             }
             FileKind::File | FileKind::Directory => {
                 acls::check(txn, actor, inode, record, AccessMask::WRITE)
             }
-            _ => refuse("only regular files and directories can have user attributes"),
+            _ => refuse(|file, name| Refusal::XattrOnSpecialFile { file, name }),
         },
     }
 }
@@ -334,6 +309,7 @@ pub fn is_listed(caller: &Caller, name: &[u8]) -> bool {
 mod tests {
     use super::*;
     use crate::state::testing::{World, on_both, refusal, root, user};
+    use quarry_common::Code;
     use quarry_common::wire::meta::{Op, Read, ReadReply, View};
 
     const ROOT: InodeId = InodeId::ROOT;

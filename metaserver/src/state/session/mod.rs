@@ -8,6 +8,7 @@ mod tests;
 
 pub use crate::deprecated::state_session::*;
 pub use ranges::{OpenRanges, RANGES_MAX, add_range, check_own, mark};
+pub(crate) use reply_cache::record_refusal;
 pub use reply_cache::{Admission, ReplyCache, admit, record, settle};
 
 use super::data_records::{
@@ -17,6 +18,7 @@ use super::keys::{self, SessionKey, SystemKey};
 use super::locks;
 use super::op_error::{OpError, OpResult};
 use super::records::Record;
+use super::refusal::Refusal;
 use super::txn::{Txn, load};
 use crate::kv::{Family, KvRead, after_prefix, read_all};
 use quarry_common::ids::{Epoch, InodeId, RequestNumber, SessionId};
@@ -30,7 +32,7 @@ pub const UNNAMED_MAX: usize = 4_096;
 /// The number of expired sessions that are remembered. For older ones, the outcome of every request is unknown.
 pub const LOST_MAX: usize = 4_096;
 
-/// An expired session's replies are kept only up to this many bytes, which bounds their total at 64 MiB.
+/// An expired session's replies are kept only up to this [weight](reply_cache::weight), 64 MiB for all sessions.
 const LOST_ANSWERS_LEN_MAX: usize = 16 << 10;
 
 /// An open session, for readers: its user, and the certificate to which its capabilities are bound.
@@ -165,7 +167,9 @@ fn remember_lost(
     let last = answers
         .as_ref()
         .map_or(RequestNumber(0), AnswersRecord::last);
-    if let Some(answers) = answers.filter(|answers| answers.answers_len() <= LOST_ANSWERS_LEN_MAX) {
+    let fits =
+        |answers: &_| reply_cache::total_weight(answers, txn.level()) <= LOST_ANSWERS_LEN_MAX;
+    if let Some(answers) = answers.filter(fits) {
         let key = keys::system(SystemKey::LostAnswers(session));
         let kept = LostAnswersRecord {
             certificate,
@@ -219,15 +223,9 @@ fn not_done(session: SessionId, number: RequestNumber) -> Error {
 
 /// Refuses with `SessionLost` what needs an open session.
 pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> {
-    let lost = || {
-        let text = format!(
-            "session {session} is not open: its uncommitted data must be written again in a new session"
-        );
-        OpError::Refused(Error::new(Code::SessionLost, text))
-    };
     find(txn.state(), session)
         .map_err(OpError::Broken)?
-        .ok_or_else(lost)
+        .ok_or_else(|| Refusal::SessionNotOpen { session }.into())
 }
 
 /// The session holds an inode without a name: it stays until the session ends or it gets a name.

@@ -6,6 +6,7 @@ use crate::state::data_records::{Present, RangeRecord};
 use crate::state::keys::{self, SessionKey};
 use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::Record;
+use crate::state::refusal::Refusal;
 use crate::state::txn::Txn;
 use quarry_common::ids::{ChunkId, PoolId, SessionId};
 use quarry_common::limits::OPEN_CHUNKS_MAX;
@@ -153,28 +154,23 @@ fn may_commit(
     session: SessionId,
     pool: PoolId,
     chunk: ChunkId,
-) -> OpResult<std::result::Result<(), &'static str>> {
+) -> OpResult<std::result::Result<(), Refusal>> {
     Ok(match range_of(txn, session, pool, chunk)? {
         Some((first, range)) if chunk.0 - first.0 < u64::from(range.count) => {
             if chunk.0 - first.0 >= u64::from(range.marked) || is_open(txn, session, pool, chunk)? {
                 Ok(())
             } else {
-                Err("is below the mark under which the session promised to commit no new chunks")
+                Err(Refusal::ChunkBelowMark { pool, chunk })
             }
         }
-        _ => Err("is not in any range of the session"),
+        _ => Err(Refusal::ChunkOutsideRanges { pool, chunk }),
     })
 }
 
 /// Refuses with `BadReceipt` a chunk that the session may not commit.
 pub fn check_own(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     check_open(txn, session)?;
-    may_commit(txn, session, pool, chunk)?.map_err(|why| {
-        let text = format!(
-            "chunk {chunk} of pool {pool} {why}: write the data again to one of the session's own chunks"
-        );
-        OpError::Refused(Error::new(Code::BadReceipt, text))
-    })
+    Ok(may_commit(txn, session, pool, chunk)??)
 }
 
 /// The session will commit nothing below the marks but the chunks named. Marks only rise; a

@@ -5,18 +5,42 @@
 
 use super::{gone, not_done, unknown};
 use crate::kv::Family;
+use crate::state::command::Answer;
 use crate::state::data_records::{AnswersRecord, KeptAnswer, LostAnswersRecord};
 use crate::state::keys::{self, SessionKey, SystemKey};
 use crate::state::op_error::{OpError, OpResult};
+use crate::state::refusal::stored_text;
 use crate::state::txn::Txn;
 use bytes::Bytes;
 use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::OPEN_REQUESTS_MAX;
-use quarry_common::{Code, Error};
+use quarry_common::version::FeatureLevel;
+use quarry_common::{Code, Error, codec};
 
-/// Once a session has this many bytes of unacknowledged replies, only its oldest request runs. The whole record is
+/// Once a session's unacknowledged replies have this [`weight`], only its oldest request runs. The whole record is
 /// rewritten with each entry.
 pub const KEPT_LEN_MAX: usize = 256 << 10;
+
+/// The weight of any refusal from feature level 2 on.
+pub const REFUSAL_WEIGHT: usize = 256;
+
+/// The first byte of an encoded [`Answer`] that is an error.
+const REFUSAL_TAG: u8 = 1;
+
+/// The bytes that an encoded reply counts towards the limits. From level 2 on the weight of a refusal is fixed, so that
+/// releases may word it differently. This includes refusals that were cached before the level rose.
+pub fn weight(answer: &[u8], level: FeatureLevel) -> usize {
+    match answer.first() {
+        Some(&REFUSAL_TAG) if level > FeatureLevel::V1 => REFUSAL_WEIGHT,
+        _ => answer.len(),
+    }
+}
+
+/// The [`weight`] of all replies in `record`.
+pub fn total_weight(record: &AnswersRecord, level: FeatureLevel) -> usize {
+    let answers = record.answers.values();
+    answers.map(|kept| weight(&kept.answer, level)).sum()
+}
 
 /// Whether a request is to be run.
 #[derive(Debug)]
@@ -34,16 +58,19 @@ pub enum Admission {
 /// A session's reply cache while an entry is applied.
 pub struct ReplyCache {
     record: AnswersRecord,
-    /// Bytes in the answers.
+    /// It cannot change, because the cache is [settled](settle) before every command that could raise it.
+    level: FeatureLevel,
+    /// The total weight of the replies.
     len: usize,
     changed: bool,
 }
 
 impl ReplyCache {
-    fn new(record: AnswersRecord) -> ReplyCache {
-        let len = record.answers_len();
+    fn new(record: AnswersRecord, level: FeatureLevel) -> ReplyCache {
+        let len = total_weight(&record, level);
         ReplyCache {
             record,
+            level,
             len,
             changed: false,
         }
@@ -58,7 +85,7 @@ impl ReplyCache {
         while let Some(first) = self.record.answers.first_entry()
             && *first.key() < below
         {
-            self.len -= first.remove().answer.len();
+            self.len -= weight(&first.remove().answer, self.level);
         }
     }
 }
@@ -70,7 +97,8 @@ fn kept<'a>(txn: &'a mut Txn<'_>, session: SessionId) -> OpResult<Option<&'a mut
         let Some(record) = txn.get(Family::Sessions, &key)? else {
             return Ok(None);
         };
-        txn.answers.insert(session, ReplyCache::new(record));
+        let cache = ReplyCache::new(record, txn.level());
+        txn.answers.insert(session, cache);
     }
     Ok(txn.answers.get_mut(&session))
 }
@@ -171,7 +199,25 @@ fn admit_late(
     })
 }
 
-/// Keeps the answer to a request that was admitted.
+/// Caches the refusal of an admitted request, with the text that the feature level prescribes.
+pub(crate) fn record_refusal(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    number: RequestNumber,
+    body_hash: u64,
+    error: &Error,
+) -> OpResult<()> {
+    let stored: Answer = Err(Error::new(error.code, stored_text(error, txn.level())));
+    record(
+        txn,
+        session,
+        number,
+        body_hash,
+        &codec::encode(&stored).into(),
+    )
+}
+
+/// Caches the encoded reply to an admitted request.
 pub fn record(
     txn: &mut Txn<'_>,
     session: SessionId,
@@ -187,7 +233,7 @@ pub fn record(
         body_hash,
         answer: answer.to_vec(),
     };
-    kept.len += answer.answer.len();
+    kept.len += weight(&answer.answer, kept.level);
     kept.record.answers.insert(number, answer);
     kept.changed = true;
     Ok(())

@@ -1,7 +1,7 @@
 //! Tests of sessions, the reply cache and chunk id ranges.
 
-use super::reply_cache::KEPT_LEN_MAX;
-use super::{LOST_MAX, RANGES_MAX, lost_certificate};
+use super::reply_cache::{KEPT_LEN_MAX, REFUSAL_WEIGHT};
+use super::{LOST_ANSWERS_LEN_MAX, LOST_MAX, RANGES_MAX, lost_certificate};
 use crate::kv::Family;
 use crate::state::command::{Action, Answer, Reply};
 use crate::state::consistency::faults;
@@ -224,6 +224,87 @@ fn answers_that_nobody_takes_up_stop_all_but_the_oldest_request() {
     world.act(request(session, 1, 1, mkdir("a"))).unwrap();
     // It was not recorded: it happens when there is room.
     assert!(world.act(listed(number, number)).is_ok());
+}
+
+/// A request that is refused with the leader's `text`, which stands for the wording of some release.
+fn refused_with(session: SessionId, number: usize, text: &str) -> Action {
+    Action::MutateConfirmed {
+        session,
+        number: RequestNumber(number as u64),
+        answered_below: RequestNumber(1),
+        caller: root(),
+        op: mkdir("a"),
+        confirmed: Err(quarry_common::Error::new(Code::BadReceipt, text)),
+    }
+}
+
+#[test]
+fn from_level_2_on_admission_does_not_depend_on_wording() {
+    let admitted = |text: &str, raise_after: usize| {
+        let world = &mut World::in_memory();
+        let session = open(world);
+        let mut actions: Vec<_> = (2..=1_000)
+            .map(|number| refused_with(session, number, text))
+            .collect();
+        // Successful replies take part of the space, so that the limit comes before the last request number.
+        let names = (0..1_000).map(|at| mkdir(&at.to_string()));
+        let list = Op::List {
+            expectations: Vec::new(),
+            ops: names.collect(),
+        };
+        world.act(request(session, 1_001, 1, list)).unwrap();
+        actions.insert(raise_after, Action::RaiseFeatureLevel(2));
+        let answers = world.apply(actions).into_iter().filter_map(Result::err);
+        answers
+            .filter(|error| error.code != Code::Overloaded)
+            .count()
+    };
+    let long = "long ".repeat(150);
+    let expected = admitted("short", 0);
+    assert!((100..999).contains(&expected), "{expected}");
+    assert_eq!(admitted(&long, 0), expected);
+    assert_eq!(admitted(&long, 100), expected, "cached at level 1");
+    assert!(
+        admitted(&long, 999) < admitted("short", 999),
+        "level 1 counts bytes"
+    );
+}
+
+#[test]
+fn from_level_2_on_an_expired_session_keeps_a_fixed_number_of_refusals() {
+    let fits = LOST_ANSWERS_LEN_MAX / REFUSAL_WEIGHT;
+    for text in ["short", &"long ".repeat(150)] {
+        for (count, retry) in [(fits, Code::BadReceipt), (fits + 1, Code::UnknownOutcome)] {
+            let world = &mut World::in_memory();
+            let session = open(world);
+            world.apply(
+                (1..=count)
+                    .map(|number| refused_with(session, number, text))
+                    .collect(),
+            );
+            world.act(Action::RaiseFeatureLevel(2)).unwrap();
+            let lost = true;
+            world.act(Action::EndSession { session, lost }).unwrap();
+            assert_eq!(code(world.act(refused_with(session, 1, text))), retry);
+        }
+    }
+}
+
+#[test]
+fn a_retry_gets_the_released_wording_only_at_level_1() {
+    let world = &mut World::in_memory();
+    let session = open(world);
+    let texts = |world: &mut World, number| {
+        let action = request(session, number, 1, mkdir("a/b"));
+        [action.clone(), action].map(|action| world.act(action).unwrap_err().text)
+    };
+    let current = "invalid name 'a/b': it contains a '/'";
+    assert_eq!(
+        texts(world, 1),
+        [current, "'a/b' can not be a name: it has a '/'"]
+    );
+    world.act(Action::RaiseFeatureLevel(2)).unwrap();
+    assert_eq!(texts(world, 2), [current, current]);
 }
 
 #[test]
