@@ -85,6 +85,7 @@ impl Apply for Machine {
         let entry = Entry::decode(entry)?;
         let known = std::mem::take(&mut *self.snapshots());
         let mut txn = Txn::new(base).with_snapshots(known);
+        txn.load_level()?;
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
         txn.version_lead = super::time::version_lead(base, last, entry.time_us)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
@@ -171,6 +172,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
             }
             let is_purge = matches!(action, Action::Purge { .. });
             let result = whole(txn, |txn| act(txn, action))?;
+            txn.load_level()?;
             let mut touched = txn.take_touched();
             if is_purge {
                 // What is emptied then left the tree before: nobody finds its names. But a file may have others elsewhere, or be
@@ -237,8 +239,10 @@ fn mutate(
     // room was made; and so would `OldReceipt`, though the leader then asks the present members and proposes it again. They
     // changed nothing, so the request is still to be run once.
     let passing = |error: &Error| matches!(error.code, Code::Overloaded | Code::OldReceipt);
-    if !result.as_ref().is_err_and(passing) {
-        session::record(txn, session, number, body_hash, &answer)?;
+    match &result {
+        Ok(_) => session::record(txn, session, number, body_hash, &answer)?,
+        Err(error) if passing(error) => {}
+        Err(error) => session::record_refusal(txn, session, number, body_hash, error)?,
     }
     let ran = AppliedCommand {
         request: Some((session, number)),
@@ -411,11 +415,9 @@ mod tests {
                 name: b"none".to_vec(),
             };
             let action = world.mutation(&root(), op);
-            let first = world.act(action.clone());
-            assert_eq!(refusal(first.clone()), Code::NotFound);
+            assert_eq!(refusal(world.act(action.clone())), Code::NotFound);
             world.create(&root(), InodeId::ROOT, "none", 0o644).unwrap();
-            let again = world.act(action);
-            assert_eq!(again, first);
+            assert_eq!(refusal(world.act(action)), Code::NotFound);
             assert!(world.lookup(InodeId::ROOT, "none").is_ok());
         });
     }

@@ -28,6 +28,7 @@ pub mod purge;
 pub mod read;
 pub mod receipts;
 pub mod records;
+mod refusal;
 pub mod rotation;
 pub mod schedules;
 pub mod session;

@@ -2,7 +2,6 @@
 
 pub use crate::deprecated::state_txn::*;
 
-use super::access::shown;
 use super::extents::span::{Span, window_start};
 use super::extents::{ScanBudget, TooMany, unchanged_since, visible};
 use super::history::{self, AtSnapshot, CoverId, Holders, Old, Table};
@@ -11,6 +10,7 @@ use super::op_error::{OpError, OpResult};
 use super::records::{
     AtimeRecord, DentryRecord, ExtentRecord, Flags, InodeRecord, NumberRecord, OrphanRecord, Record,
 };
+use super::refusal::{Refusal, Subject};
 use super::session::{self, ReplyCache};
 use super::usage::{UsageChanges, parent_of};
 use crate::kv::{Batch, Family, KvRead, Mark, Overlay, try_scan};
@@ -19,8 +19,9 @@ use quarry_common::ids::{ChunkId, InodeId, SessionId, Slot, Version};
 use quarry_common::map::Topology;
 use quarry_common::time::Nanos;
 use quarry_common::token::Receipt;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Attr, Caller, SEARCH_RIGHT, View};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -64,6 +65,7 @@ pub struct Txn<'a> {
     time: Nanos,
     /// By how many microseconds times are behind versions: see [`super::time`].
     pub(super) version_lead: u64,
+    level: FeatureLevel,
     usage: UsageChanges,
     /// What the present command may still look at.
     looks: ScanBudget,
@@ -116,7 +118,7 @@ pub fn attr(state: &dyn KvRead, inode: InodeId, record: &InodeRecord) -> Result<
 
 /// That an inode is gone, as an answer.
 pub fn stale(inode: InodeId) -> Error {
-    Error::new(Code::Stale, format!("inode {inode} no longer exists"))
+    Refusal::InodeGone { inode }.into()
 }
 
 impl<'a> Txn<'a> {
@@ -128,6 +130,7 @@ impl<'a> Txn<'a> {
             version: Version(0),
             time: Nanos(0),
             version_lead: 0,
+            level: FeatureLevel::V1,
             usage: UsageChanges::default(),
             looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
@@ -233,6 +236,17 @@ impl<'a> Txn<'a> {
     /// The time of the operation. It goes back only after a clock was far ahead, and only from feature level 2 on.
     pub fn time(&self) -> Nanos {
         self.time
+    }
+
+    /// The feature level that selects the formats to write, as of the last [`Txn::load_level`].
+    pub fn level(&self) -> FeatureLevel {
+        self.level
+    }
+
+    /// Reads the feature level from the state: before the first command, and after each that may have raised it.
+    pub fn load_level(&mut self) -> OpResult<()> {
+        self.level = super::level::of(self)?;
+        Ok(())
     }
 
     /// Remembers the present point.
@@ -385,7 +399,7 @@ impl<'a> Txn<'a> {
     pub fn put<R: Record>(&mut self, family: Family, key: Vec<u8>, record: &R) {
         let key = Bytes::from(key);
         self.touch(family, &key);
-        self.state.put(family, key, record.to_bytes());
+        self.state.put(family, key, record.to_bytes_at(self.level));
     }
 
     /// Writes bytes that are a record already.
@@ -460,8 +474,8 @@ impl<'a> Txn<'a> {
     pub fn directory(&self, inode: InodeId) -> OpResult<InodeRecord> {
         let record = self.inode(inode)?;
         if !record.is_directory() {
-            let text = format!("{} ({inode}) is not a directory", shown(&record));
-            return Err(Error::new(Code::NotDirectory, text).into());
+            let file = Subject::of(&record);
+            return Err(Refusal::ParentNotDirectory { file, inode }.into());
         }
         Ok(record)
     }
@@ -518,7 +532,7 @@ impl<'a> Txn<'a> {
     pub fn new_inode_id(&mut self, slot: Slot) -> OpResult<InodeId> {
         let key = SystemKey::NextInode(slot);
         let sequence = self.number(key)?.max(FIRST_INODE_SEQUENCE);
-        self.check_sequence(sequence, 1, "inode numbers")?;
+        self.check_sequence(sequence, 1, Refusal::InodeIdsUsedUp)?;
         self.set_number(key, sequence + 1);
         Ok(InodeId::new(slot, sequence))
     }
@@ -527,15 +541,14 @@ impl<'a> Txn<'a> {
     pub fn new_chunk_ids(&mut self, slot: Slot, count: u32) -> OpResult<ChunkId> {
         let key = SystemKey::NextChunk(slot);
         let sequence = self.number(key)?.max(1);
-        self.check_sequence(sequence, u64::from(count), "chunk numbers")?;
+        self.check_sequence(sequence, u64::from(count), Refusal::ChunkIdsUsedUp)?;
         self.set_number(key, sequence + u64::from(count));
         Ok(ChunkId::new(slot, sequence))
     }
 
-    fn check_sequence(&self, sequence: u64, count: u64, what: &str) -> OpResult<()> {
+    fn check_sequence(&self, sequence: u64, count: u64, used_up: Refusal) -> OpResult<()> {
         if sequence.saturating_add(count) >= 1 << 48 {
-            let text = format!("all {what} of this shard are used up");
-            return Err(Error::new(Code::ClusterFull, text).into());
+            return Err(used_up.into());
         }
         Ok(())
     }
