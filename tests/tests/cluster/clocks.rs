@@ -5,11 +5,12 @@ use quarry_client::{Client, ClientFile};
 use quarry_common::time::Nanos;
 use quarry_tests::clocks::FalseClock;
 use quarry_tests::mounts::Mount;
-use quarry_tests::processes::Processes;
-use quarry_tests::run::{ok, wait_until};
+use quarry_tests::processes::{Net, Processes};
+use quarry_tests::run::{first_release, ok, quarry, wait_until};
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
@@ -20,6 +21,8 @@ const DAY: i64 = 24 * HOUR;
 /// The contents of test files: too long to be stored inline.
 const DATA: [u8; 100_000] = [7; 100_000];
 
+const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
+
 /// A cluster with short grace periods, and a client that has the real time.
 struct Cluster {
     client: Client,
@@ -29,24 +32,36 @@ struct Cluster {
     scratch: tempfile::TempDir,
 }
 
+fn start_on(processes: &mut Processes<'_>, server: &str, clock: &FalseClock) -> Result<()> {
+    for (variable, value) in clock.variables() {
+        processes.set(variable, value.leak());
+    }
+    processes.start(server)
+}
+
 impl Cluster {
     /// Starts a metaserver and two dataservers. `clock_of` gives the index of each one's clock, and the last of the
     /// four clocks is for clients.
     fn start(clock_of: [usize; 3]) -> Result<Cluster> {
+        let servers: Vec<_> = SERVERS.into_iter().zip(clock_of).collect();
+        Cluster::start_servers(quarry(), &servers)
+    }
+
+    /// Starts these servers, the metaservers first, each on the clock with its index.
+    fn start_servers(program: PathBuf, servers: &[(&str, usize)]) -> Result<Cluster> {
         let scratch = tempfile::tempdir()?;
         let clock = |at| FalseClock::new(&scratch.path().join(format!("clock-{at}")));
         let clocks = (0..4).map(clock).collect::<Result<Vec<_>>>()?;
-        let addresses = Processes::free_addresses(3)?;
-        let mut processes = Processes::init(&scratch.path().join("cluster"), &addresses, None)?;
+        let addresses = Processes::free_addresses(servers.len())?;
+        let count = servers.partition_point(|(server, _)| server.starts_with("metaserver"));
+        let mut processes = Processes::open(&scratch.path().join("cluster"), Net::Here);
+        processes.set_program(program);
+        processes.create(&addresses[..count], &addresses[count..], &[])?;
         processes.set("QUARRY_DOOM_GRACE_SECONDS", "1");
         processes.set("QUARRY_SESSION_LEASE_SECONDS", "6");
         processes.set("QUARRY_COLLECT_EVERY_SECONDS", "1");
-        let servers = ["metaserver-1", "dataserver-1", "dataserver-2"];
-        for (server, clock) in servers.into_iter().zip(clock_of) {
-            for (variable, value) in clocks[clock].variables() {
-                processes.set(variable, value.leak());
-            }
-            processes.start(server)?;
+        for (server, clock) in servers {
+            start_on(&mut processes, server, &clocks[*clock])?;
         }
         fs::write(scratch.path().join("data"), DATA)?;
         let runtime = Runtime::new()?;
@@ -215,10 +230,7 @@ mod long {
 
         // It also starts and is elected with that clock.
         cluster.processes.kill("metaserver-1")?;
-        for (variable, value) in cluster.clocks[0].variables() {
-            cluster.processes.set(variable, value.leak());
-        }
-        cluster.processes.start("metaserver-1")?;
+        start_on(&mut cluster.processes, "metaserver-1", &cluster.clocks[0])?;
         cluster.put("/later")?;
         assert_eq!(cluster.hours_ahead()?, 0);
         cluster.processes.ok(["undelete", "/deleted"])?;
@@ -234,6 +246,49 @@ mod long {
         }
         cluster.wait_for_warning("versions 30 days ahead")?;
         cluster.check_space_is_freed(0)
+    }
+
+    #[test]
+    fn a_cluster_that_the_first_release_left_ahead_frees_space_and_regains_the_date() -> Result<()>
+    {
+        let mut cluster =
+            Cluster::start_servers(first_release()?, &SERVERS.map(|server| (server, 0)))?;
+        for ahead in [30 * DAY, 0] {
+            cluster.set_servers(ahead)?;
+            assert_eq!(cluster.hours_ahead()?, 30 * 24);
+        }
+        cluster.processes.kill_all(&SERVERS)?;
+        cluster.processes.set_program(quarry());
+        cluster.processes.start_several(&SERVERS)?;
+        cluster.check_space_is_freed(0)?;
+        cluster.wait_for_warning("quarry upgrade finalize")?;
+        cluster.processes.ok(["upgrade", "finalize"])?;
+        cluster.wait_for_date(0)
+    }
+
+    #[test]
+    fn a_follower_with_a_wrong_clock_keeps_the_date_when_it_is_elected() -> Result<()> {
+        let servers = [
+            ("metaserver-1", 0),
+            ("metaserver-2", 0),
+            ("metaserver-3", 1),
+            ("dataserver-1", 0),
+        ];
+        let mut cluster = Cluster::start_servers(quarry(), &servers)?;
+        cluster.clocks[1].set(30 * DAY)?;
+        cluster.wait_for_warning("the clock of metaserver 3")?;
+        for _ in 0..30 {
+            assert_eq!(cluster.hours_ahead()?, 0);
+            let leader = cluster.runtime.block_on(cluster.client.status())?.leader;
+            if leader.0 == 3 {
+                return cluster.wait_for_warning("the clock of metaserver 3");
+            }
+            let leader = format!("metaserver-{leader}");
+            cluster.processes.kill(&leader)?;
+            assert_eq!(cluster.hours_ahead()?, 0);
+            start_on(&mut cluster.processes, &leader, &cluster.clocks[0])?;
+        }
+        anyhow::bail!("metaserver 3 was never elected")
     }
 
     #[test]
