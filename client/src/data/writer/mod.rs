@@ -515,7 +515,9 @@ impl RetryPolicy {
                         self.link.health.handle_failure(*disk, IoKind::Write, now);
                     });
                 }
-                self.link.refresh().await;
+                if let Some(refusal) = self.link.refresh().await {
+                    return Err(refusal);
+                }
             }
         }
         if self.protocol_errors > PROTOCOL_ERRORS_MAX || Instant::now() >= deadline {

@@ -144,6 +144,10 @@ impl State {
         match self.meta.call(None, body, deadline).await {
             Ok(_) => self.ranges().handle_reported(&marks),
             Err(error) if is_lost(&error) => self.handle_lost(session),
+            // The certificate is revoked, which every operation reports already.
+            Err(error) if error.code == Code::WrongRole => {
+                tracing::debug!(%error, "cannot renew the session");
+            }
             Err(error) => tracing::warn!(%error, "cannot renew the session"),
         }
     }
