@@ -61,6 +61,8 @@ fn mkdir(name: &str) -> Op {
 #[test]
 fn a_request_that_comes_again_gets_the_first_answer_and_happens_once() {
     on_both(|world| {
+        // At level 1 a repeated refusal has the released wording.
+        world.act(Action::RaiseFeatureLevel(2)).unwrap();
         let session = open(world);
         let first = world.act(request(session, 3, 1, mkdir("d")));
         assert!(first.is_ok());
