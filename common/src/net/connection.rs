@@ -88,6 +88,9 @@ impl From<EndCode> for VarInt {
     }
 }
 
+/// The minimum interval between warnings that peers refuse this server.
+const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
+
 /// The first byte of a stream comes this soon or the stream is refused.
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -242,6 +245,7 @@ impl Connection {
                 }
                 // Bounded by the number of streams that the peer may have open.
                 opened = self.inner.quic.accept_bi() => {
+                    let opened = opened.inspect_err(|error| self.log_refusal(error));
                     let (send, recv) = opened.map_err(|error| self.lost(error))?;
                     arriving.spawn(first_byte(self.peer().clone(), send, recv));
                 }
@@ -285,6 +289,21 @@ impl Connection {
     /// How long a round trip takes, smoothed, as QUIC has measured (RFC 9002 §5.3).
     pub(super) fn round_trip(&self) -> Duration {
         self.inner.quic.rtt()
+    }
+
+    /// Tells the operator if the peer has closed the connection because it does not admit this server. A leader dials
+    /// a refused metaserver several times a second, so the warnings are rate-limited.
+    fn log_refusal(&self, error: &ConnectionError) {
+        static LOGGED_AT: std::sync::Mutex<Option<std::time::Instant>> =
+            std::sync::Mutex::new(None);
+        if let ConnectionError::ApplicationClosed(close) = error
+            && close.error_code == EndCode::NotAllowed.into()
+            && let Ok(mut logged_at) = LOGGED_AT.lock()
+            && logged_at.is_none_or(|at| at.elapsed() >= REFUSAL_LOG_INTERVAL)
+        {
+            *logged_at = Some(std::time::Instant::now());
+            tracing::warn!("refused by {}: {}", self.peer(), told(&close.reason));
+        }
     }
 
     fn lost(&self, error: ConnectionError) -> Error {

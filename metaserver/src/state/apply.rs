@@ -6,6 +6,7 @@ use super::command::{Action, Answer, Command, Reply};
 use super::gc;
 use super::history::Table;
 use super::keys::SystemKey;
+use super::level;
 use super::map_state;
 use super::merge;
 use super::op_error::{OpError, OpResult};
@@ -21,6 +22,7 @@ use crate::raft::entry::{Entry, encode_answers};
 use bytes::Bytes;
 use quarry_common::ids::{RequestNumber, SessionId, Version};
 use quarry_common::token::Receipt;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Caller, Op};
 use quarry_common::{Code, Error, Result, codec};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -118,6 +120,10 @@ impl Apply for Machine {
     }
 
     fn reset(&self) {}
+
+    fn level(&self, base: &dyn KvRead, batch: &Batch) -> Result<FeatureLevel> {
+        level::after(base, batch)
+    }
 }
 
 /// The version of a command: beyond its predecessor and what its asker has seen, and not

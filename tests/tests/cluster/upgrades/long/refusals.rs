@@ -8,7 +8,7 @@ use quarry_tests::run::{ok, quarry, wait_until};
 use std::fs::{self, File};
 use std::process::Stdio;
 
-/// Runs a stopped server with the first release, which must exit with code 1. Returns its log.
+/// Runs a stopped server with the first release, which must fail. Returns its log.
 pub fn exits(cluster: &mut Processes<'_>, server: &str) -> Result<String> {
     cluster.set_program(first_release()?);
     let mut command = cluster.command(server);
@@ -19,16 +19,25 @@ pub fn exits(cluster: &mut Processes<'_>, server: &str) -> Result<String> {
     let exited = wait_until("the old server exits", || Ok(process.try_wait()?.is_some()));
     process.kill()?;
     let (status, log) = (process.wait()?, fs::read_to_string(log)?);
-    ensure!(
-        exited.is_ok() && status.code() == Some(1),
-        "{status}: {log}"
-    );
+    ensure!(exited.is_ok() && !status.success(), "{status}: {log}");
     Ok(log)
 }
 
+fn contents() -> Vec<u8> {
+    b"kept ".repeat(100_000)
+}
+
+fn nothing_is_lost(cluster: &Processes<'_>) -> Result<()> {
+    ensure!(cluster.ok(["cat", "/file"])?.stdout == contents());
+    Ok(())
+}
+
+/// A cluster at level 2 with one file that the first release stored.
 fn finalized() -> Result<Released> {
     let mut released = Released::start()?;
-    released.client(first_release()?).fill()?;
+    let client = released.client(first_release()?);
+    fs::write(client.dir.join("file"), contents())?;
+    ok(&mut client.quarry(&["put", "file", "/"]))?;
     released.restart_with(quarry())?;
     finalize(&released.cluster)?;
     Ok(released)
@@ -43,14 +52,18 @@ fn status_reports(cluster: &Processes<'_>, part: &str) -> Result<bool> {
 fn an_old_metaserver_does_not_open_a_finalized_state() -> Result<()> {
     let mut released = finalized()?;
     let cluster = &mut released.cluster;
-    // After a kill, the new level may be only in the log. After a stop, it is in the database.
-    for end in [Processes::kill, Processes::stop] {
-        end(cluster, "metaserver-1")?;
-        let log = exits(cluster, "metaserver-1")?;
-        ensure!(log.contains("use a newer quarry"), "{log}");
-        cluster.start("metaserver-1")?;
-    }
-    released.client(quarry()).verify()
+    // After a kill, the new level may be only in the log. The old release stops at that entry.
+    cluster.kill("metaserver-1")?;
+    let log = exits(cluster, "metaserver-1")?;
+    ensure!(log.contains("use a newer quarry"), "{log}");
+    cluster.start("metaserver-1")?;
+
+    cluster.stop("metaserver-1")?;
+    let log = exits(cluster, "metaserver-1")?;
+    ensure!(log.contains("raft/applied has format 2"), "{log}");
+    ensure!(log.contains("use a newer quarry"), "{log}");
+    cluster.start("metaserver-1")?;
+    nothing_is_lost(cluster)
 }
 
 #[test]
@@ -64,7 +77,7 @@ fn an_old_dataserver_exits_with_the_reason_and_status_shows_it() -> Result<()> {
     ensure!(status_reports(cluster, reason)?);
     cluster.start("dataserver-2")?;
     ensure!(!status_reports(cluster, reason)?);
-    released.client(quarry()).verify()
+    nothing_is_lost(cluster)
 }
 
 #[test]
@@ -78,10 +91,7 @@ fn an_old_metaserver_cannot_join() -> Result<()> {
     cluster.start("metaserver-2")?;
     let reason = "metaserver 2 is too old: quarry 0.1.0";
     wait_until("status names it", || status_reports(cluster, reason))?;
-    let logged = wait_until("its log has the reason", || {
-        Ok(cluster.end_of_log("metaserver-2").contains(reason))
-    });
-    ensure!(logged.is_ok(), "{}", cluster.end_of_log("metaserver-2"));
+    ensure!(json(cluster, &["status"])?["metaservers"][1]["votes"] == false);
 
     cluster.stop("metaserver-2")?;
     cluster.set_program(quarry());
