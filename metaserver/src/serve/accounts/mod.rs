@@ -84,6 +84,7 @@ impl Service {
 
     async fn issue_client_file(&self, name: &PeerName) -> Result<AdminReply> {
         let identity = self.issue_unrevoked(name, USER_VALID)?;
+        self.record_certificate(identity.credential()).await?;
         let metaservers = self.map().topology.metaservers.clone();
         Ok(AdminReply::Identity {
             pem: identity.to_pem().to_owned(),

@@ -15,8 +15,8 @@ pub use records::{
 pub(super) use users::claim_uid;
 
 use super::op_error::{OpError, OpResult};
-use super::rotation;
 use super::txn::Txn;
+use super::{certificates, rotation};
 use quarry_common::identity::Role;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::AccountChange;
@@ -84,9 +84,9 @@ fn revoke(txn: &mut Txn<'_>, role: Role, id: &str, clock: Nanos) -> OpResult<()>
     // earlier revocation is dated at least a nanosecond later.
     let earlier = revoked_until(txn.state(), role, id).map_err(OpError::Broken)?;
     let after_earlier = earlier.map(|until| Nanos(until.0.saturating_add(1)));
-    let until = after_earlier
-        .into_iter()
-        .fold(clock.max(txn.time()), Nanos::max);
+    let recorded = certificates::newest_issued(txn.state(), role, id).map_err(OpError::Broken)?;
+    let known = after_earlier.into_iter().chain(recorded);
+    let until = known.fold(clock.max(txn.time()), Nanos::max);
     let at = txn.version();
     records::put_revoked(txn, role, id, &RevokedRecord { until, at });
     match role {

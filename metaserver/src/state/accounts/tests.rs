@@ -4,10 +4,12 @@ use super::*;
 use crate::state::command::Action;
 use crate::state::testing::{World, refusal};
 use AccountChange::*;
-use quarry_common::ids::{Gid, InodeId, ServerId, Uid};
+use quarry_common::identity::{Authority, PeerName, USER_VALID};
+use quarry_common::ids::{ClusterId, Gid, InodeId, ServerId, Uid};
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ADMIN_GROUP, Accounts, GATEWAY_GROUP};
 use quarry_common::{Code, Result};
+use std::time::SystemTime;
 
 /// A cluster at feature level 2 whose only user is the admin `ann`.
 struct Cluster {
@@ -223,6 +225,22 @@ fn each_revocation_covers_what_was_issued_after_the_one_before() {
     cluster.world.time_us = 0;
     cluster.change(revoke_user("bob", false)).unwrap();
     assert!(cluster.revoked("bob").unwrap() > first);
+}
+
+#[test]
+fn a_revocation_covers_a_certificate_that_a_fast_clock_dated() {
+    let mut cluster = Cluster::new();
+    cluster.add(user("bob", 1001), &[]).unwrap();
+    let next_year = SystemTime::now() + USER_VALID;
+    let authority = Authority::create(ClusterId([7; 16]), next_year).unwrap();
+    let name = PeerName::user(authority.cluster(), "bob").unwrap();
+    let identity = authority.issue(&name, USER_VALID, next_year).unwrap();
+    let record = certificates::change_for(&*cluster.world.kv, identity.credential());
+    let record = Action::Certificate(record.unwrap().unwrap());
+    cluster.world.act(record).unwrap();
+    cluster.change(revoke_user("bob", false)).unwrap();
+    let checked = cluster.accounts().revocations.check(identity.credential());
+    assert_eq!(refusal(checked), Code::WrongRole);
 }
 
 #[test]
