@@ -43,6 +43,7 @@ impl Metaservers {
         let mut tracker = self.tracker();
         for (id, address) in addresses {
             tracker.learn((*id, address).into());
+            self.dial.preresolve(address);
         }
     }
 
