@@ -30,6 +30,9 @@ impl Service {
             CertificateOp::Renew { expires_at } => self.renew_certificate(peer, expires_at).await,
             CertificateOp::List => {
                 self.caller(peer, None, &[])?;
+                // The background record of a new caller's certificate may not be applied yet.
+                let own = peer.connection.peer_credential();
+                self.record_certificate(own).await.ok();
                 Ok(CertificateReply::Certificates(self.certificates().await?))
             }
         }
