@@ -20,7 +20,7 @@ impl Client {
         self.context
             .shared
             .access_times
-            .record_read(times, changed_at)
+            .record_read(times, changed_at, &self.context.act_as)
     }
 
     /// Records a single read of a live inode, if access times are enabled.
@@ -32,7 +32,8 @@ impl Client {
 
     /// Records a read of an inode whose attributes the caller does not have.
     pub fn note_read_inode(&self, inode: InodeId) {
-        self.context.shared.access_times.record(inode, Nanos::now());
+        let (access_times, act_as) = (&self.context.shared.access_times, &self.context.act_as);
+        access_times.record(inode, Nanos::now(), act_as.clone());
     }
 
     /// Returns the access time of an inode, including this client's reads that `attr` does not reflect yet.

@@ -134,17 +134,14 @@ impl Reader {
 }
 
 impl SharedFile {
-    /// Opens a regular file independently of the client's table of shared files; [`Client::open_shared`] uses that
-    /// table. `name` identifies the file in error messages.
+    /// Opens a regular file with a write-back buffer of its own, unlike [`Client::open_shared`].
+    /// `name` identifies the file in error messages.
     ///
     /// # Errors
     /// `Overloaded` if the client has too many open files.
     pub fn new(client: Client, inode: InodeId, name: String) -> Result<Arc<SharedFile>> {
         let table = client.files.clone();
-        Ok(SharedFile::from_reader(
-            Reader::new(client, inode, name)?,
-            table,
-        ))
+        Ok(table.open_private(Reader::new(client, inode, name)?))
     }
 
     /// Like [`SharedFile::set_attr`], but with the identity that `client` acts as. If possible, the attributes and the

@@ -1,43 +1,54 @@
-//! Opening files by inode so that all handles of an inode share one [`SharedFile`], as a mount or a gateway needs.
+//! Opening files by inode so that a user's handles of an inode share one [`SharedFile`], as a mount or a gateway needs.
 
 use crate::client::Client;
 use crate::context::attr_of;
 use crate::file::{Reader, SharedFile};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, OpReply};
+use quarry_common::token::OpenFileToken;
+use quarry_common::wire::meta::{Attr, FileKind, NewMode, Op, OpReply, View};
 use std::sync::Arc;
 use std::time::Duration;
 
 impl Client {
-    /// Opens an inode, and returns its [`SharedFile`] and attributes. All callers on this connection get the same
-    /// `SharedFile` for an inode, until that file loses uncommitted data.
+    /// Opens an inode, and returns its [`SharedFile`] and attributes. All callers on this connection that act as the
+    /// same user get the same `SharedFile` for an inode, until that file loses uncommitted data.
     ///
-    /// The caller sees everything that was committed before the call. The file is read and written as the connection's
-    /// own user, regardless of [`Client::act_as`].
+    /// The caller sees everything that was committed before the call, and the writes through other users' shared files
+    /// on this connection. With [`Client::act_as`], that user must be allowed to read or write the file, and every
+    /// operation on the returned file is checked as that user.
     ///
     /// # Errors
-    /// `Stale`, `IsDirectory`; `Invalid` if the inode is not a regular file; `Overloaded` if the client has too many
-    /// open files.
+    /// `Stale`, `IsDirectory`, `AccessDenied`; `Invalid` if the inode is not a regular file; `Overloaded` if the client
+    /// has too many open files.
     pub async fn open_shared(&self, inode: InodeId) -> Result<(Arc<SharedFile>, Attr)> {
-        // Cached attributes are current, and save a request.
-        let attr = self.context.as_own_user().stat_inode(inode).await?;
-        Ok((self.shared_file(&attr)?, attr))
+        if self.context.act_as.is_none() {
+            // Cached attributes are current, and save a request.
+            let attr = self.context.stat_inode(inode).await?;
+            return Ok((self.shared_file(&attr)?, attr));
+        }
+        match self.open_shared_to(inode, OpenFileToken::READ).await {
+            Err(error) if error.code == Code::AccessDenied && self.context.view() == View::Live => {
+                self.open_shared_to(inode, OpenFileToken::WRITE).await
+            }
+            opened => opened,
+        }
     }
 
-    /// Like [`Client::open_shared`], but first checks that the connection's user has the access in `want` (access(2)
-    /// bits). As in POSIX, the open file keeps that access even if its mode changes later.
+    /// Like [`Client::open_shared`], but first checks that the user has the access in `want` (access(2) bits). As in
+    /// POSIX, the open file keeps that access even if its mode changes later.
     ///
     /// # Errors
-    /// `AccessDenied`; otherwise the same as [`Client::open_shared`].
+    /// Same as [`Client::open_shared`].
     pub async fn open_shared_to(
         &self,
         inode: InodeId,
         want: u8,
     ) -> Result<(Arc<SharedFile>, Attr)> {
-        let (attr, opening) = self.context.as_own_user().open_token(inode, want).await?;
+        let context = self.context.without_tokens();
+        let (attr, token) = context.open_token(inode, want).await?;
         let file = self.shared_file(&attr)?;
-        file.context().tokens.add_all(opening);
+        file.handle_granted(want, token);
         Ok((file, attr))
     }
 
@@ -52,6 +63,22 @@ impl Client {
         name: Option<&[u8]>,
         mode: NewMode,
     ) -> Result<(Arc<SharedFile>, Attr)> {
+        self.make_shared_as(self, parent, name, mode).await
+    }
+
+    /// Like [`Client::make_shared`], but creates the file as the user that `creator`, a client of the same connection,
+    /// acts as. The file is opened as this client's user. This suits a caller that checks later access itself, as the
+    /// kernel does for a mount.
+    ///
+    /// # Errors
+    /// Same as [`Client::make_shared`].
+    pub async fn make_shared_as(
+        &self,
+        creator: &Client,
+        parent: InodeId,
+        name: Option<&[u8]>,
+        mode: NewMode,
+    ) -> Result<(Arc<SharedFile>, Attr)> {
         let op = match name {
             Some(name) => Op::Create {
                 parent,
@@ -61,16 +88,17 @@ impl Client {
             },
             None => Op::CreateUnnamed { parent, mode },
         };
-        let (attr, opening) = match self.mutate(op).await? {
+        let (attr, token) = match creator.mutate(op).await? {
             OpReply::Made { attr, opening } => (attr, Some(opening)),
             other => (attr_of(other)?, None),
         };
         let file = self.shared_file(&attr)?;
-        file.context().tokens.add_all(opening);
+        file.handle_granted(OpenFileToken::READ | OpenFileToken::WRITE, token);
         Ok((file, attr))
     }
 
-    /// Like [`Client::open_shared`], for a file whose attributes the caller has just fetched.
+    /// Like [`Client::open_shared`], for a file whose attributes the caller has just fetched. It sends no
+    /// request, so access is checked by each operation on the file.
     ///
     /// # Errors
     /// Same as [`Client::open_shared`].
@@ -88,9 +116,9 @@ impl Client {
                 return Err(Error::new(Code::Invalid, text));
             }
         }
-        self.files.get_or_open(attr, || {
+        self.files.get_or_open(&self.context, attr, || {
             Reader::open(
-                self.context.as_own_user(),
+                self.context.without_tokens(),
                 self.prefetcher.clone(),
                 inode,
                 name,
@@ -104,9 +132,9 @@ impl Client {
         self.files.losses()
     }
 
-    /// Returns the shared file of an inode if it is open on this connection.
+    /// Returns the shared file of an inode if it is open on this connection, as the same user.
     pub fn shared_if_open(&self, inode: InodeId) -> Option<Arc<SharedFile>> {
-        self.files.get(inode)
+        self.files.get(&self.context, inode)
     }
 
     /// Syncs all shared files concurrently, waiting at most `timeout` for each. Returns the files whose writes were not
@@ -124,13 +152,13 @@ impl Client {
     }
 
     /// Checks access like [`Client::check_access`], and returns a client that keeps that access to the inode even if
-    /// its mode changes. The returned client acts as the connection's own user.
+    /// its mode changes. The returned client acts as the same user.
     ///
     /// # Errors
     /// `AccessDenied`, `Stale`.
     pub async fn with_open_file(&self, inode: InodeId, want: u8) -> Result<(Client, Attr)> {
         let (attr, opening) = self.context.open_token(inode, want).await?;
-        let client = self.with_context(self.context.as_own_user());
+        let client = self.with_context(self.context.without_tokens());
         client.context.tokens.add_all(opening);
         Ok((client, attr))
     }

@@ -4,7 +4,7 @@
 
 use super::RequestContext;
 use crate::meta::cache::BoxFuture;
-use crate::meta::locks::InUse;
+use crate::meta::locks::{InUse, Locker};
 use crate::meta::tokens::Credentials;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
@@ -26,7 +26,7 @@ const AT_ONCE: usize = 500;
 
 /// Lets the file layer fail an open file whose locks could not be reacquired.
 pub(crate) trait LockLossHandler: Send + Sync {
-    /// Looks up the file that is open for `inode` at the time of the call, and returns a future that fails it with `why`.
+    /// Looks up the files that are open for `inode` at the time of the call, and returns a future that fails them with `why`.
     fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static>;
 }
 
@@ -39,15 +39,22 @@ impl RequestContext {
         waits: bool,
     ) -> Result<Attr> {
         let deadline = self.meta_deadline();
+        let tokens = self.tokens.all();
+        let locker = Locker {
+            act_as: self.act_as.clone(),
+            tokens: self.tokens.clone(),
+        };
         let _turn = locked.turn().await;
         loop {
             let only = self.lock_session_in_turn(locked, deadline).await?;
             let inode = locked.inode();
             let op = Op::Lock { inode, lock, waits };
-            let done = self.shared.sessions.mutate_in(only, None, op, deadline);
+            let caller = self.credentials(&tokens);
+            let done = self.shared.sessions.mutate_in(only, caller, op, deadline);
             match done.await {
                 Ok((session, OpReply::Attr(attr))) => {
                     locked.handle_locked(session, lock, attr.data_version);
+                    locked.set_locker(&lock, locker);
                     return Ok(attr);
                 }
                 Ok(_) => return Err(unexpected("attributes")),
@@ -57,6 +64,7 @@ impl RequestContext {
                     {
                         // The lock may have been granted. Record it, so that the next close releases it.
                         locked.handle_doubted(session, lock);
+                        locked.set_locker(&lock, locker);
                     }
                     return Err(error);
                 }
@@ -153,7 +161,17 @@ impl RequestContext {
         deadline: Instant,
     ) -> Result<()> {
         let (inode, (data_version, all)) = (locked.inode(), locked.all());
-        for some in all.chunks(AT_ONCE) {
+        // The connection's own user may have no access to the file, so each user reacquires its own locks.
+        let by_user =
+            all.chunk_by(|one, other| locked.locker(one).act_as == locked.locker(other).act_as);
+        let batches: Vec<&[Lock]> = by_user.flat_map(|locks| locks.chunks(AT_ONCE)).collect();
+        for some in batches {
+            let locker = locked.locker(&some[0]);
+            let tokens = locker.tokens.all();
+            let caller = Credentials {
+                act_as: locker.act_as.as_deref(),
+                opened: &tokens,
+            };
             let ops = some.iter().map(|lock| Op::Lock {
                 inode,
                 lock: *lock,
@@ -168,7 +186,7 @@ impl RequestContext {
             };
             let sessions = &self.shared.sessions;
             sessions
-                .mutate_in(Some(session), None, list, deadline)
+                .mutate_in(Some(session), caller, list, deadline)
                 .await?;
         }
         Ok(())

@@ -55,7 +55,7 @@ pub(crate) struct SnapshotView {
 #[derive(Clone)]
 pub(crate) struct RequestContext {
     pub shared: Arc<Shared>,
-    /// The user that an administrator acts as.
+    /// The user that an administrator or a gateway acts as.
     pub act_as: Option<Arc<Caller>>,
     pub snapshot_view: Option<Arc<SnapshotView>>,
     /// The tokens of the open file that this context belongs to.
@@ -73,11 +73,11 @@ impl RequestContext {
         }
     }
 
-    /// Returns a context with the same view and no tokens, for the connection's own user.
-    pub fn as_own_user(&self) -> RequestContext {
+    /// Returns a context with the same user and view, and no tokens.
+    pub fn without_tokens(&self) -> RequestContext {
         RequestContext {
-            snapshot_view: self.snapshot_view.clone(),
-            ..RequestContext::new(self.shared.clone())
+            tokens: OpenFileTokens::default(),
+            ..self.clone()
         }
     }
 
@@ -85,7 +85,7 @@ impl RequestContext {
     pub fn acting_as(&self, caller: Caller) -> RequestContext {
         RequestContext {
             act_as: Some(Arc::new(caller)),
-            ..self.as_own_user()
+            ..self.without_tokens()
         }
     }
 

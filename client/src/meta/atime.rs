@@ -6,10 +6,10 @@ use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::ACCESSED_MAX;
 use quarry_common::time::{Nanos, read_counts};
-use quarry_common::wire::meta::{Attr, MetaBody};
+use quarry_common::wire::meta::{Attr, Caller, MetaBody};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// Interval between flushes.
@@ -26,9 +26,11 @@ const RECORDED_MAX: usize = 256 * ACCESSED_MAX;
 pub(crate) struct AccessTimes(Mutex<HashMap<InodeId, Access>>);
 
 /// One recorded read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 struct Access {
     at: Nanos,
+    /// The user that the reader acted as. The leader accepts an access time only from a user who may read the file.
+    act_as: Option<Arc<Caller>>,
     /// The read was sent to the leader. It is kept because cached attributes do not reflect it yet.
     is_flushed: bool,
 }
@@ -57,14 +59,21 @@ impl AccessTimes {
         self.0.lock().expect("no holder of this lock panics")
     }
 
-    pub fn record(&self, inode: InodeId, at: Nanos) {
+    pub fn record(&self, inode: InodeId, at: Nanos, act_as: Option<Arc<Caller>>) {
         let mut recorded = self.lock();
         if recorded.len() >= RECORDED_MAX {
             recorded.retain(|_, recorded| !recorded.is_flushed);
         }
         if recorded.len() < RECORDED_MAX {
             let is_flushed = false;
-            recorded.insert(inode, Access { at, is_flushed });
+            recorded.insert(
+                inode,
+                Access {
+                    at,
+                    act_as,
+                    is_flushed,
+                },
+            );
         }
     }
 
@@ -74,13 +83,18 @@ impl AccessTimes {
     }
 
     /// Records a read that happens now if it changes the access time under the relatime rule, and returns whether it does.
-    pub fn record_read(&self, times: &ReadTimes, changed_at: Option<Nanos>) -> bool {
+    pub fn record_read(
+        &self,
+        times: &ReadTimes,
+        changed_at: Option<Nanos>,
+        act_as: &Option<Arc<Caller>>,
+    ) -> bool {
         let (now, atime) = (Nanos::now(), Nanos(times.atime.load(Ordering::Relaxed)));
         let changed_at = changed_at.map_or(times.changed_at, |at| at.max(times.changed_at));
         let counts = read_counts(atime, changed_at, now);
         if counts {
             times.atime.store(now.0, Ordering::Relaxed);
-            self.record(times.inode, now);
+            self.record(times.inode, now, act_as.clone());
         }
         counts
     }
@@ -100,16 +114,25 @@ impl AccessTimes {
     }
 
     async fn try_flush(&self, meta: &MetaLink) -> Result<()> {
-        let all: Vec<(InodeId, Nanos)> = {
+        let mut all: Vec<_> = {
             let recorded = self.lock();
             let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
-            new.map(|(inode, recorded)| (*inode, recorded.at)).collect()
+            new.map(|(inode, recorded)| (recorded.act_as.clone(), (*inode, recorded.at)))
+                .collect()
         };
-        for some in all.chunks(ACCESSED_MAX) {
-            let body = MetaBody::Accessed(some.to_vec());
-            let flushed = meta.call(None, body, Instant::now() + FLUSH_TIMEOUT).await;
+        all.sort_by_key(|(act_as, _)| act_as.as_ref().map(|caller| caller.uid.0));
+        let by_user = all.chunk_by(|(one, _), (other, _)| one == other);
+        let batches: Vec<_> = by_user
+            .flat_map(|reads| reads.chunks(ACCESSED_MAX))
+            .collect();
+        for some in batches {
+            let body = MetaBody::Accessed(some.iter().map(|(_, read)| *read).collect());
+            let act_as = some[0].0.as_deref();
+            let flushed = meta
+                .call(act_as, body, Instant::now() + FLUSH_TIMEOUT)
+                .await;
             let mut recorded = self.lock();
-            for (inode, at) in some {
+            for (_, (inode, at)) in some {
                 if let Some(recorded) = recorded
                     .get_mut(inode)
                     .filter(|recorded| recorded.at == *at)

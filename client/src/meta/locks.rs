@@ -1,10 +1,11 @@
 //! The locks that this client holds, by file. Tracking them makes closing an unlocked file free, and allows reacquiring
 //! them in a new session.
 
+use crate::meta::tokens::OpenFileTokens;
 use quarry_common::error::Error;
 use quarry_common::ids::{InodeId, LockOwner, SessionId, Version};
 use quarry_common::locks::{LockKind, Ranges};
-use quarry_common::wire::meta::{Lock, Op, OpReply};
+use quarry_common::wire::meta::{Caller, Lock, Op, OpReply};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -49,10 +50,19 @@ struct State {
     /// The data version at the last time the locks were known to be held.
     version: Version,
     owners: BTreeMap<(LockKind, LockOwner), Ranges>,
+    /// The credentials with which each of `owners` last acquired a lock.
+    lockers: BTreeMap<(LockKind, LockOwner), Locker>,
     /// Lock attempts in progress, and how often their owner has closed the file since.
     attempts: BTreeMap<(LockKind, LockOwner), Attempts>,
     /// Why the locks were lost. Writes are rejected until the open file has been failed.
     lost: Option<Error>,
+}
+
+/// The credentials with which a lock was acquired, and is reacquired in a new session.
+#[derive(Clone, Default)]
+pub(crate) struct Locker {
+    pub act_as: Option<Arc<Caller>>,
+    pub tokens: OpenFileTokens,
 }
 
 #[derive(Default)]
@@ -297,6 +307,18 @@ impl InUse {
         state.version = state.version.max(version);
     }
 
+    /// Records the credentials with which a lock was, or may have been, granted.
+    pub fn set_locker(&self, lock: &Lock, locker: Locker) {
+        self.state().lockers.insert((lock.kind, lock.owner), locker);
+    }
+
+    /// Returns the credentials with which a lock was granted.
+    pub fn locker(&self, lock: &Lock) -> Locker {
+        let state = self.state();
+        let locker = state.lockers.get(&(lock.kind, lock.owner));
+        locker.cloned().unwrap_or_default()
+    }
+
     /// Registers a write in the session that holds the locks.
     pub fn begin_change(&self) -> Changing<'_> {
         self.locked.changing.send_modify(|count| *count += 1);
@@ -325,6 +347,7 @@ impl InUse {
             ranges.unlock(range.start, range.end);
             if ranges.is_empty() {
                 state.owners.remove(&(kind, owner));
+                state.lockers.remove(&(kind, owner));
             }
         }
     }
@@ -351,6 +374,7 @@ impl InUse {
     pub fn handle_lost(&self, why: Error) {
         let mut state = self.state();
         state.owners.clear();
+        state.lockers.clear();
         state.lost = Some(why);
     }
 

@@ -138,7 +138,9 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        let made = client.make_shared(parent, Some(name), mode);
+        let made = self
+            .client
+            .make_shared_as(&client, parent, Some(name), mode);
         let (file, attr) = match made.await {
             Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {
                 // Another client created the file after the kernel's lookup.
@@ -189,7 +191,10 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_inode(parent)?;
         requester.check_mapped()?;
-        let (file, attr) = client.make_shared(parent, None, mode).await?;
+        let (file, attr) = self
+            .client
+            .make_shared_as(&client, parent, None, mode)
+            .await?;
         let version = self.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);
         let open = self.with_options(open, &attr, flags);

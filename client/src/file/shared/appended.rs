@@ -4,6 +4,7 @@
 use super::SharedFile;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Error, Result};
+use quarry_common::token::OpenFileToken;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -40,8 +41,10 @@ impl SharedFile {
     /// losses.
     ///
     /// # Errors
-    /// The failure of an earlier write.
+    /// `AccessDenied` if the user that the client acts as may not write, or the failure of an earlier write.
     pub async fn append_deferred(self: &Arc<Self>, bytes: Bytes) -> Result<()> {
+        self.check_access(OpenFileToken::WRITE).await?;
+        self.sync_siblings().await;
         let has_space = self.budget.has_space();
         let is_taken = self.change(|state| {
             let waits = match state.appended.len() {
@@ -89,7 +92,7 @@ impl SharedFile {
     /// Commits buffered appends, so that they have offsets before the file is read or its size reported.
     pub(super) async fn place_appended(self: &Arc<Self>) {
         if !self.state().appended.is_empty()
-            && let Err(error) = self.exclusively(async |_| Ok(())).await
+            && let Err(error) = self.after_own_writes(async |_| Ok(())).await
         {
             // The writer will receive the error.
             tracing::debug!("{error}");

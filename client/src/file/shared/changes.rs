@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::FileOffset;
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, NewExtent, Op, OpReply, SetAttr, Source};
 use std::ops::Range;
 use std::sync::Arc;
@@ -28,6 +29,7 @@ impl SharedFile {
             let text = format!("{}: a single append is limited to {most} MiB", self.name);
             return Err(Error::new(Code::TooBig, text));
         }
+        self.check_access(OpenFileToken::WRITE).await?;
         self.exclusively(async move |file| file.append_now(bytes).await)
             .await
     }
@@ -62,7 +64,7 @@ impl SharedFile {
             return Err(unexpected("the offset of an append"));
         };
         self.handle_changed_here(&attr);
-        self.reader.forget();
+        self.forget_extents();
         Ok(offset.0)
     }
 
@@ -73,7 +75,7 @@ impl SharedFile {
     pub async fn set_attr(self: &Arc<Self>, set: SetAttr) -> Result<Attr> {
         self.exclusively(async move |file| {
             let done = file.context.set_attr_inode(file.inode, set).await;
-            file.reader.forget();
+            file.forget_extents();
             let attr = done?;
             file.handle_changed_here(&attr);
             Ok(attr)
@@ -87,6 +89,7 @@ impl SharedFile {
         context: RequestContext,
         set: SetAttr,
     ) -> Result<Attr> {
+        self.sync_siblings().await;
         let file = Arc::clone(self);
         let (with, wanted) = (context.clone(), set.clone());
         let task = tokio::spawn(async move {
@@ -178,7 +181,7 @@ impl SharedFile {
             mtime: None,
         };
         let committed = self.context.commit(op).await;
-        self.reader.forget();
+        self.forget_extents();
         match committed? {
             OpReply::Attr(attr) => {
                 self.handle_changed_here(&attr);
@@ -200,13 +203,20 @@ impl SharedFile {
         from_offset: u64,
         len: u64,
     ) -> Result<u64> {
+        // The request carries the tokens of both files, and those of one user must not stand in for the other's.
+        self.check_access(OpenFileToken::WRITE).await?;
+        from.check_access(OpenFileToken::READ).await?;
+        from.sync_siblings().await;
         from.sync().await?;
-        // Use the source's context, since it may read a snapshot.
-        let context = from.context.with_tokens_of(&self.context);
+        // Use the source's view, since it may be a snapshot, and the identity of the user who writes.
+        let context = RequestContext {
+            act_as: self.context.act_as.clone(),
+            ..from.context.with_tokens_of(&self.context)
+        };
         let from = (from.inode, from_offset);
         self.exclusively(async move |file| {
             let cloned = context.clone_range(from, (file.inode, offset), len).await;
-            file.reader.forget();
+            file.forget_extents();
             let (len, attr) = cloned?;
             attr.iter().for_each(|attr| file.handle_changed_here(attr));
             Ok(len)

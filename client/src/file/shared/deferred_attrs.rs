@@ -77,6 +77,10 @@ impl SharedFile {
     /// # Errors
     /// Same as [`SharedFile::attr`].
     pub async fn set_attr_deferred(self: &Arc<Self>, set: &SetAttr) -> Result<Option<Attr>> {
+        let act_as = self.context.act_as.as_ref();
+        if act_as.is_some_and(|caller| !caller.superuser) {
+            return Ok(None);
+        }
         let known = self.context.shared.meta.cache.attr(self.inode);
         let Some(mut shown) = known.filter(is_superuser_only) else {
             return Ok(None);

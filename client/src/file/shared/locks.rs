@@ -70,6 +70,7 @@ impl SharedFile {
         let task = tokio::spawn(async move {
             locked.none_closes().await;
             // Commit earlier writes first, so that they are ordered before the lock.
+            file.sync_siblings().await;
             file.sync().await?;
             let got = file.context().acquire_lock(&locked, lock, waits).await;
             let attr = match got {
@@ -87,6 +88,7 @@ impl SharedFile {
                 }
                 Err(error) => return Err(error),
             };
+            file.state().has_locked = true;
             file.handle_seen(&attr);
             file.handle_changed_here(&attr);
             if locked.was_closed() {

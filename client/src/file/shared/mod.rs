@@ -13,6 +13,7 @@ mod origin;
 mod overlay;
 mod table;
 mod upkeep;
+mod users;
 mod write_back;
 
 pub(crate) use table::SharedFiles;
@@ -32,6 +33,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::time::Nanos;
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Attr;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
@@ -61,6 +63,8 @@ pub struct SharedFile {
     context: RequestContext,
     /// The open files of the same connection.
     table: Arc<SharedFiles>,
+    /// Whether other opens by the same user share this file.
+    is_shared: bool,
     inode: InodeId,
     /// The file's name in errors.
     name: String,
@@ -90,6 +94,10 @@ struct State {
     deferred: DeferredAttrs,
     /// The modification time that the metaserver last reported.
     mtime_seen: Nanos,
+    /// The access that the metaserver has confirmed, as access(2) bits.
+    granted: u8,
+    /// Whether a lock was ever acquired through this file.
+    has_locked: bool,
     /// Whether the write-back task is running.
     has_write_back_task: bool,
     /// Why accepted writes were lost. All handles keep receiving this error, and a later open gets a new `SharedFile`.
@@ -109,14 +117,15 @@ impl State {
 }
 
 impl SharedFile {
-    /// Opens the file that `reader` reads. The caller decides whether to register it in `table`.
-    pub(crate) fn from_reader(reader: Reader, table: Arc<SharedFiles>) -> Arc<SharedFile> {
+    /// Opens the file that `reader` reads. The caller registers it in `table`.
+    fn from_reader(reader: Reader, table: Arc<SharedFiles>, is_shared: bool) -> Arc<SharedFile> {
         let context = reader.context.clone();
         let assembler = Assembler::new(context.shared.data.clone());
         let budget = context.shared.budget.clone();
         Arc::new(SharedFile {
             context,
             table,
+            is_shared,
             inode: reader.inode,
             name: reader.name.clone(),
             reader: Arc::new(reader),
@@ -202,6 +211,7 @@ impl SharedFile {
     /// `Io`, naming the file, if no replica is readable. Corrupt data is never returned.
     pub async fn read_at(self: &Arc<Self>, offset: u64, len: usize) -> Result<Vec<Bytes>> {
         self.check()?;
+        self.sync_siblings().await;
         let is_appended = !self.state().appended.is_empty();
         let found = self.read_placed(offset, len).await?;
         let found_len: usize = found.iter().map(Bytes::len).sum();
@@ -253,12 +263,14 @@ impl SharedFile {
     /// after [`SharedFile::sync`].
     ///
     /// # Errors
-    /// `FileTooBig`, or the failure of an earlier write.
+    /// `FileTooBig`; `AccessDenied` if the user that the client acts as may not write; or the failure of an earlier write.
     pub async fn write_at(self: &Arc<Self>, offset: u64, bytes: Bytes) -> Result<()> {
         self.check_len(offset, bytes.len())?;
         if bytes.is_empty() {
             return Ok(());
         }
+        self.check_access(OpenFileToken::WRITE).await?;
+        self.sync_siblings().await;
         // Otherwise this write would be ordered before earlier timestamp changes and appends.
         self.flush_deferred().await?;
         let shared = &self.context.shared;
@@ -349,8 +361,21 @@ impl SharedFile {
         });
     }
 
-    /// Commits earlier writes and then runs `work`, in its own task and while holding the write-back lock.
+    /// Like [`SharedFile::after_own_writes`], but also commits other users' earlier writes.
     async fn exclusively<T, F>(
+        self: &Arc<Self>,
+        work: impl FnOnce(Arc<SharedFile>) -> F + Send + 'static,
+    ) -> Result<T>
+    where
+        T: Send + 'static,
+        F: Future<Output = Result<T>> + Send,
+    {
+        self.sync_siblings().await;
+        self.after_own_writes(work).await
+    }
+
+    /// Commits earlier writes and then runs `work`, in its own task and while holding the write-back lock.
+    async fn after_own_writes<T, F>(
         self: &Arc<Self>,
         work: impl FnOnce(Arc<SharedFile>) -> F + Send + 'static,
     ) -> Result<T>
@@ -386,7 +411,7 @@ impl SharedFile {
                 return Ok(());
             }
         }
-        self.exclusively(async |_| Ok(())).await
+        self.after_own_writes(async |_| Ok(())).await
     }
 
     /// Returns the latest modification time known to this client, including uncommitted writes.
@@ -401,6 +426,7 @@ impl SharedFile {
     /// # Errors
     /// `Stale` if the file no longer exists.
     pub async fn attr(self: &Arc<Self>) -> Result<Attr> {
+        self.sync_siblings().await;
         if tokio::time::timeout(PLACED_WITHIN, self.place_appended())
             .await
             .is_ok()

@@ -1,60 +1,127 @@
-//! The table of a connection's shared open files, one per inode.
+//! The table of a connection's open files. Callers that open an inode as the same user share one file.
 
 use super::SharedFile;
+use crate::context::RequestContext;
 use crate::context::locks::LockLossHandler;
 use crate::file::reader::Reader;
 use crate::meta::cache::BoxFuture;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::Attr;
+use quarry_common::wire::meta::{Attr, Caller, View};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-/// The shared files that are open, and a count of write-back losses.
+/// The files that are open, and a count of write-back losses.
 #[derive(Default)]
 pub(crate) struct SharedFiles {
-    files: Mutex<HashMap<InodeId, Weak<SharedFile>>>,
+    files: Mutex<HashMap<InodeId, Vec<Entry>>>,
     losses: AtomicU64,
 }
 
+/// An open file. Dropping a file locks the table, so an upgraded reference must not be dropped under that lock.
+struct Entry {
+    file: Weak<SharedFile>,
+    /// Whether other opens may share the file. A [`File`](crate::File) has one of its own.
+    is_shared: bool,
+    act_as: Option<Arc<Caller>>,
+    view: View,
+}
+
+impl Entry {
+    fn new(file: &Arc<SharedFile>, is_shared: bool) -> Entry {
+        Entry {
+            file: Arc::downgrade(file),
+            is_shared,
+            act_as: file.context.act_as.clone(),
+            view: file.context.view(),
+        }
+    }
+
+    fn is(&self, file: &SharedFile) -> bool {
+        std::ptr::eq(self.file.as_ptr(), file)
+    }
+
+    /// Returns the file if opens with `context` share it.
+    fn shared_with(&self, context: &RequestContext) -> Option<Arc<SharedFile>> {
+        let fits = self.is_shared && self.act_as == context.act_as && self.view == context.view();
+        fits.then(|| self.file.upgrade())?
+    }
+}
+
+fn files_of<'a>(entries: impl Iterator<Item = &'a Entry>) -> Vec<Arc<SharedFile>> {
+    entries.filter_map(|entry| entry.file.upgrade()).collect()
+}
+
 impl SharedFiles {
-    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Weak<SharedFile>>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, Vec<Entry>>> {
         self.files.lock().expect("no holder of this lock panics")
     }
 
-    /// Returns all open files.
-    pub(crate) fn all(&self) -> Vec<Arc<SharedFile>> {
-        self.lock().values().filter_map(Weak::upgrade).collect()
+    /// Returns whether no file is open.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.lock().is_empty()
     }
 
-    /// Returns the open file of an inode, if there is one.
-    pub(crate) fn get(&self, inode: InodeId) -> Option<Arc<SharedFile>> {
-        self.lock().get(&inode).and_then(Weak::upgrade)
+    /// Returns all open files outside snapshots.
+    pub(crate) fn live(&self) -> Vec<Arc<SharedFile>> {
+        let files = self.lock();
+        let entries = files.values().flatten();
+        files_of(entries.filter(|entry| entry.view == View::Live))
     }
 
-    /// Returns the open file for freshly fetched attributes, and opens it with `open` if necessary.
+    /// Returns the shared file of an inode for the user and view of `context`, if it is open.
+    pub(crate) fn get(&self, context: &RequestContext, inode: InodeId) -> Option<Arc<SharedFile>> {
+        let files = self.lock();
+        let mut entries = files.get(&inode)?.iter();
+        entries.find_map(|entry| entry.shared_with(context))
+    }
+
+    /// Like [`SharedFiles::get`] for freshly fetched attributes, and opens the file with `open` if necessary.
     pub(crate) fn get_or_open(
         self: &Arc<Self>,
+        context: &RequestContext,
         attr: &Attr,
         open: impl FnOnce() -> Result<Reader>,
     ) -> Result<Arc<SharedFile>> {
         let mut files = self.lock();
-        if let Some(file) = files.get(&attr.inode).and_then(Weak::upgrade) {
+        let mut entries = files.get(&attr.inode).into_iter().flatten();
+        if let Some(file) = entries.find_map(|entry| entry.shared_with(context)) {
             file.reader.forget_others(attr.data_version);
             return Ok(file);
         }
-        let file = SharedFile::from_reader(open()?, Arc::clone(self));
-        files.insert(attr.inode, Arc::downgrade(&file));
+        let file = SharedFile::from_reader(open()?, Arc::clone(self), true);
+        let entry = Entry::new(&file, true);
+        files.entry(attr.inode).or_default().push(entry);
         Ok(file)
     }
 
-    /// Syncs all open files concurrently, and returns those that failed or timed out.
+    /// Opens a file that no other open shares.
+    pub(crate) fn open_private(self: &Arc<Self>, reader: Reader) -> Arc<SharedFile> {
+        let file = SharedFile::from_reader(reader, Arc::clone(self), false);
+        let entry = Entry::new(&file, false);
+        self.lock().entry(file.inode).or_default().push(entry);
+        file
+    }
+
+    /// Returns the shared files through which other users have the same inode open.
+    pub(super) fn siblings(&self, of: &SharedFile) -> Vec<Arc<SharedFile>> {
+        if !of.is_shared || of.context.snapshot_view.is_some() {
+            return Vec::new();
+        }
+        let files = self.lock();
+        let entries = files.get(&of.inode).into_iter().flatten();
+        files_of(entries.filter(|entry| {
+            entry.is_shared && entry.view == View::Live && entry.act_as != of.context.act_as
+        }))
+    }
+
+    /// Syncs all shared files concurrently, and returns those that failed or timed out.
     pub(crate) async fn sync_all(&self, timeout: Duration) -> Vec<(InodeId, Error)> {
         let mut syncing = JoinSet::new();
-        for file in self.all() {
+        for file in self.live().into_iter().filter(|file| file.is_shared) {
             syncing.spawn(async move {
                 let synced = tokio::time::timeout(timeout, file.sync()).await;
                 let late = || {
@@ -85,20 +152,27 @@ impl SharedFiles {
     /// Removes a file from the table.
     pub(super) fn remove(&self, gone: &SharedFile) {
         let mut files = self.lock();
-        // A newer file may have replaced it.
-        let is_it = |file: &Weak<SharedFile>| std::ptr::eq(file.as_ptr(), gone);
-        if files.get(&gone.inode).is_some_and(is_it) {
-            files.remove(&gone.inode);
+        if let Some(entries) = files.get_mut(&gone.inode) {
+            entries.retain(|entry| !entry.is(gone));
+            if entries.is_empty() {
+                files.remove(&gone.inode);
+            }
         }
     }
 }
 
 impl LockLossHandler for SharedFiles {
     fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static> {
-        let file = self.get(inode);
+        let mut files = {
+            let files = self.lock();
+            let entries = files.get(&inode).into_iter().flatten();
+            files_of(entries.filter(|entry| entry.view == View::Live))
+        };
+        // A private file that never took a lock has relied on none.
+        files.retain(|file| file.is_shared || file.state().has_locked);
         Box::pin(async move {
-            if let Some(file) = file {
-                file.give_up(why).await;
+            for file in files {
+                file.give_up(why.clone()).await;
             }
         })
     }

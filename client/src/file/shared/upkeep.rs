@@ -16,7 +16,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of open files checked in one request.
 const STAT_BATCH: usize = 1_000;
 
-/// Interval between checks for tokens that are past half of their lifetime.
+/// Interval between renewals of all open-file tokens.
 const RENEW_EVERY: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPEN_FILE_TOKEN_LIFETIME.as_secs());
@@ -37,7 +37,7 @@ pub(crate) fn spawn_session_recovery(shared: &Arc<Shared>, table: &Arc<SharedFil
 
 /// Opens a new session, fails the open files that were purged in the meantime, and reacquires locks.
 async fn recover(context: &RequestContext, table: &SharedFiles) {
-    let (files, locked) = (table.all(), context.shared.locks.all());
+    let (files, locked) = (table.live(), context.shared.locks.all());
     if files.is_empty() && locked.is_empty() {
         return;
     }
@@ -80,7 +80,7 @@ pub(crate) fn spawn_token_renewal(table: &Arc<SharedFiles>) {
             let Some(table) = table.upgrade() else {
                 return;
             };
-            for file in table.all() {
+            for file in table.live() {
                 file.context().renew_tokens().await;
             }
         }

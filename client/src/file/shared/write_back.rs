@@ -181,7 +181,7 @@ impl SharedFile {
 
     fn handle_committed(&self, some: &[Written]) {
         // Invalidate the extents before dropping the buffer, so that readers find the data in at least one of them.
-        self.reader.forget();
+        self.forget_extents();
         self.change(|state| {
             let ranges = some.iter().map(Written::range);
             ranges.for_each(|range| state.dirty.handle_committed(&range));

@@ -78,6 +78,26 @@ async fn what_was_written_under_a_lock_that_others_have_is_never_committed() {
 }
 
 #[tokio::test]
+async fn a_file_handle_whose_locks_were_lost_is_unusable() {
+    let fake = Fake::new(3);
+    let (client, other) = (fake.client().await, fake.client().await);
+    let mut handle = client.open(b"/file", OpenOptions::writing()).await.unwrap();
+    let mut reader = client.open(b"/file", OpenOptions::reading()).await.unwrap();
+    let file = handle.shared().await.unwrap();
+    assert!(has(&file).await);
+    let lost = (SessionId(1), RequestNumber(0));
+    fake.state().meta.lost.insert(lost.0, lost.1);
+    let theirs = other.open_shared(file.inode()).await.unwrap().0;
+    assert!(has(&theirs).await);
+    // The client notices here that its session is lost.
+    client.mkdir(b"/dir", 0o755).await.unwrap();
+    until_unusable(&file).await;
+    let written = handle.write_at(0, b"mine"[..].into()).await;
+    assert_eq!(written.unwrap_err().code, Code::Io);
+    assert!(reader.read_at(0, 9).await.is_ok(), "it took no lock");
+}
+
+#[tokio::test]
 async fn a_file_that_others_changed_and_left_is_lost_too() {
     let fake = Fake::new(3);
     let (client, _, file, theirs) = cut_off(&fake).await;
