@@ -21,6 +21,7 @@ use rustix::mount::{
 };
 use std::fs::File;
 use std::io;
+use std::mem::ManuallyDrop;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::sync::Arc;
 use std::time::Duration;
@@ -36,9 +37,11 @@ const ATTEMPTS: u32 = 16;
 /// Listens for sync(2) until dropped.
 #[derive(Debug)]
 pub struct SyncGuard {
-    /// Dropped first, because the file system cannot end while a sync(2) waits in it.
+    /// Releases waiting callers, because the file system cannot end while a sync(2) waits in it.
     _ending: DropGuard,
-    _mount: OwnedFd,
+    /// Stays open until the process exits. Closing it makes the kernel wait for the listener's
+    /// reply, and a process that is killed during that wait can never exit.
+    _mount: ManuallyDrop<OwnedFd>,
 }
 
 struct Listener {
@@ -108,7 +111,7 @@ pub fn listen(client: Client, stall_timeout: Duration) -> io::Result<SyncGuard> 
     session.spawn()?;
     Ok(SyncGuard {
         _ending: ending.drop_guard(),
-        _mount: mount,
+        _mount: ManuallyDrop::new(mount),
     })
 }
 
