@@ -1,7 +1,8 @@
 //! Maps errors to the errno values that programs see.
 
 use fuser::Errno;
-use quarry_common::error::{Error, Kind};
+use quarry_common::error::{Code, Error, Kind};
+use std::sync::Once;
 
 /// The result of a FUSE request.
 pub type FsResult<T> = Result<T, FsError>;
@@ -44,8 +45,16 @@ impl FsError {
 /// retried.
 fn of(doing: &'static str, error: &Error) -> Errno {
     let errno = match error.kind() {
+        _ if error.code == Code::WrongRole => {
+            // The certificate was revoked, so every later request fails in the same way.
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(|| {
+                tracing::error!("all calls fail with EACCES until this is mounted again: {error}");
+            });
+            libc::EACCES
+        }
         // An unusable client file is not the program's fault.
-        Kind::Posix(_) if error.code == quarry_common::Code::Configuration => libc::EIO,
+        Kind::Posix(_) if error.code == Code::Configuration => libc::EIO,
         Kind::Posix(errno) => errno,
         Kind::NoSpace => libc::ENOSPC,
         Kind::Retry
@@ -66,7 +75,12 @@ fn of(doing: &'static str, error: &Error) -> Errno {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quarry_common::Code;
+
+    #[test]
+    fn a_revoked_certificate_denies_access() {
+        let revoked = Error::new(Code::WrongRole, "the certificate was revoked");
+        assert_eq!(of("test", &revoked).code(), libc::EACCES);
+    }
 
     #[test]
     fn no_program_is_told_to_try_again() {
