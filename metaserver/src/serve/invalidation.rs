@@ -62,7 +62,8 @@ impl Service {
         };
         peer.set_watch(watch);
         let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
-        let (asks, mut asked) = watch::channel(0);
+        let (asks, asked) = watch::channel(0);
+        let asked = tokio::sync::Mutex::new(asked);
         let reading = async {
             loop {
                 let next = reader.read_message::<PushReply>("an invalidation stream message");
@@ -83,15 +84,20 @@ impl Service {
                 }
             }
         };
-        // One at a time: what is asked meanwhile is answered by the next.
-        let answering = async {
-            while asked.changed().await.is_ok() {
-                let number = *asked.borrow_and_update();
-                // One that was cut off must not let a client believe that it would be told.
+        // Pings that arrive while all of these are busy are answered together, by the latest number.
+        let answering = || async {
+            loop {
+                let number = {
+                    let mut asked = asked.lock().await;
+                    if asked.changed().await.is_err() {
+                        return Ok(());
+                    }
+                    *asked.borrow_and_update()
+                };
+                // A leader without a quorum must not extend a lease.
                 self.consensus.read_barrier().await?;
                 self.invalidations.table().handle_alive(watch, number);
             }
-            Ok(())
         };
         let writing = async {
             loop {
@@ -109,7 +115,10 @@ impl Service {
         };
         tokio::select! {
             ended = reading => ended,
-            ended = answering => ended,
+            // Between distant metaservers a read barrier takes several ping intervals, so barriers must overlap.
+            ended = answering() => ended,
+            ended = answering() => ended,
+            ended = answering() => ended,
             ended = writing => ended,
         }
     }

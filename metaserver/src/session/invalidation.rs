@@ -15,12 +15,18 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::mem::take;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The number of recent changes kept for reads in flight: 100 ms at the highest rate of change.
 const RECENT_MAX: usize = 1 << 14;
+
+/// A client that has been shown nothing for this long is idle. Its cache is evicted before that of a busy client.
+const IDLE_AFTER: Duration = Duration::from_secs(10);
+
+/// An idle client with fewer interests than this keeps them: ending its stream would free next to nothing.
+const EVICTED_MIN: usize = 64;
 
 /// Identifies an invalidation stream. Ids are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -46,6 +52,16 @@ fn key_of_name(dentry: &[u8]) -> Key {
     xxh3_64(dentry)
 }
 
+/// The limit on the interests of all clients together.
+#[derive(Clone, Copy, Debug)]
+struct Budget(usize);
+
+impl Default for Budget {
+    fn default() -> Budget {
+        Budget(WATCHED_IN_ALL_MAX)
+    }
+}
+
 /// All invalidation streams, and the inodes and names that each client may have cached.
 #[derive(Debug, Default)]
 pub struct InvalidationTable {
@@ -57,6 +73,7 @@ pub struct InvalidationTable {
     unacked_keys: BTreeMap<(Key, InvalidationStreamId), u32>,
     /// Interests of watches that live.
     live: usize,
+    budget: Budget,
     /// Changes so far, and the last of them.
     changed: u64,
     recent: VecDeque<Key>,
@@ -71,6 +88,10 @@ struct InvalidationStream {
     /// Wakes who sends.
     wake: Arc<Notify>,
     interests: usize,
+    /// When the client first sent a message after it was last shown something.
+    quiet_since: Option<Instant>,
+    /// Whether the client has kept pinging for [`IDLE_AFTER`] since then.
+    is_idle: bool,
     pong: Option<u64>,
     /// What is to be sent, since when, and who waits for it.
     out: Changes,
@@ -134,6 +155,8 @@ impl InvalidationTable {
         let watch = InvalidationStream {
             wake,
             interests: 0,
+            quiet_since: None,
+            is_idle: false,
             pong: None,
             out: Changes::default(),
             out_since: None,
@@ -149,7 +172,10 @@ impl InvalidationTable {
     pub fn end(&mut self, watch: InvalidationStreamId) {
         if let Some(ended) = self.watches.remove(&watch) {
             self.live -= ended.interests;
-            self.unacked_keys.retain(|(_, of), _| *of != watch);
+            // Most streams end with nothing in flight, and need no scan.
+            if !(ended.out.is_empty() && ended.unacked.is_empty()) {
+                self.unacked_keys.retain(|(_, of), _| *of != watch);
+            }
             ended.wake.notify_one();
         }
         // Not each time: it takes as long as there are many.
@@ -201,6 +227,9 @@ impl InvalidationTable {
         let first = self.recent.len().saturating_sub(since);
         let fresh: HashSet<Key> = self.recent.range(first..).copied().collect();
         let known = self.watches.get_mut(&watch)?;
+        if !shown.is_empty() {
+            (known.quiet_since, known.is_idle) = (None, false);
+        }
         // A client takes a directory for whole whose attributes count as many names as it knows: they must not be newer than these.
         let is_behind = !(known.out.is_empty() && known.unacked.is_empty());
         let mut changes = Changes::default();
@@ -227,13 +256,30 @@ impl InvalidationTable {
         }
         if known.interests > WATCHED_MAX {
             self.end(watch);
-        } else if self.live > WATCHED_IN_ALL_MAX {
-            let most = self.watches.iter().max_by_key(|(_, one)| one.interests);
-            if let Some(most) = most.map(|(id, _)| *id) {
-                self.end(most);
-            }
+        } else if self.live > self.budget.0 {
+            self.evict();
         }
         self.watches.contains_key(&watch).then_some(changes)
+    }
+
+    /// Ends streams until the interests fit the budget with some headroom, so that the sort is rare. Idle clients go
+    /// first, and among equals those with the most interests.
+    fn evict(&mut self) {
+        let rank = |(id, stream): (&InvalidationStreamId, &InvalidationStream)| {
+            let is_spare = stream.is_idle && stream.interests >= EVICTED_MIN;
+            (is_spare, stream.interests, *id)
+        };
+        let mut streams: Vec<_> = self.watches.iter().map(rank).collect();
+        streams.sort_unstable();
+        let Budget(budget) = self.budget;
+        for (is_spare, _, id) in streams.into_iter().rev() {
+            // Headroom is not worth the cache of a busy client.
+            let headroom = if is_spare { budget / 256 } else { 0 };
+            if self.live <= budget - headroom {
+                return;
+            }
+            self.end(id);
+        }
     }
 
     /// Whether a request was asked several times and more than one of them is under way.
@@ -421,7 +467,7 @@ impl InvalidationTable {
     /// The metaserver has shown that it leads, after a watch had asked with this number.
     pub fn handle_alive(&mut self, watch: InvalidationStreamId, number: u64) {
         if let Some(watch) = self.watches.get_mut(&watch) {
-            watch.pong = Some(number);
+            watch.pong = watch.pong.max(Some(number));
             watch.wake.notify_one();
         }
     }
@@ -436,6 +482,8 @@ impl InvalidationTable {
         let Some(watch) = self.watches.get_mut(&id) else {
             return false;
         };
+        let quiet_since = *watch.quiet_since.get_or_insert(now);
+        watch.is_idle = now.saturating_duration_since(quiet_since) >= IDLE_AFTER;
         if let PushReply::Told(number) = reply {
             let heard = watch.unacked.partition_point(|sent| sent.number <= number);
             for heard in watch.unacked.drain(..heard) {

@@ -301,3 +301,66 @@ fn who_has_not_heard_of_all_changes_keeps_no_attributes_of_directories() {
     assert!(world.watches.handle_reply(watch, heard, world.now));
     world.show(watch, &dir);
 }
+
+/// A table with 5,000 clients that together fill a budget of 100 interests each.
+fn full_table() -> (World, Vec<InvalidationStreamId>) {
+    let mut world = World::new();
+    world.watches.budget = Budget(5_000 * 100);
+    let things: Vec<Shown<'_>> = (0..100).map(inode).collect();
+    let streams: Vec<_> = (0..5_000).map(|_| world.open()).collect();
+    for stream in &streams {
+        world.show(*stream, &things);
+    }
+    (world, streams)
+}
+
+/// Shows a new client up to `wanted` inodes, and returns how many it had when its stream ended, if it did.
+fn cached_by_a_busy_client(world: &mut World, wanted: u64) -> u64 {
+    let busy = world.open();
+    for first in (0..wanted).step_by(100) {
+        let page: Vec<Shown<'_>> = (first..first + 100).map(inode).collect();
+        let point = world.watches.point();
+        if world.watches.handle_shown(busy, point, &page).is_none() {
+            return first;
+        }
+        assert!(world.watches.live <= world.watches.budget.0);
+    }
+    wanted
+}
+
+fn ping_until_idle(world: &mut World, streams: &[InvalidationStreamId]) {
+    for now in [world.now, world.now + IDLE_AFTER] {
+        for stream in streams {
+            assert!(world.watches.handle_reply(*stream, PushReply::Ping(1), now));
+        }
+    }
+}
+
+#[test]
+fn a_busy_client_takes_the_share_of_idle_clients_that_keep_their_streams() {
+    let (mut world, streams) = full_table();
+    ping_until_idle(&mut world, &streams);
+    let active = streams[4_999];
+    world.show(active, &[inode(0)]);
+    assert_eq!(cached_by_a_busy_client(&mut world, 200_000), 200_000);
+    let streams = &world.watches.watches;
+    assert!(streams.contains_key(&active));
+    assert!(streams.len() > 2_950, "only {} are left", streams.len());
+}
+
+#[test]
+fn a_busy_client_takes_the_share_of_clients_that_suspended_their_streams() {
+    let (mut world, streams) = full_table();
+    for stream in streams {
+        world.watches.end(stream);
+    }
+    assert!(world.watches.interests.len() <= RECENT_MAX);
+    assert_eq!(cached_by_a_busy_client(&mut world, 200_000), 200_000);
+}
+
+#[test]
+fn among_busy_clients_the_largest_cache_is_evicted() {
+    let (mut world, _) = full_table();
+    assert!(cached_by_a_busy_client(&mut world, 200_000) <= 100);
+    assert!(world.watches.watches.len() >= 4_999);
+}
