@@ -4,6 +4,7 @@
 //!
 //! - `fs` handles each request from the kernel, and `snapshots` those under `.snapshot`.
 //! - `coherence` keeps the kernel's caches consistent with the cluster.
+//! - `idle` gives up those caches, and stops all periodic messages, while the mount is unused.
 //! - `permissions` decides who checks permissions, and as which user.
 //! - `state` holds what requests share, such as open handles and listings.
 //! - `fuse` converts attributes, errors and interrupts.
@@ -12,6 +13,7 @@
 mod coherence;
 mod fs;
 mod fuse;
+mod idle;
 mod lifecycle;
 mod options;
 mod origin;

@@ -1,8 +1,8 @@
 //! The invalidation stream: the leader reports other clients' changes on it and renews the lease of the metadata cache.
-//! The stream is reopened after every failure and failover.
+//! The stream is reopened after every failure and failover. An idle client can suspend it.
 
 use super::MetaLink;
-use super::cache::InvalidationHandler;
+use super::cache::{InvalidationHandler, Phase, SharedCache};
 use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
@@ -14,11 +14,18 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
-/// Timeout for opening the stream, after which the client looks for the leader again.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for opening the stream, after which the client looks for the leader again. It allows for a handshake and a
+/// read barrier between distant sites.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay before reopening the stream.
 const REOPEN_AFTER: Duration = Duration::from_millis(50);
+
+/// Delay before reopening the stream after the metaservers refused the client, for example because it was revoked.
+const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+
+/// The longest wait for a suspended stream to reopen. It covers one attempt at a dead leader and finding the next.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Maximum number of invalidations being handled concurrently.
 const IN_FLIGHT_MAX: usize = 1_024;
@@ -34,11 +41,13 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
     }
     cache.is_enabled.store(true, Ordering::Relaxed);
     loop {
+        until(cache, |phase| phase != Phase::Suspended).await;
         let peer = meta.leader();
         let ended = tokio::select! {
             ended = follow(&meta, &handler, &peer) => ended,
             () = meta.leader_changed(&peer) => Ok(()),
             () = cache.unknown.notified() => Ok(()),
+            () = suspension(cache) => continue,
         };
         if let Err(error) = ended {
             tracing::debug!(server = %peer.server, %error, "the invalidation stream ended");
@@ -50,12 +59,71 @@ pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationH
         if let Some(names) = names {
             handler.all_changed(names).await;
         }
-        tokio::time::sleep(REOPEN_AFTER).await;
-        // Only a request discovers the new leader, and the client may otherwise be idle for a long time.
-        if let Err(error) = meta.find_leader().await {
-            tracing::debug!(%error, "cannot find the leader");
+        tokio::select! {
+            () = find_leader(&meta) => {}
+            () = suspension(cache) => {}
         }
     }
+}
+
+/// Looks for the leader after the stream has ended. Only a request discovers it, and the client may otherwise send none
+/// for a long time.
+async fn find_leader(meta: &MetaLink) {
+    tokio::time::sleep(REOPEN_AFTER).await;
+    if let Err(error) = meta.find_leader().await {
+        tracing::debug!(%error, "cannot find the leader");
+        advance(&meta.cache, Phase::Resuming, Phase::Running);
+        if matches!(error.code, Code::WrongRole | Code::Configuration) {
+            tokio::time::sleep(REFUSED_PAUSE).await;
+        }
+    }
+}
+
+/// Closes the stream and empties the cache, without calling the handler.
+pub(crate) async fn suspend(cache: &SharedCache) {
+    if cache.is_enabled.load(Ordering::Relaxed) {
+        advance(cache, Phase::Resuming, Phase::Running);
+        advance(cache, Phase::Running, Phase::Suspending);
+        until(cache, |phase| phase != Phase::Suspending).await;
+    }
+}
+
+/// Reopens a suspended stream, and waits until it is open, has been refused, or [`RESUME_TIMEOUT`] has passed.
+pub(crate) async fn resume(cache: &SharedCache) {
+    advance(cache, Phase::Suspending, Phase::Running);
+    advance(cache, Phase::Suspended, Phase::Resuming);
+    let resumed = until(cache, |phase| phase != Phase::Resuming);
+    let _elapsed = tokio::time::timeout(RESUME_TIMEOUT, resumed).await;
+}
+
+/// Waits for [`suspend`], and empties the cache. The stream must stay open until then, because the leader stops waiting
+/// for a client whose stream has ended. Cancel-safe.
+async fn suspension(cache: &SharedCache) {
+    loop {
+        until(cache, |phase| phase == Phase::Suspending).await;
+        let mut entries = cache.entries_mut();
+        if advance(cache, Phase::Suspending, Phase::Suspended) {
+            entries.handle_lost();
+            return;
+        }
+    }
+}
+
+/// Changes the phase to `to` if it is `from`, and returns whether it was.
+fn advance(cache: &SharedCache, from: Phase, to: Phase) -> bool {
+    cache.phase.send_if_modified(|phase| {
+        let is_from = *phase == from;
+        if is_from {
+            *phase = to;
+        }
+        is_from
+    })
+}
+
+async fn until(cache: &SharedCache, is_so: fn(Phase) -> bool) {
+    let mut phase = cache.phase.subscribe();
+    // This cannot fail, because the cache holds the sender.
+    phase.wait_for(|phase| is_so(*phase)).await.ok();
 }
 
 fn lost(why: &str) -> Error {
@@ -89,6 +157,7 @@ async fn follow(
     meta.cache
         .entries_mut()
         .handle_opened(asked_at + INVALIDATION_LEASE);
+    advance(&meta.cache, Phase::Resuming, Phase::Running);
     tracing::debug!(server = %peer.server, "opened the invalidation stream");
 
     let (dispatch, mut dispatched) = mpsc::channel::<(u64, JoinHandle<()>)>(IN_FLIGHT_MAX);

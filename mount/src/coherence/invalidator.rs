@@ -13,6 +13,7 @@
 //!   (`FUSE_NOTIFY_INC_EPOCH`), which can also make `getcwd` fail.
 
 use crate::coherence::dir_refs::DirRef;
+use crate::coherence::expiry::expire;
 use crate::coherence::inodes::{PageState, REPLY_GRACE};
 use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
@@ -46,6 +47,15 @@ const LOCKED_DIR_TIMEOUT: Duration = Duration::from_millis(5);
 
 /// Dentries, each as the kernel's number of the directory and a name.
 type Names = Vec<(INodeNo, Vec<u8>)>;
+
+/// Converts names from the metadata cache to the kernel's dentries.
+fn dentries(state: &MountState, names: CachedNames) -> Names {
+    let of_dir = |(dir, names): (InodeId, Vec<Box<[u8]>>)| {
+        let parent = state.inodes.number(dir);
+        names.into_iter().map(move |name| (parent, name.into()))
+    };
+    names.into_iter().flat_map(of_dir).collect()
+}
 
 /// How to invalidate dentries.
 #[derive(Clone)]
@@ -172,6 +182,11 @@ impl Invalidator {
     /// such a directory's lock cannot be killed, and blocks unmounting.
     fn invalidate_dentries(&self, mut names: Names, action: DentryAction) -> JoinHandle<()> {
         if let Some(state) = self.state.upgrade() {
+            if !state.caches_dentries() {
+                // The kernel revalidates each dentry on use. A notification would only detach the
+                // mounts below it.
+                names.clear();
+            }
             let is_busy = |(parent, _): &(INodeNo, _)| {
                 let dir = state.inodes.inode(*parent);
                 state.busy_dirs.contains(dir)
@@ -186,7 +201,7 @@ impl Invalidator {
                 let name = OsStr::from_bytes(&name);
                 let dropped = match &action {
                     DentryAction::Remove { .. } => notifier.inval_entry(parent, name),
-                    DentryAction::Expire => notifier.expire_entry(parent, name),
+                    DentryAction::Expire => expire(&notifier, parent, name),
                 };
                 if let Err(error) = dropped {
                     // Usually the parent is no longer a directory, or the mount has ended.
@@ -243,6 +258,18 @@ impl Invalidator {
         if Arc::strong_count(&mark) > 1 && state.permissions.kernel_checks() {
             mark.get_or_init(|| state.stale_dirs.mark(dir, None));
             self.invalidate_attrs(state, dir).await;
+        }
+    }
+
+    /// Invalidates everything that the kernel may use without a request, except the pages of open
+    /// files. Unlike an invalidation that a mutation waits for, this has no timeout.
+    pub async fn empty_caches(&self, state: &MountState) {
+        let names = state.client.metadata_cache().names();
+        state.inodes.handle_dentries_evicted();
+        let expired = self.invalidate_dentries(dentries(state, names), DentryAction::Expire);
+        self.invalidate_all(state, &CachedNames::new()).await;
+        if let Err(error) = expired.await {
+            tracing::warn!("cannot expire the kernel's cached names: {error}");
         }
     }
 
@@ -330,14 +357,7 @@ impl InvalidationHandler for Invalidator {
             return;
         };
         state.inodes.handle_dentries_evicted();
-        let of_dir = |(dir, names): (InodeId, Vec<Box<[u8]>>)| {
-            let parent = state.inodes.number(dir);
-            names.into_iter().map(move |name| (parent, name.into()))
-        };
-        self.invalidate_dentries(
-            names.into_iter().flat_map(of_dir).collect(),
-            DentryAction::Expire,
-        );
+        self.invalidate_dentries(dentries(&state, names), DentryAction::Expire);
     }
 
     fn all_changed(&self, names: CachedNames) -> BoxFuture<'_> {

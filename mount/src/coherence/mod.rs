@@ -14,6 +14,7 @@
 //!    leader then replies to the change.
 //! 5. If the stream's lease expires, the mount invalidates all dentries and attributes and falls
 //!    back to short TTLs. It polls open files until a new stream starts ([`pages`]).
+//! 6. An idle mount empties these caches and closes its stream ([`crate::idle`]).
 //!
 //! With `-o ttl` or `-o strict` there is no stream, and entries simply expire.
 //!
@@ -36,6 +37,7 @@
 //! - **Dentries:** one at a time, under the kernel's lock on the directory. A dentry that is known
 //!   to be wrong is removed, and one that may still be right is only expired. In a non-admin's
 //!   mount, dentries also expire when search permission may have changed ([`search_permission`]).
+//!   A kernel that cannot expire dentries caches none, and is never notified of one ([`expiry`]).
 //! - **File pages:** [`pages`] decides when, and [`page_invalidator`] sends the notification. Pages
 //!   survive this mount's own writes.
 //! - **Listings:** by invalidating the directory's pages ([`dir_cache`]).
@@ -69,6 +71,7 @@
 pub mod dir_cache;
 pub mod dir_refs;
 pub mod eviction;
+pub mod expiry;
 pub mod inodes;
 pub mod invalidator;
 pub mod lookup_stats;

@@ -168,7 +168,8 @@ pub async fn poll_open_files(state: Arc<MountState>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let stream = state.client.metadata_cache().stream_id(Instant::now());
-        if stream.is_some() && stream == polled_under {
+        // The stream is suspended only while no file is open for reading.
+        if state.activity.is_suspended() || stream.is_some() && stream == polled_under {
             continue;
         }
         let mut all_seen = true;

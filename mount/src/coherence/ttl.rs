@@ -68,6 +68,9 @@ impl MountState {
         {
             return Ttl::of(SNAPSHOT_TTL);
         }
+        if self.activity.is_suspended() {
+            return Ttl::NONE;
+        }
         let now = Instant::now();
         let mut ttl = self.ttl;
         match cached.attr(attr.inode, now) {

@@ -1,5 +1,6 @@
 //! Negotiates capabilities and limits with the kernel (`FUSE_INIT`).
 
+use crate::coherence::expiry::can_expire;
 use crate::coherence::ttl::Ttl;
 use crate::state::MountState;
 use fuser::{InitFlags, KernelConfig, Version};
@@ -54,11 +55,7 @@ pub fn init(state: &MountState, config: &mut KernelConfig) -> std::io::Result<()
         // With this, the kernel sends the caller's ids only in requests that create something.
         wanted.push(InitFlags::FUSE_ALLOW_IDMAP);
     }
-    // Without this, revalidating a dentry would detach the mounts below it.
-    let can_expire = config
-        .capabilities()
-        .contains(InitFlags::FUSE_HAS_EXPIRE_ONLY);
-    state.set_caches_dentries(can_expire);
+    state.set_caches_dentries(can_expire(config));
     let can_map = config
         .capabilities()
         .contains(InitFlags::FUSE_DIRECT_IO_ALLOW_MMAP);

@@ -22,6 +22,7 @@ use crate::coherence::ttl::{LEASED, Ttl};
 use crate::fuse::attributes::no_attr;
 use crate::fuse::errno::FsResult;
 use crate::fuse::interrupts::Interrupts;
+use crate::idle::activity::StreamUse;
 use crate::permissions::requester::Requester;
 use crate::state::{Dentry, MountState};
 use fuser::{
@@ -83,6 +84,8 @@ struct Operation {
     /// The file that it changes while bypassing the page cache. The kernel invalidates the pages
     /// after the reply, but not if the caller is killed first.
     contents: Option<INodeNo>,
+    /// What it needs from the invalidation stream.
+    stream: StreamUse,
 }
 
 impl From<&'static str> for Operation {
@@ -92,6 +95,7 @@ impl From<&'static str> for Operation {
             survives_caller: true,
             names: Vec::new(),
             contents: None,
+            stream: StreamUse::Required,
         }
     }
 }
@@ -110,6 +114,26 @@ impl Operation {
     fn bypassing_pages(what: &'static str, of: INodeNo) -> Operation {
         Operation {
             contents: Some(of),
+            ..what.into()
+        }
+    }
+
+    /// An operation whose reply the kernel does not cache.
+    fn uncached(what: &'static str) -> Operation {
+        Operation {
+            stream: StreamUse::None,
+            ..what.into()
+        }
+    }
+
+    /// An operation that reads the attributes of an inode.
+    fn inspecting(what: &'static str, number: INodeNo) -> Operation {
+        let stream = match number == INodeNo::ROOT {
+            true => StreamUse::Optional,
+            false => StreamUse::Required,
+        };
+        Operation {
+            stream,
             ..what.into()
         }
     }
@@ -162,11 +186,18 @@ impl FileSystem {
             survives_caller,
             names,
             contents,
+            stream,
         } = operation.into();
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
         let state = self.state.clone();
         let work = work(self.state.clone());
+        let active = self.state.activity.begin(stream);
         self.begin(async move {
+            tokio::pin!(work);
+            let work = async {
+                active.admitted().await;
+                work.await
+            };
             tokio::pin!(work);
             tokio::select! {
                 biased;

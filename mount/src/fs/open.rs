@@ -21,6 +21,8 @@ pub struct OpenFile {
     /// IO bypasses the page cache, because the file was opened for appending or the mount caches
     /// nothing.
     is_direct: bool,
+    /// The file was opened for reading.
+    pub is_read: bool,
     /// The file was opened for writing.
     pub is_written: bool,
     /// The kernel's cached pages are still valid.
@@ -48,6 +50,7 @@ impl OpenFile {
             reported_losses: AtomicU64::new(file.appended_losses()),
             file,
             is_direct: flags & libc::O_APPEND != 0,
+            is_read: flags & libc::O_ACCMODE != libc::O_WRONLY,
             is_written: flags & libc::O_ACCMODE != libc::O_RDONLY,
             keeps_pages,
             in_snapshot: false,

@@ -98,12 +98,14 @@ impl Filesystem for FileSystem {
             }
             state.getattr(number).await
         };
-        self.answer(request, "getattr", reply, work, attributes);
+        let operation = Operation::inspecting("getattr", number);
+        self.answer(request, operation, reply, work, attributes);
     }
 
     fn statx(&self, request: &Request, number: INodeNo, reply: ReplyStatx) {
         let work = |state: Arc<MountState>| async move { state.getattr(number).await };
-        self.answer(request, "statx", reply, work, |state, reply, attr| {
+        let operation = Operation::inspecting("statx", number);
+        self.answer(request, operation, reply, work, |state, reply, attr| {
             state.inodes.note(&attr);
             let cached = state.client.metadata_cache();
             let ttl = state.ttl_for(&cached, None, &attr);
@@ -429,7 +431,8 @@ impl Filesystem for FileSystem {
             let open = state.files.get(handle)?;
             state.flush(open, owner).await
         };
-        self.answer(request, "close", reply, work, nothing);
+        // Every child that a process starts closes its inherited files, on an idle mount too.
+        self.answer(request, Operation::uncached("close"), reply, work, nothing);
     }
 
     fn release(
@@ -593,7 +596,8 @@ impl Filesystem for FileSystem {
     fn statfs(&self, request: &Request, _number: INodeNo, reply: ReplyStatfs) {
         let work =
             |state: Arc<MountState>| async move { Ok(state.space.get(&state.client).await?) };
-        self.answer(request, "statfs", reply, work, |_, reply, space| {
+        let operation = Operation::uncached("statfs");
+        self.answer(request, operation, reply, work, |_, reply, space| {
             let (total, free) = (space.total / SPACE_UNIT, space.free / SPACE_UNIT);
             let (files, files_free) = (space.files, space.files_free);
             let (unit, name_len) = (SPACE_UNIT as u32, NAME_LEN_MAX as u32);
@@ -635,7 +639,8 @@ impl Filesystem for FileSystem {
         }
         let name = owned(name);
         let work = |state: Arc<MountState>| async move { state.getxattr(number, &name).await };
-        self.answer(request, "getxattr", reply, work, move |_, reply, value| {
+        let operation = Operation::inspecting("getxattr", number);
+        self.answer(request, operation, reply, work, move |_, reply, value| {
             xattr::answer(reply, &value, buffer_len)
         });
     }

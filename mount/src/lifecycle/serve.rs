@@ -8,6 +8,7 @@ use crate::coherence::lookup_stats::LookupStats;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::pages::poll_open_files;
 use crate::fs::FileSystem;
+use crate::idle::suspend_when_idle;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
 use crate::lifecycle::syncfs::{self, SyncGuard};
 use crate::options::MountOptions;
@@ -133,6 +134,7 @@ pub async fn mount(
         snapshots: SnapshotView::default(),
         ttl: options.ttl.unwrap_or_default(),
         uses_invalidations: options.ttl.is_none(),
+        activity: Arc::default(),
         caches_dentries: AtomicBool::default(),
         is_direct: AtomicBool::default(),
         lookup_stats: LookupStats::default(),
@@ -166,7 +168,8 @@ pub async fn mount(
         state
             .client
             .subscribe_invalidations(Arc::new(invalidator.clone()));
-        state.invalidator.get_or_init(|| invalidator);
+        state.invalidator.get_or_init(|| invalidator.clone());
+        tokio::spawn(suspend_when_idle(state.clone(), invalidator));
     }
     if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
         tokio::spawn(poll_open_files(state.clone()));

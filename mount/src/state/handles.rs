@@ -47,6 +47,11 @@ impl<T> Handles<T> {
         self.open().values().cloned().collect()
     }
 
+    /// Whether any open object satisfies `is_one`.
+    pub fn any(&self, is_one: impl Fn(&T) -> bool) -> bool {
+        self.open().values().any(|open| is_one(open))
+    }
+
     /// Removes an object.
     pub fn remove(&self, handle: FileHandle) -> Option<Arc<T>> {
         self.open().remove(&handle.0)

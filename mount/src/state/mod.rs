@@ -14,6 +14,7 @@ use crate::coherence::ttl::Ttl;
 use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
 use crate::fuse::attributes;
+use crate::idle::activity::Activity;
 use crate::permissions::PermissionMode;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
@@ -56,6 +57,8 @@ pub struct MountState {
     pub ttl: Ttl,
     /// Whether the mount uses an invalidation stream. False with `-o ttl` and `-o strict`.
     pub uses_invalidations: bool,
+    /// The requests in flight, and whether the stream is suspended.
+    pub activity: Arc<Activity>,
     /// Whether dentries get long TTLs, which requires a kernel that can expire them.
     pub caches_dentries: AtomicBool,
     /// Whether all IO bypasses the page cache: caching is off, and the kernel can still map such

@@ -218,6 +218,18 @@ impl MetadataCache {
         known.flat_map(|dir| dir.names.keys().map(AsRef::as_ref))
     }
 
+    /// Returns all cached names, including negative entries.
+    pub fn names(&self) -> Names {
+        let dirs = self.names.iter().flatten();
+        dirs.map(|(parent, dir)| (*parent, dir.names.keys().cloned().collect()))
+            .collect()
+    }
+
+    /// Returns the number of inodes whose attributes are cached.
+    pub fn inode_count(&self) -> usize {
+        self.attrs.iter().map(HashMap::len).sum()
+    }
+
     /// Returns whether all entries of a directory are cached, so that any other name does not exist.
     pub fn is_complete(&self, dir: InodeId, now: Instant) -> bool {
         if self.removing.contains_key(&dir) {

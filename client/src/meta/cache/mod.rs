@@ -14,7 +14,7 @@ use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::Instant;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 
 /// The boxed future that [`InvalidationHandler`] methods return.
 pub type BoxFuture<'a> = Pin<Box<dyn Future<Output = ()> + Send + 'a>>;
@@ -38,6 +38,20 @@ pub trait InvalidationHandler: Send + Sync + 'static {
     fn all_changed(&self, names: Names) -> BoxFuture<'_>;
 }
 
+/// The steps of suspending and resuming the invalidation stream, in order.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Phase {
+    /// The stream is open, or is being reopened after a failure.
+    #[default]
+    Running,
+    /// The caller has asked to close the stream.
+    Suspending,
+    /// The stream is closed and the cache is empty.
+    Suspended,
+    /// The caller is waiting for a new stream.
+    Resuming,
+}
+
 /// The metadata cache of a connection, and its handler.
 #[derive(Default)]
 pub struct SharedCache {
@@ -47,6 +61,8 @@ pub struct SharedCache {
     pub(super) is_enabled: AtomicBool,
     /// Makes the stream reopen, after a reply was lost or showed that the leader does not know the stream.
     pub(super) unknown: Notify,
+    /// Whether the stream is suspended.
+    pub(super) phase: watch::Sender<Phase>,
 }
 
 /// Tracks a request in flight. Only a mutation's reply tells what it changed, so dropping this without a reply disables

@@ -1,0 +1,27 @@
+//! Whether the kernel can expire a dentry (`FUSE_HAS_EXPIRE_ONLY`, Linux 6.2).
+//!
+//! An older kernel ignores the flag in the notification and removes the dentry. That detaches the
+//! mounts below it and makes `getcwd` fail there. On such a kernel the mount gives every dentry a
+//! TTL of zero, so the kernel revalidates it on each use, and never sends a dentry notification.
+
+use fuser::{INodeNo, InitFlags, KernelConfig, Notifier};
+use std::ffi::OsStr;
+use std::sync::LazyLock;
+
+/// For tests: makes a newer kernel behave like one that cannot expire dentries.
+static EMULATES_OLD_KERNEL: LazyLock<bool> =
+    LazyLock::new(|| std::env::var_os("QUARRY_TEST_NO_EXPIRE_ONLY").is_some());
+
+/// Whether the kernel can expire dentries without removing them.
+pub fn can_expire(config: &KernelConfig) -> bool {
+    let capabilities = config.capabilities();
+    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) && !*EMULATES_OLD_KERNEL
+}
+
+/// Makes the kernel revalidate a dentry on its next use. Requires [`can_expire`].
+pub fn expire(notifier: &Notifier, parent: INodeNo, name: &OsStr) -> std::io::Result<()> {
+    match *EMULATES_OLD_KERNEL {
+        true => notifier.inval_entry(parent, name),
+        false => notifier.expire_entry(parent, name),
+    }
+}
