@@ -101,5 +101,13 @@ async fn shared_files_are_checked_as_the_acting_user() -> Result<()> {
     let admin = Client::connect(file).await?;
     let dir = admin.stat(b"/open").await?.inode;
     users_have_their_own_rights(&admin, dir).await?;
+
+    // A gateway's own user has no access to the file.
+    let path = it.scratch.path().join("gateway.toml");
+    let out = path.to_string_lossy();
+    it.dev
+        .ok(["user", "add", "gateway", "--gateway", "--out", &out])?;
+    let (_, file) = ClientFile::find(Some(&path))?;
+    users_have_their_own_rights(&Client::connect(file).await?, dir).await?;
     it.end()
 }
