@@ -28,7 +28,7 @@ impl Client {
         if self.files.is_empty() && shared.locks.all().is_empty() {
             shared.access_times.flush(&shared.meta).await;
             shared.sessions.close().await;
-            shared.data.transport.disconnect();
+            shared.data.transport.disconnect(&self.map().topology);
         }
     }
 }

@@ -9,6 +9,7 @@ mod connect;
 pub mod dir;
 pub mod escape;
 mod files;
+mod idle;
 mod in_doubt;
 mod keys;
 pub mod locate;

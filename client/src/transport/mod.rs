@@ -8,6 +8,7 @@ mod unix;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::Result;
+use quarry_common::map::Topology;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
@@ -58,6 +59,9 @@ pub trait Transport: Send + Sync + 'static {
     fn endpoint(&self) -> Option<Endpoint> {
         None
     }
+
+    /// Closes the connections to the servers of a cluster, so that they need no keep-alives. Later requests connect again.
+    fn disconnect(&self, _cluster: &Topology) {}
 }
 
 /// Both halves of an invalidation stream.

@@ -12,6 +12,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::ClusterId;
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
+use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
@@ -184,6 +185,18 @@ impl Transport for Quic {
             let stats = peer.connection.stats();
             stats.udp_rx.bytes + stats.udp_tx.bytes
         })
+    }
+
+    fn disconnect(&self, cluster: &Topology) {
+        let metaservers = cluster.metaservers.keys();
+        let metaservers = metaservers.map(|id| PeerName::metaserver(self.cluster, *id));
+        let dataservers = cluster.servers.keys();
+        let dataservers = dataservers.map(|id| PeerName::dataserver(self.cluster, *id));
+        for name in metaservers.chain(dataservers) {
+            if let Some(peer) = self.dial.connected(&name) {
+                peer.connection.close("the client is idle");
+            }
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! Tests of whole clusters, in one binary so that it is linked once. `scripts/test.sh` runs each test in its own process.
 
 mod accounts;
+mod acting_users;
 mod backups;
 mod bad_input;
 mod certificates;

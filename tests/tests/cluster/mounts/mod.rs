@@ -1,6 +1,7 @@
 //! Unmodified programs run on a mount as they do on a local disk.
 
 mod full;
+mod idle;
 mod invalidation;
 mod large;
 mod listings;
@@ -8,10 +9,12 @@ mod locks;
 mod memory;
 mod model;
 mod mountpoints;
+mod old_kernel;
 mod outages;
 mod pages;
 mod permissions;
 mod races;
+mod revoked;
 mod rules;
 mod snapshots;
 mod suites;
