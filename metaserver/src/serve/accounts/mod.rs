@@ -46,11 +46,15 @@ impl Service {
     async fn change_account(&self, peer: &Peer, request: u64, change: AccountChange) -> Result<()> {
         let by = peer.user()?.to_owned();
         self.consensus.read_barrier().await?;
-        // A retry is not checked again: its first attempt may have taken the admin's rights.
+        let is_admin = self.check_admin(peer);
         if accounts::was_applied(&*self.kv, request)? {
-            return self.enforce_revocation(&change).await;
+            // The first attempt may have taken the admin's rights. Without them, a retry succeeds but has no effect.
+            return match is_admin {
+                Ok(()) => self.enforce_revocation(&change).await,
+                Err(_) => Ok(()),
+            };
         }
-        self.check_admin(peer)?;
+        is_admin?;
         let feature = "changing groups, gateways and revocations";
         self.level()?.require(FeatureLevel::V2, feature)?;
         self.check_revocation(&change)?;
