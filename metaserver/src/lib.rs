@@ -16,4 +16,4 @@ pub mod session;
 pub mod state;
 
 pub use config::{ClusterSeed, MetaserverConfig};
-pub use server::{Metaserver, check_identity, has_state};
+pub use server::{Metaserver, check_directory, check_identity, has_state};

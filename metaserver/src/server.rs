@@ -307,9 +307,11 @@ pub fn has_state(dir: &Path) -> bool {
     has_some("state") || has_some("log")
 }
 
-/// Refuses a directory with things in it that are none of a metaserver's: it is somebody else's. What people put beside a
-/// state, keys and configuration, and what a file system makes by itself is nobody's.
-fn check_directory(dir: &Path) -> Result<()> {
+/// Checks that a directory holds a metaserver's state, or nothing but keys, configuration and `lost+found`.
+///
+/// # Errors
+/// `Configuration`, naming an entry that belongs to something else.
+pub fn check_directory(dir: &Path) -> Result<()> {
     let failed = |error: std::io::Error| {
         let text = format!("cannot list the metaserver directory '{}'", dir.display());
         Error::new(Code::Configuration, text).with_source(error)

@@ -3,12 +3,12 @@
 use super::for_each;
 use crate::context::Context;
 use crate::error::UsageError;
+use crate::files::owners::Owners;
 use crate::files::walk::walk;
 use crate::parse::path::{RemotePath, escaped};
-use anyhow::{Result, bail};
-use quarry_client::Client;
+use anyhow::Result;
 use quarry_common::ids::{Gid, Uid};
-use quarry_common::wire::meta::{Attr, FileKind, SetAttr, User};
+use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsString;
 
 /// Change the owner or group of files
@@ -26,8 +26,8 @@ pub struct Chown {
     help: Option<bool>,
     /// New owner and group: OWNER, OWNER:GROUP or :GROUP
     ///
-    /// OWNER is a uid or the name of a cluster user. GROUP is a gid. 'anna:'
-    /// selects the user anna and her primary group.
+    /// Each is a number or a name. Names are looked up in the cluster, and then on
+    /// this machine. 'anna:' selects the user anna and her primary group.
     #[arg(value_name = "OWNER[:GROUP]", verbatim_doc_comment)]
     owner: String,
     /// Files in the cluster
@@ -45,21 +45,7 @@ impl Chown {
         let (owner, group) = split(&self.owner)?;
         context
             .with_client(async |client| {
-                let mut set = SetAttr::default();
-                if let Some(Group::Number(gid)) = group {
-                    set.gid = Some(gid);
-                }
-                match &owner {
-                    None => {}
-                    Some(Owner::Number(uid)) => set.uid = Some(*uid),
-                    Some(Owner::Name(name)) => {
-                        let user = user_of(client, name).await?;
-                        set.uid = Some(user.uid);
-                        if group == Some(Group::OfOwner) {
-                            set.gid = user.gids.first().copied();
-                        }
-                    }
-                }
+                let set = resolve(&Owners::of(client).await?, &owner, &group)?;
                 let change = async |path: &[u8], attr: &Attr| {
                     let done = client.set_attr_inode(attr.inode, set.clone()).await;
                     done.map(drop)
@@ -88,9 +74,10 @@ enum Owner {
     Name(String),
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Group {
     Number(Gid),
+    Name(String),
     /// The owner's primary group.
     OfOwner,
 }
@@ -128,20 +115,29 @@ fn split(text: &str) -> Result<(Option<Owner>, Option<Group>)> {
                 return wrong(format!("invalid group '{name}': this gid is reserved"));
             }
             Ok(gid) => Some(Group::Number(gid)),
-            Err(_) => {
-                return wrong(format!("invalid group '{name}': expected a numeric gid"));
-            }
+            Err(_) => Some(Group::Name(name.to_owned())),
         },
     };
     Ok((owner, group))
 }
 
-async fn user_of(client: &Client, name: &str) -> Result<User> {
-    let mut users = client.users().await?.into_iter();
-    match users.find(|user| user.name == name) {
-        Some(user) => Ok(user),
-        None => bail!("the cluster has no user '{name}': list the users with 'quarry user list'"),
-    }
+fn resolve(owners: &Owners, owner: &Option<Owner>, group: &Option<Group>) -> Result<SetAttr> {
+    let (uid, primary) = match owner {
+        None => (None, None),
+        Some(Owner::Number(uid)) => (Some(*uid), None),
+        Some(Owner::Name(name)) => owners.user(name).map(|(uid, gid)| (Some(uid), Some(gid)))?,
+    };
+    let gid = match group {
+        None => None,
+        Some(Group::Number(gid)) => Some(*gid),
+        Some(Group::Name(name)) => Some(owners.group(name)?),
+        Some(Group::OfOwner) => primary,
+    };
+    Ok(SetAttr {
+        uid,
+        gid,
+        ..SetAttr::default()
+    })
 }
 
 #[cfg(test)]
@@ -169,10 +165,13 @@ mod tests {
             split(":100").unwrap(),
             (None, Some(Group::Number(Gid(100))))
         );
+        assert_eq!(
+            split(":lab").unwrap(),
+            (None, Some(Group::Name("lab".into())))
+        );
         for (bad, said) in [
             ("", "neither owner nor group"),
             (":", "neither owner nor group"),
-            ("1:staff", "invalid group 'staff'"),
             ("4294967295", "invalid user '4294967295'"),
             ("1:4294967295", "invalid group '4294967295'"),
             ("5:", "'5:': a numeric uid has no primary group"),

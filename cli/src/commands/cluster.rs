@@ -1,6 +1,8 @@
 //! `quarry cluster init`: generates the certificates and configuration of a new cluster.
 
+use super::join_token::JoinToken;
 use crate::context::Context;
+use crate::context::runtime::run_client;
 use crate::error::UsageError;
 use crate::os::account;
 use crate::parse::address::{Address, DATASERVER_PORT, METASERVER_PORT};
@@ -19,7 +21,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
-/// Set up a cluster of separate processes or machines
+/// Set up a cluster of separate processes or machines, and add servers to it
 #[derive(Debug, clap::Args)]
 pub struct Cluster {
     #[command(subcommand)]
@@ -41,6 +43,18 @@ enum Action {
     /// certificate authority (CA). Keep it secret.
     #[command(verbatim_doc_comment)]
     Init(Init),
+    /// Create a token that adds one server to the cluster
+    ///
+    /// The token can be used once, within an hour. Nothing else has to be copied to
+    /// the new machine:
+    ///
+    ///   quarry dataserver run --join TOKEN --disk DIR
+    ///   quarry metaserver run --join TOKEN
+    ///
+    /// A metaserver receives the private key of the cluster's certificate authority.
+    /// Use --role dataserver if the token passes through other hands.
+    #[command(verbatim_doc_comment)]
+    JoinToken(JoinToken),
 }
 
 #[derive(Debug, clap::Args)]
@@ -83,10 +97,12 @@ impl Cluster {
     /// Runs the command.
     ///
     /// # Errors
-    /// The directory is not empty or cannot be written.
+    /// Returns the subcommand's error.
     pub fn run(self, context: &Context) -> Result<()> {
-        let Action::Init(init) = self.action;
-        init.run(context)
+        match self.action {
+            Action::Init(init) => init.run(context),
+            Action::JoinToken(token) => run_client(token.run(context)),
+        }
     }
 }
 

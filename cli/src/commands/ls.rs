@@ -3,6 +3,7 @@
 use super::for_each;
 use crate::context::Context;
 use crate::error::{Failures, Reported};
+use crate::files::owners::{Owners, owner_and_group};
 use crate::output::format::{human, kind_word, local, mode_text, rfc3339};
 use crate::parse::at::At;
 use crate::parse::path::{RemotePath, escaped, join, json_object};
@@ -22,6 +23,9 @@ pub struct Ls {
     /// Use the long format: permissions, links, owner, group, size and modification time
     #[arg(short)]
     long: bool,
+    /// Like -l, but print the owner and group as numbers
+    #[arg(short)]
+    numeric: bool,
     /// Include names that start with a dot
     #[arg(short)]
     all: bool,
@@ -80,7 +84,8 @@ impl Ls {
     ///
     /// # Errors
     /// A request to the cluster fails.
-    pub async fn run(self, context: &Context) -> Result<()> {
+    pub async fn run(mut self, context: &Context) -> Result<()> {
+        self.long |= self.numeric;
         let paths = RemotePath::parse_all(&self.paths)?;
         let mut json = JsonList::new(context.json);
         let listed = context
@@ -98,6 +103,11 @@ impl Ls {
         paths: &[RemotePath],
         json: &mut JsonList,
     ) -> Result<()> {
+        let owners = match (self.long || context.json) && !self.numeric {
+            true => Some(Owners::of(client).await?),
+            false => None,
+        };
+        let owners = owners.as_ref();
         let (mut files, mut directories) = (Vec::new(), Vec::new());
         // The client for each operand, which may be in a snapshot.
         let mut clients: HashMap<Vec<u8>, Client> = HashMap::new();
@@ -125,7 +135,7 @@ impl Ls {
             operands.sort_by(|a, b| a.path.cmp(&b.path));
             self.sort(operands);
         }
-        self.show(context, &files, json)?;
+        self.show(context, &files, owners, json)?;
         let headed = paths.len() > 1 || self.recursive;
         let mut first = files.is_empty();
         let mut failures = Failures::new(context.command);
@@ -147,7 +157,7 @@ impl Ls {
                     self.head(context, &dir, first)?;
                 }
                 first = false;
-                self.show(context, &lines, json)?;
+                self.show(context, &lines, owners, json)?;
                 if self.recursive {
                     let below = lines.iter().rev();
                     let below = below.filter(|line| line.kind == FileKind::Directory);
@@ -287,15 +297,27 @@ impl Ls {
         Ok(out.write_all(b":\n")?)
     }
 
-    fn show(&self, context: &Context, lines: &[Line], json: &mut JsonList) -> Result<()> {
+    fn show(
+        &self,
+        context: &Context,
+        lines: &[Line],
+        owners: Option<&Owners>,
+        json: &mut JsonList,
+    ) -> Result<()> {
         if context.json {
-            for value in lines.iter().filter_map(Line::json) {
+            for line in lines {
+                let (Some(mut value), Some(attr)) = (line.json(), &line.attr) else {
+                    continue;
+                };
+                if let Some(owners) = owners {
+                    owners.add_to_json(&mut value, attr);
+                }
                 json.add(&value)?;
             }
             return Ok(());
         }
         if self.long {
-            return show_long(context, lines, self.human);
+            return show_long(context, lines, owners, self.human);
         }
         let mut out = std::io::BufWriter::new(std::io::stdout().lock());
         for line in lines {
@@ -306,11 +328,17 @@ impl Ls {
     }
 }
 
-/// Prints the `ls -l` or `ls -lh` format. A link count of 0 means unknown and is omitted.
+/// Prints the `ls -l` or `ls -lh` format. A link count of 0 means unknown and is omitted. Without `owners`,
+/// the owner and group are numbers.
 ///
 /// # Errors
 /// Standard output cannot be written.
-pub fn show_long(context: &Context, lines: &[Line], is_human: bool) -> Result<()> {
+pub fn show_long(
+    context: &Context,
+    lines: &[Line],
+    owners: Option<&Owners>,
+    is_human: bool,
+) -> Result<()> {
     let known = lines
         .iter()
         .filter_map(|line| Some((line, line.attr.as_ref()?)));
@@ -318,13 +346,13 @@ pub fn show_long(context: &Context, lines: &[Line], is_human: bool) -> Result<()
         true => human(attr.size),
         false => attr.size.to_string(),
     };
-    let width = |text: fn(&Attr) -> String| {
+    let width = |text: &dyn Fn(&Attr) -> String| {
         let lens = known.clone().map(|(_, attr)| text(attr).len());
         lens.max().unwrap_or(0)
     };
-    let links = width(links_text);
-    let uids = width(|attr| attr.uid.to_string());
-    let gids = width(|attr| attr.gid.to_string());
+    let links = width(&links_text);
+    let uids = width(&|attr| owner_and_group(owners, attr).0);
+    let gids = width(&|attr| owner_and_group(owners, attr).1);
     let sizes = known.clone().map(|(_, attr)| size(attr).len());
     let sizes = sizes.max().unwrap_or(0);
     // As in ls(1), the ACL column appears only if some entry has an ACL.
@@ -336,13 +364,12 @@ pub fn show_long(context: &Context, lines: &[Line], is_human: bool) -> Result<()
             true => " ",
             false => "",
         };
+        let (user, group) = owner_and_group(owners, attr);
         write!(
             out,
-            "{}{lists} {:>links$}{:>uids$} {:>gids$} {:>sizes$} {} ",
+            "{}{lists} {:>links$}{user:<uids$} {group:<gids$} {:>sizes$} {} ",
             mode_text(attr.kind, attr.mode),
             links_text(attr),
-            attr.uid.0,
-            attr.gid.0,
             size(attr),
             local(attr.mtime)
         )?;

@@ -20,6 +20,8 @@ pub mod disk;
 pub mod du;
 pub mod get;
 pub mod group;
+#[cfg(feature = "servers")]
+pub mod join_token;
 pub mod keys;
 pub mod ln;
 pub mod locate;

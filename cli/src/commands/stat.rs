@@ -3,6 +3,7 @@
 use super::for_each;
 use super::ls::{JsonList, attr_json};
 use crate::context::Context;
+use crate::files::owners::{Owners, owner_and_group};
 use crate::output::format::{kind_word, mode_text, rfc3339};
 use crate::parse::at::At;
 use crate::parse::path::{RemotePath, escaped};
@@ -34,6 +35,7 @@ impl Stat {
         let mut json = JsonList::new(context.json);
         let done = context
             .with_client(async |client| {
+                let owners = Owners::of(client).await?;
                 for_each(context, &paths, async |path| {
                     let client = self.at.client(client, path).await?;
                     let attr = match self.dereference {
@@ -45,10 +47,11 @@ impl Stat {
                         _ => None,
                     };
                     if context.json {
-                        let target = target.as_deref();
-                        return json.add(&attr_json(path.bytes(), &attr, target));
+                        let mut value = attr_json(path.bytes(), &attr, target.as_deref());
+                        owners.add_to_json(&mut value, &attr);
+                        return json.add(&value);
                     }
-                    context.print(&text(path.bytes(), &attr, target.as_deref()))
+                    context.print(&text(path.bytes(), &attr, target.as_deref(), &owners))
                 })
                 .await
             })
@@ -58,7 +61,7 @@ impl Stat {
     }
 }
 
-fn text(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> String {
+fn text(path: &[u8], attr: &Attr, target: Option<&[u8]>, owners: &Owners) -> String {
     let mut text = String::new();
     let mut line = |word: &str, value: String| {
         // Writing to a String cannot fail.
@@ -69,10 +72,11 @@ fn text(path: &[u8], attr: &Attr, target: Option<&[u8]>) -> String {
     line("Kind", kind_word(attr.kind).replace('_', " "));
     line("Inode", format!("{}   Links: {}", attr.inode, attr.links));
     line("Size", format!("{}   Stored: {}", attr.size, attr.stored));
+    let (user, group) = owner_and_group(Some(owners), attr);
     line(
         "Mode",
         format!(
-            "{:04o} {}   Owner: {}:{}",
+            "{:04o} {}   Owner: {user}:{group} ({}:{})",
             attr.mode,
             mode_text(attr.kind, attr.mode),
             attr.uid,
@@ -111,12 +115,17 @@ mod tests {
             links: 1,
             ..Attr::default()
         };
-        let text = text(b"/a\n", &attr, Some(b"b\xff"));
+        let text = text(
+            b"/a\n",
+            &attr,
+            Some(b"b\xff"),
+            &Owners::new(Vec::new(), vec![("lab".into(), Gid(8))]),
+        );
         for part in [
             "/a\\n -> b\\xff",
             "i2a",
             "0777 lrwxrwxrwx",
-            "7:8",
+            ":lab (7:8)",
             "1970-01-01T00:00:00Z",
         ] {
             assert!(text.contains(part), "{part} in {text}");

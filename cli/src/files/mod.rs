@@ -1,5 +1,6 @@
 //! Code shared by the file commands: destination lookup, tree traversal and transfer reporting.
 
+pub mod owners;
 pub mod target;
 pub mod transfer;
 pub mod walk;

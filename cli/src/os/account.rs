@@ -1,20 +1,35 @@
-//! Looks up local accounts in /etc/passwd.
+//! Looks up local users and groups through the Name Service Switch (NSS), so that LDAP and SSSD accounts are found too.
+//!
+//! A lookup that fails counts as no account.
 
+use nix::unistd;
 use quarry_common::ids::{Gid, Uid};
 use quarry_common::wire::meta::User;
 
-fn entry(wanted: impl Fn(&str, Uid) -> bool) -> Option<(String, Uid)> {
-    let accounts = std::fs::read_to_string("/etc/passwd").ok()?;
-    accounts.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let (name, uid) = (fields.next()?, fields.nth(1)?.parse().ok()?);
-        wanted(name, uid).then(|| (name.to_owned(), uid))
-    })
-}
-
 /// Returns the uid of the local account `name`.
 pub fn uid_of(name: &str) -> Option<Uid> {
-    entry(|found, _| found == name).map(|(_, uid)| uid)
+    ids_of(name).map(|(uid, _)| uid)
+}
+
+/// Returns the uid and the primary group of the local account `name`.
+pub fn ids_of(name: &str) -> Option<(Uid, Gid)> {
+    let user = unistd::User::from_name(name).ok()??;
+    Some((Uid(user.uid.as_raw()), Gid(user.gid.as_raw())))
+}
+
+/// Returns the gid of the local group `name`.
+pub fn gid_of(name: &str) -> Option<Gid> {
+    Some(Gid(unistd::Group::from_name(name).ok()??.gid.as_raw()))
+}
+
+/// Returns the name of the local account with this uid.
+pub fn user_name(uid: Uid) -> Option<String> {
+    Some(unistd::User::from_uid(uid.0.into()).ok()??.name)
+}
+
+/// Returns the name of the local group with this gid.
+pub fn group_name(gid: Gid) -> Option<String> {
+    Some(unistd::Group::from_gid(gid.0.into()).ok()??.name)
 }
 
 /// Returns the current user as a cluster user with the same name, uid and groups. An account with
@@ -29,7 +44,7 @@ pub fn caller(admin: bool) -> User {
         let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-".contains(&byte);
         (1..=64).contains(&name.len()) && name.bytes().all(allowed) && !name.starts_with(['.', '-'])
     };
-    let name = entry(|_, found| found == uid).map(|(name, _)| name);
+    let name = user_name(uid);
     let first = Gid(rustix::process::getgid().as_raw());
     let others = rustix::process::getgroups().unwrap_or_default();
     let others = others.into_iter().map(|gid| Gid(gid.as_raw()));

@@ -2,6 +2,7 @@
 
 pub mod bootstrap;
 pub mod config_dir;
+pub mod enrolment;
 
 use anyhow::Result;
 use quarry_common::config::ConfigFile;

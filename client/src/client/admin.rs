@@ -4,9 +4,11 @@ use crate::client::Client;
 use crate::config::client_file::{ClientFile, MetaAddress};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::identity::JoinToken;
 use quarry_common::ids::{PgId, PoolId, ServerId};
 use quarry_common::wire::meta::admin::AdminReply;
-use quarry_common::wire::meta::servers::Servers;
+use quarry_common::wire::meta::join::{JoinOp, JoinReply};
+use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
     AdminOp, MetaserverStatus, NewMetaserver, PgStatus, Settings, Status, User,
 };
@@ -130,6 +132,17 @@ impl Client {
         match self.admin(AdminOp::AddMetaserver(address)).await? {
             AdminReply::NewMetaserver(new) => Ok(*new),
             _ => Err(unexpected("a new metaserver")),
+        }
+    }
+
+    /// Creates a token that enrols one server of `role`, or of either role, within the next hour.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the caller is an administrator; `NotSupported` below feature level 2.
+    pub async fn join_token(&self, role: Option<ServerRole>) -> Result<JoinToken> {
+        match self.admin(AdminOp::Join(JoinOp::CreateToken(role))).await? {
+            AdminReply::Join(JoinReply::Token(text)) => text.parse(),
+            _ => Err(unexpected("a join token")),
         }
     }
 

@@ -4,6 +4,7 @@
 mod authority;
 mod certificate;
 mod credential;
+mod join_token;
 mod name;
 pub mod renewal;
 mod revocation;
@@ -17,6 +18,7 @@ mod tests;
 pub use authority::{Authority, JOIN_VALID, SERVER_VALID, USER_VALID};
 pub use certificate::Identity;
 pub use credential::{Credential, hash_of};
+pub use join_token::{JoinToken, NEW_TOKEN_ADVICE};
 pub use name::{PeerName, Role};
 pub use revocation::Revocations;
 pub use validity::{Stage, Validity};

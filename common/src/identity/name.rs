@@ -2,6 +2,7 @@
 
 use crate::error::{Code, Error, Result};
 use crate::ids::{ClusterId, ServerId};
+use crate::wire::meta::servers::ServerRole;
 use std::fmt;
 use std::str::FromStr;
 
@@ -32,6 +33,15 @@ impl Role {
             Role::Dataserver => "dataserver",
             Role::User => "user",
             Role::Join => "join",
+        }
+    }
+}
+
+impl From<ServerRole> for Role {
+    fn from(role: ServerRole) -> Role {
+        match role {
+            ServerRole::Metaserver => Role::Metaserver,
+            ServerRole::Dataserver => Role::Dataserver,
         }
     }
 }

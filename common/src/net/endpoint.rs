@@ -41,8 +41,8 @@ const HANDSHAKES_MAX: usize = 1_024;
 /// §8.1.2): invented addresses cost us nothing then.
 pub(super) const HANDSHAKES_TRUSTED: usize = 64;
 
-/// Connections of one endpoint at most.
-const CONNECTIONS_MAX: usize = 16_384;
+/// The limit on an endpoint's connections. The leader has one per mount.
+const CONNECTIONS_MAX: usize = 131_072;
 
 /// Finished handshakes that wait for [`Endpoint::accept`].
 const ACCEPTED_MAX: usize = 128;

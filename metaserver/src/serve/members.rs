@@ -5,6 +5,7 @@ use super::Service;
 use crate::raft::GroupMember;
 use crate::state::command::{Action, Reply};
 use quarry_common::identity::{PeerName, SERVER_VALID};
+use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::admin::{AdminReply, Members};
 use quarry_common::wire::meta::{MetaserverStatus, NewMetaserver};
 use quarry_common::{Code, Error, Result};
@@ -29,10 +30,16 @@ pub async fn reconcile_members(service: Arc<Service>) {
 }
 
 impl Service {
-    /// Makes what a new metaserver needs, and invites it.
-    pub(super) async fn add_metaserver(&self, address: String) -> Result<AdminReply> {
-        let members = self.consensus.members();
-        if let Some(there) = members.iter().find(|member| member.address == address) {
+    /// Checks that no server, apart from the metaserver `own`, has this address.
+    pub(super) fn check_metaserver_address(
+        &self,
+        address: &str,
+        own: Option<ServerId>,
+    ) -> Result<()> {
+        let mut members = self.consensus.members().into_iter();
+        if let Some(there) =
+            members.find(|member| member.address == address && Some(member.id) != own)
+        {
             let text = format!(
                 "metaserver {} already uses {address}: if it was never started, remove it first \
                  with 'quarry metaserver remove {}'",
@@ -48,6 +55,12 @@ impl Service {
             );
             return Err(Error::new(Code::Exists, text));
         }
+        Ok(())
+    }
+
+    /// Issues the credentials of a new metaserver, and adds it as a learner.
+    pub(super) async fn add_metaserver(&self, address: String) -> Result<AdminReply> {
+        self.check_metaserver_address(&address, None)?;
         let numbered = self
             .propose(Default::default(), Action::NumberMetaserver)
             .await?;

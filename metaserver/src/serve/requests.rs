@@ -8,6 +8,7 @@ use crate::state::keys::SystemKey;
 use crate::state::ops::grant_range;
 use crate::state::read;
 use bytes::Bytes;
+use quarry_common::identity::Role;
 use quarry_common::ids::{ChunkId, PoolId, ShardId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
@@ -62,6 +63,14 @@ impl Service {
             return Err(Error::new(
                 Code::OldMap,
                 format!("shard {} is not served here", request.shard),
+            ));
+        }
+        if peer.name.role == Role::Join
+            && !matches!(request.body, MetaBody::Admin(AdminOp::Join(_)))
+        {
+            return Err(Error::new(
+                Code::WrongRole,
+                "a join token can only enrol a server",
             ));
         }
         // The one question that is not for the leader alone.

@@ -14,6 +14,7 @@ mod failover;
 mod flipped_bits;
 mod gc;
 mod hostile_streams;
+mod joining;
 mod lossy_network;
 mod manual;
 mod merging;

@@ -12,6 +12,7 @@ const CLEAN_UP: &str = r#"
 root=$PWD
 clean_up() {
   findmnt -rn -t fuse.quarry -o TARGET | grep "^$root/" | xargs -r umount -l || true
+  jobs -p | xargs -r kill 2>/dev/null || true
   find "$root" -name client.toml -printf '%h\n' | xargs -r -n1 quarry dev stop --dir >/dev/null 2>&1 || true
 }
 trap clean_up EXIT
@@ -30,7 +31,7 @@ fn run_examples(page: &str) -> Result<()> {
     let script: String = blocks
         .filter_map(|rest| Some(rest.split_once("```")?.0))
         .collect();
-    ensure!(script.contains("quarry put"), "{page} has no tour");
+    ensure!(script.contains("quarry "), "{page} has no examples");
 
     let scratch = tempfile::tempdir()?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
@@ -55,6 +56,26 @@ fn the_readme_tour_runs() -> Result<()> {
 #[test]
 fn getting_started_runs() -> Result<()> {
     run_examples("docs/getting-started.md")
+}
+
+#[test]
+fn adding_servers_runs() -> Result<()> {
+    run_examples("docs/adding-servers.md")
+}
+
+#[test]
+fn upgrading_runs() -> Result<()> {
+    run_examples("docs/upgrading.md")
+}
+
+#[test]
+fn certificates_runs() -> Result<()> {
+    run_examples("docs/certificates.md")
+}
+
+#[test]
+fn users_runs() -> Result<()> {
+    run_examples("docs/users.md")
 }
 
 fn pages(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {

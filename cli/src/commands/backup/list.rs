@@ -140,7 +140,7 @@ impl Show {
         let look = async |repository: Arc<Repository>| lines(target, &repository, path).await;
         let lines = target.open(context, &self.password, look).await?;
         if !context.json {
-            return show_long(context, &lines, false);
+            return show_long(context, &lines, None, false);
         }
         let mut list = JsonList::new(true);
         for mut value in lines.iter().filter_map(Line::json) {

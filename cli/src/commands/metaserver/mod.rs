@@ -5,7 +5,7 @@ mod members;
 mod run;
 
 pub use bootstrap_marker::BootstrapMarker;
-pub use run::Run;
+pub use run::{KEYS, Run};
 
 use crate::context::Context;
 use crate::context::runtime::run_client;

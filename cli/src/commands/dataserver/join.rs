@@ -1,0 +1,75 @@
+//! `quarry dataserver run --join`: enrols a new dataserver, or finds the files of one that has joined.
+
+use super::Run;
+use crate::error::UsageError;
+use crate::server::enrolment::{self, IDENTITY};
+use anyhow::Result;
+use quarry_common::identity::JoinToken;
+use quarry_common::wire::meta::join::NewServer;
+use quarry_dataserver::disk::{SERVER_DIRECTORY, check_new_directory};
+use std::path::{Path, PathBuf};
+use toml::Table;
+
+/// Where a dataserver that joins keeps its files by default.
+fn config_on(disk: &Path) -> PathBuf {
+    disk.join(SERVER_DIRECTORY).join("dataserver.toml")
+}
+
+impl Run {
+    /// Points `config` to the files of an enrolled server, after enrolling it if `--join` asks for that.
+    pub(super) fn enrol_if_new(&mut self) -> Result<()> {
+        if self.config.is_none() && self.identity.is_none() {
+            let mut configs = self.disks.iter().map(|disk| config_on(disk));
+            self.config = configs.find(|config| config.exists());
+        }
+        let Some(token) = &self.join else {
+            return Ok(());
+        };
+        let token: JoinToken = token.parse()?;
+        if self.config.as_deref().is_some_and(Path::exists) {
+            return enrolment::check_same_cluster(&token, &self.settings()?.identity);
+        }
+        let Some(first_disk) = self.disks.first() else {
+            return Err(UsageError::new(
+                "a new dataserver needs a data directory: pass --disk DIR",
+            )
+            .into());
+        };
+        let config = self.config.clone().unwrap_or_else(|| config_on(first_disk));
+        let settings = self.new_settings(&token)?;
+        let mut token = token;
+        if !self.metaservers.is_empty() {
+            token.metaservers =
+                enrolment::ids_and_addresses(&std::mem::take(&mut self.metaservers));
+        }
+        enrolment::enrol(&token, NewServer::Dataserver, &config, settings)?;
+        self.config = Some(config);
+        Ok(())
+    }
+
+    /// Validates the flags of a new server, and returns them as the keys of its configuration file.
+    fn new_settings(&self, token: &JoinToken) -> Result<Table> {
+        let metaservers = token.metaservers.iter().map(|(id, at)| (id.0, at.clone()));
+        let flags = Run {
+            config: None,
+            identity: Some(IDENTITY.into()),
+            metaservers: metaservers.collect(),
+            ..self.clone()
+        };
+        let mut server = flags.settings()?.server;
+        for disk in &mut server.disks {
+            disk.path = std::path::absolute(&disk.path)?;
+            check_new_directory(&disk.path)?;
+        }
+        let address = enrolment::default_address(token, server.listen)?;
+        if server.advertise.is_none()
+            && server.listen.port() != 0
+            && server.listen.ip().is_unspecified()
+        {
+            server.advertise = Some(address);
+        }
+        let mut settings = Table::try_from(server)?;
+        settings.remove("replace_disk");
+        Ok(settings)
+    }
+}
