@@ -27,12 +27,12 @@ use quarry_dataserver::DataserverConfig;
 use quarry_metaserver::kv::Family;
 use quarry_metaserver::raft::entry::{Entry, decode_answers, encode_answers};
 use quarry_metaserver::state::command::{Answer, Command};
-use quarry_metaserver::state::data_records;
 use quarry_metaserver::state::history::{self, CoverId};
 use quarry_metaserver::state::keys::{self, CoverKey, MapKey, SecretKey, SessionKey, SystemKey};
 use quarry_metaserver::state::records::{self, Record};
 use quarry_metaserver::state::schedules::ScheduleRecord;
 use quarry_metaserver::state::undelete::RemovedRecord;
+use quarry_metaserver::state::{accounts, certificates, data_records, join, rotation};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -124,6 +124,13 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<history::CoverRecord>("CoverRecord"),
         record::<RemovedRecord>("RemovedRecord"),
         record::<ScheduleRecord>("ScheduleRecord"),
+        record::<accounts::RevokedRecord>("RevokedRecord"),
+        record::<accounts::AppliedRecord>("AppliedRecord"),
+        record::<accounts::GroupRecord>("GroupRecord"),
+        record::<accounts::RemovedUserRecord>("RemovedUserRecord"),
+        record::<certificates::CertificatesRecord>("CertificatesRecord"),
+        record::<join::JoinRecord>("JoinRecord"),
+        record::<rotation::RotationRecord>("RotationRecord"),
         state_keys(),
     ];
     table.extend(files()?);
@@ -370,6 +377,7 @@ fn state_keys() -> Decoder {
         SystemKey::SnapshotsChanged,
         SystemKey::Released(at),
         SystemKey::Period(inode),
+        SystemKey::Rotation,
     ];
     let system = system.map(|part| (format!("{part:?}"), keys::system(part)));
     let pinned = read_back.iter().chain(&system);

@@ -18,7 +18,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 pub(super) const CERTIFICATE_BEGIN: &str = "-----BEGIN CERTIFICATE-----";
 pub(super) const CERTIFICATE_END: &str = "-----END CERTIFICATE-----";
 
-/// Who this process is: what it shows in a handshake, and whom it believes.
+/// A process's certificate and private key, and the CA that it trusts.
 ///
 /// As text three PEM sections: certificate, private key, the authority's certificate.
 pub struct Identity {
@@ -127,7 +127,7 @@ impl Identity {
         &self.credential.name
     }
 
-    /// What the certificate says.
+    /// The contents of the certificate.
     pub fn credential(&self) -> &Credential {
         &self.credential
     }

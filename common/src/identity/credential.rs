@@ -23,12 +23,12 @@ const RENEWS: &str = ".renews.quarry.invalid";
 /// A new certificate is valid from this long before it was issued, because clocks differ.
 pub(super) const BACKDATED: Duration = Duration::from_secs(10 * 60);
 
-/// What a certificate says. Parsing does not check its signature.
+/// The contents of a certificate. Parsing does not check its signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Credential {
     /// Whose it is.
     pub name: PeerName,
-    /// What sessions, capabilities and open-file tokens are bound to. Renewal does not change it.
+    /// Binds sessions, capabilities and open-file tokens to the holder. Renewal does not change it.
     pub hash: [u8; 32],
     /// When the key was first certified; 1970 for certificates of the first release. Renewal does not change it.
     pub issued: Nanos,
@@ -82,7 +82,7 @@ impl Credential {
     }
 }
 
-/// What sessions, capabilities and open-file tokens are bound to: the BLAKE3 hash of the certificate's DER, or of the
+/// The hash that sessions, capabilities and open-file tokens are bound to: BLAKE3 of the certificate's DER, or of the
 /// first certificate if this one is a renewal.
 pub fn hash_of(certificate: &CertificateDer<'_>) -> [u8; 32] {
     let parsed = EndEntityCert::try_from(certificate).ok();

@@ -19,7 +19,7 @@ const HOUR: i64 = 3_600;
 const DAY: i64 = 24 * HOUR;
 
 /// The contents of test files: too long to be stored inline.
-const DATA: [u8; 100_000] = [7; 100_000];
+static DATA: [u8; 100_000] = [7; 100_000];
 
 const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
 

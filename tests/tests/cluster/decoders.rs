@@ -138,6 +138,10 @@ fn rust_files(at: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
 /// The names of the types in a source that can be read by serde.
 fn readable_types(source: &str) -> Vec<String> {
     let mut names = Vec::new();
+    let source = source
+        .split("#[cfg(test)]\nmod tests {")
+        .next()
+        .unwrap_or(source);
     for piece in source.split("#[derive(").skip(1) {
         let Some((derives, rest)) = piece.split_once(")]") else {
             continue;

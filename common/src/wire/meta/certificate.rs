@@ -31,7 +31,7 @@ pub enum CertificateReply {
     Certificates(Certificates),
 }
 
-/// What the leader knows about the certificates of a cluster.
+/// The leader's view of the certificates of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificates {
     /// The leader's clock.
@@ -66,7 +66,7 @@ pub struct UserCertificate {
     pub certificate: Known,
 }
 
-/// What is known about a peer's certificate.
+/// The cluster's knowledge of a peer's certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Known {
     /// The cluster has not seen one.

@@ -10,7 +10,8 @@ mod tests;
 mod users;
 
 pub use records::{
-    all, changes, groups, is_gateway, last_revoked, revocations, revoked_until, was_applied,
+    AppliedRecord, GroupRecord, RemovedUserRecord, RevokedRecord, all, changes, groups, is_gateway,
+    last_revoked, revocations, revoked_until, was_applied,
 };
 pub(super) use users::claim_uid;
 

@@ -36,7 +36,7 @@ const APPLIED_MAX: usize = 256;
 
 /// The latest revocation of a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct RevokedRecord {
+pub struct RevokedRecord {
     /// Certificates that were issued at or before this time are refused.
     pub until: Nanos,
     /// The version of the command.
@@ -49,21 +49,21 @@ impl Record for RevokedRecord {
 
 /// The numbers of the latest requests, oldest first.
 #[derive(Default, Serialize, Deserialize)]
-struct AppliedRecord(Vec<u64>);
+pub struct AppliedRecord(Vec<u64>);
 
 impl Record for AppliedRecord {
     const WHAT: &'static str = "the latest account requests";
 }
 
 #[derive(Serialize, Deserialize)]
-struct GroupRecord(Group);
+pub struct GroupRecord(Group);
 
 impl Record for GroupRecord {
     const WHAT: &'static str = "a group";
 }
 
 #[derive(Serialize, Deserialize)]
-struct RemovedUserRecord(RemovedUser);
+pub struct RemovedUserRecord(RemovedUser);
 
 impl Record for RemovedUserRecord {
     const WHAT: &'static str = "a removed user";

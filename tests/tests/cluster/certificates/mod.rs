@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 /// The contents of test files: too long to be stored inline.
-const DATA: [u8; 100_000] = [7; 100_000];
+static DATA: [u8; 100_000] = [7; 100_000];
 
 /// A cluster with two dataservers, whose servers and clients share one false clock.
 struct Cluster {
