@@ -6,24 +6,11 @@ mod rolling;
 mod stored;
 
 use super::contents::Contents;
-use anyhow::{Context, Result, ensure};
+use anyhow::Result;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
-use std::path::{Path, PathBuf};
-
-/// The binary of release 0.1.0.
-fn first_release() -> Result<PathBuf> {
-    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
-    let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
-    let cache = cache.or_else(home).context("HOME is not set")?;
-    let binary = cache.join("quarry/releases/0.1.0/quarry");
-    ensure!(
-        binary.exists(),
-        "{} is missing: run scripts/first-release.sh first",
-        binary.display()
-    );
-    Ok(binary)
-}
+use quarry_tests::run::first_release;
+use std::path::PathBuf;
 
 const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
 
