@@ -46,8 +46,8 @@ runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/isolate.sh'"
 selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}")
 if $needs_binary && [ $profile = full ]; then
   cargo nextest run --no-run "${selection[@]}"
-  # Listing fails on an option that only `run` accepts. The upgrade tests may then be selected too.
-  if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *upgrades::long::* ]]; then
+  # Tests in modules named `long` may run release 0.1.0. Listing fails on an option that only `run` accepts.
+  if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *::long::* ]]; then
     scripts/first-release.sh >/dev/null
   fi
 fi
