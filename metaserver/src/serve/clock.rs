@@ -141,7 +141,14 @@ impl Service {
     /// Warnings about wrong clocks and about their lasting effects.
     pub(super) fn clock_warnings(&self, servers: &Servers) -> Result<Vec<String>> {
         let mut warnings = wrong_clocks(&servers.servers);
-        let refused = self.survey.refused_certificates(&servers.servers);
+        let mut refused = self.survey.refused_certificates(&servers.servers);
+        // A server that is refused for its version has its own warning.
+        let incompatible = self.endpoint.incompatible_servers();
+        refused.retain(|(_, error)| {
+            !incompatible
+                .iter()
+                .any(|why| error.text.contains(why.as_str()))
+        });
         warnings.extend(refused.into_iter().map(|(server, error)| {
             format!(
                 "the leader cannot open new connections to {} {}, so one of them has a wrong clock or an \
