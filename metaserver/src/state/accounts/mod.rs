@@ -21,7 +21,6 @@ use super::{certificates, rotation};
 use quarry_common::identity::Role;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::AccountChange;
-use records::RevokedRecord;
 use serde::{Deserialize, Serialize};
 
 /// A change to users, groups and revocations.

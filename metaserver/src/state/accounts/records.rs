@@ -55,6 +55,7 @@ impl Record for AppliedRecord {
     const WHAT: &'static str = "the latest account requests";
 }
 
+/// A group, or a removed one whose gid stays reserved.
 #[derive(Serialize, Deserialize)]
 pub struct GroupRecord(Group);
 
@@ -62,6 +63,7 @@ impl Record for GroupRecord {
     const WHAT: &'static str = "a group";
 }
 
+/// A removed user, whose uid stays reserved.
 #[derive(Serialize, Deserialize)]
 pub struct RemovedUserRecord(RemovedUser);
 
