@@ -75,7 +75,9 @@ impl Action {
         match self {
             Action::List => list(context, &before),
             Action::Add { name, gid } => {
-                client.add_group(name, *gid).await?;
+                let local = || crate::os::account::gid_of(name);
+                let gid = gid.or_else(|| local().filter(|gid| before.is_unused(*gid)));
+                client.add_group(name, gid).await?;
                 let added = Listed::find(&client.accounts().await?, name)?;
                 report(context, &added.json(), &format!("added {}", added.text()))
             }
