@@ -54,8 +54,9 @@ fn a_gateway_acts_for_users_without_being_an_admin() -> Result<()> {
         file.close().await?;
 
         for other in [door.clone(), door.act_as(caller(5000, 5000))] {
-            let opened = other.open(path, OpenOptions::reading()).await;
-            ensure!(code(opened) == Some(Code::AccessDenied));
+            let read = other.read_to(path, &mut Vec::new(), None, None).await;
+            ensure!(code(read) == Some(Code::AccessDenied));
+            ensure!(code(other.open_shared(made.inode).await) == Some(Code::AccessDenied));
         }
         let superuser = Caller {
             superuser: true,

@@ -65,7 +65,8 @@ fn fails_as_revoked(mut transfer: Child) -> Result<()> {
     let said = String::from_utf8_lossy(&output.stderr);
     let last = said.lines().last().unwrap_or_default();
     let is_clear = last.contains("revoked") && last.contains("quarry user renew anna");
-    ensure!(is_clear && output.status.code() == Some(1), "{said}");
+    let status = output.status;
+    ensure!(is_clear && status.code() == Some(1), "{status}: {said}");
     Ok(())
 }
 
@@ -74,11 +75,9 @@ fn a_user_is_cut_off_from_every_server_in_the_middle_of_transfers() -> Result<()
     let mut site = Site::start(3, 3)?;
     site.add("anna", "--uid 2001")?;
     let stored = contents(1 << 20);
-    fs::write(site.scratch.path().join("stored"), &stored)?;
+    // More than one chunk, because a client on this host can keep reading a chunk file that it has open.
+    fs::write(site.scratch.path().join("stored"), stored.repeat(72))?;
     site.run("anna", "put stored /home/anna/stored")?;
-    // The data after the hole is too far for read-ahead.
-    site.run("anna", "truncate -s 1G /home/anna/stored")?;
-    site.run("anna", "append /home/anna/stored stored")?;
     let connections = site.dial_all("anna")?.into_iter();
     let connections: Vec<Connection> = connections.collect::<Result<_, _>>()?;
     ensure!(connections.len() == 6);
