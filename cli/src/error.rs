@@ -112,6 +112,11 @@ pub fn text(error: &anyhow::Error) -> String {
             }
             text = format!("{text}: {rest}");
         }
+        // A refused certificate's error already quotes the reason that its source gives.
+        let own = cause.downcast_ref::<quarry_common::Error>();
+        if own.is_some_and(|error| error.code == quarry_common::Code::WrongRole) {
+            break;
+        }
     }
     text
 }
