@@ -56,8 +56,9 @@ fn a_gateway_acts_for_users_without_being_an_admin() -> Result<()> {
         for other in [door.clone(), door.act_as(caller(5000, 5000))] {
             let read = other.read_to(path, &mut Vec::new(), None, None).await;
             ensure!(code(read) == Some(Code::AccessDenied));
-            ensure!(code(other.open_shared(made.inode).await) == Some(Code::AccessDenied));
         }
+        let stranger = door.act_as(caller(5000, 5000));
+        ensure!(code(stranger.open_shared(made.inode).await) == Some(Code::AccessDenied));
         let superuser = Caller {
             superuser: true,
             ..caller(2001, 2001)
@@ -75,7 +76,6 @@ fn a_gateway_acts_for_users_without_being_an_admin() -> Result<()> {
         // Both changes apply to the open connection.
         admin.add_members("quarry-admin", &["anna".into()]).await?;
         ensure!(code(anna.stat(b"/").await) == Some(Code::NotPermitted));
-        let stranger = door.act_as(caller(5000, 5000));
         stranger.stat(b"/").await?;
         admin
             .remove_members("quarry-gateway", &["door".into()])
