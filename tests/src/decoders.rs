@@ -140,8 +140,9 @@ pub fn all() -> Result<Vec<Decoder>> {
 /// A message: it fills its bytes exactly.
 fn message<T: Serialize + DeserializeOwned>(name: &'static str) -> Decoder {
     let mut sampler = Sampler::new(1);
+    let full = sampler.full_samples::<T>();
     let samples = (0..SAMPLES).map(|_| codec::encode(&sampler.sample::<T>()));
-    let pinned = Sampler::full::<T>().into_iter().map(|value| {
+    let pinned = full.into_iter().map(|value| {
         let text = annotate(&value);
         let read = codec::decode::<T>(name, &codec::encode(&value));
         assert_eq!(read.map(|read| annotate(&read)).as_ref(), Ok(&text));

@@ -68,6 +68,11 @@ impl Sampler {
     /// # Panics
     /// As [`Sampler::sample`].
     pub fn full<T: DeserializeOwned>() -> Vec<T> {
+        Sampler::new(0).full_samples()
+    }
+
+    /// Like [`Sampler::full`], and records the types that the samples visit. Random samples miss deeply nested ones.
+    pub fn full_samples<T: DeserializeOwned>(&mut self) -> Vec<T> {
         let mut samples = Vec::new();
         let mut known = BTreeSet::new();
         let mut waiting = vec![Vec::new()];
@@ -77,6 +82,7 @@ impl Sampler {
                 ..Counted::default()
             }));
             samples.push(sampler.sample());
+            self.types.extend(&sampler.types);
             let Source::Counted(Counted { met, .. }) = sampler.source else {
                 unreachable!("the source stays");
             };

@@ -100,11 +100,7 @@ fn a_metaserver_joins_with_the_leaders_settings_and_takes_over() -> Result<()> {
     cluster.ok(["mkdir", "/before"])?;
     let (home, token) = (scratch.path().join("new"), token(&cluster, &[])?);
     let server = start("metaserver", &home, &["--join", &token])?;
-    let has_joined = || {
-        Ok(json(&cluster, &["metaserver", "status"])?
-            .to_string()
-            .contains("follower"))
-    };
+    let has_joined = || Ok(json(&cluster, &["metaserver", "status"])?[1]["votes"] == true);
     wait_until("the new metaserver votes", has_joined)?;
     drop(server);
     let _server = start("metaserver", &home, &[])?;
@@ -160,7 +156,7 @@ fn bad_tokens_are_refused_with_the_cause_and_spend_nothing() -> Result<()> {
     )?;
     fs::create_dir_all(at("full/disk"))?;
     fs::write(at("full/disk/thesis"), "")?;
-    expect(join("full", &good, &[])?, "thesis")?;
+    expect(join("full", &good, &[])?, "not empty")?;
     let mut late = Command::new("faketime");
     late.args(["-f", "+2h"])
         .arg(quarry())

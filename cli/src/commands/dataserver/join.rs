@@ -19,6 +19,12 @@ impl Run {
     /// Points `config` to the files of an enrolled server, after enrolling it if `--join` asks for that.
     pub(super) fn enrol_if_new(&mut self) -> Result<()> {
         if self.config.is_none() && self.identity.is_none() {
+            // As in the configuration file, so that the cluster sees the same paths however the server is started.
+            self.disks = self
+                .disks
+                .iter()
+                .map(std::path::absolute)
+                .collect::<Result<_, _>>()?;
             let mut configs = self.disks.iter().map(|disk| config_on(disk));
             self.config = configs.find(|config| config.exists());
         }

@@ -19,7 +19,7 @@ fn a_revoked_users_mount_denies_access_and_unmounts() -> Result<()> {
     let out = client_file.to_str().context("utf-8")?;
     it.dev
         .ok(["user", "add", "bob", "--uid", "1234", "--out", out])?;
-    it.dev.ok(["mkdir", "-m", "777", "/home"])?;
+    it.dev.ok(["chmod", "777", "/home"])?;
     fs::write(at("data"), vec![7; 1 << 20])?;
     it.dev
         .ok(["put", at("data").to_str().context("utf-8")?, "/home/data"])?;
