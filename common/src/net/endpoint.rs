@@ -228,7 +228,6 @@ impl Endpoint {
     /// # Errors
     /// `Configuration`: it cannot be used; the old one stays.
     pub fn set_identity(&self, identity: Arc<Identity>) -> Result<()> {
-        let has_new_key = identity.hash() != self.identity().hash();
         let settings = Settings::new(identity)?;
         if let Some(listening) = &self.inner.listening {
             let config = (*settings.accept_with(LinkProfile::Ethernet)).clone();
@@ -239,8 +238,15 @@ impl Endpoint {
             .settings
             .write()
             .unwrap_or_else(|poisoned| poisoned.into_inner()) = settings;
+        Ok(())
+    }
+
+    /// Like [`Endpoint::set_identity`], but closes the open connections if the identity has another key. Sessions and
+    /// capabilities are bound to the hash that a connection showed.
+    pub(crate) fn replace_identity(&self, identity: Arc<Identity>) -> Result<()> {
+        let has_new_key = identity.hash() != self.identity().hash();
+        self.set_identity(identity)?;
         if has_new_key {
-            // Sessions and capabilities are bound to the hash that a connection showed.
             self.inner.gate.close_all("the certificate was replaced");
         }
         Ok(())

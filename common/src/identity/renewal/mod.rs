@@ -147,7 +147,7 @@ impl<I: Issuer> Renewer<I> {
                 Stored::Same | Stored::Older | Stored::Unrelated => false,
             };
             if is_better {
-                match self.endpoint.set_identity(Arc::new(stored)) {
+                match self.endpoint.replace_identity(Arc::new(stored)) {
                     Ok(()) => tracing::info!("using the new certificate in {}", path.display()),
                     Err(error) => tracing::warn!("cannot use {}: {error}", path.display()),
                 }

@@ -116,6 +116,16 @@ impl Cluster {
         self.servers.insert(server, started.unwrap());
     }
 
+    /// Starts a server whose directory was emptied on purpose.
+    pub async fn start_with_replaced_disk(&mut self, server: u32) {
+        let config = DataserverConfig {
+            replace_disk: vec![self.disk_path(server)],
+            ..self.config(server)
+        };
+        let started = Dataserver::start(config, self.identity_of(server)).await;
+        self.servers.insert(server, started.unwrap());
+    }
+
     pub async fn stop_server(&mut self, server: u32) {
         self.servers.remove(&server).unwrap().stop().await.unwrap();
     }

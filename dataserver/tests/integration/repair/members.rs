@@ -90,7 +90,7 @@ async fn an_emptied_member_and_one_that_was_away_catch_up() {
     {
         row.holders.clear();
     }
-    cluster.start_server(2).await;
+    cluster.start_with_replaced_disk(2).await;
     assert_eq!(cluster.disk(2).chunks().count(), 0);
     cluster.exchange(&[1, 2, 3]).await;
     clean(&cluster).await;
