@@ -19,7 +19,7 @@ const WAITING_MAX: usize = 16_384;
 const WAITING_LEN_MAX: usize = 64 << 20;
 
 /// Commands are packed into entries of up to this length, and a longer command gets its own entry. Followers must
-/// accept an entry within openraft's timeout of 100 ms.
+/// accept an entry within the timeout of an append.
 const PACKED_LEN_MAX: usize = 1 << 20;
 
 /// The time of the next entry in microseconds since 1970. It may go back: the state machine keeps versions in order.

@@ -123,9 +123,10 @@ fn directories_and_lists(dev: &Dev) -> Result<()> {
     let line = |name: &str| long.lines().find(|line| line.ends_with(name));
     let large = line(" large").context("a line")?;
     ensure!(
-        large.starts_with("-rw-r--r-- 1 0 0 3000 "),
+        large.starts_with("-rw-r--r-- 1 root root 3000 "),
         "umask 022 is expected here: {large}"
     );
+    ensure!(said(dev, &["ls", "-n", "/l/large"])?.starts_with("-rw-r--r-- 1 0 0 3000 "));
     ensure!(line(" c").context("a line")?.starts_with("drwx------ "));
     ensure!(said(dev, &["ls", "-lh", "/l/large"])?.contains(" 2.9K "));
     ensure!(said(dev, &["ls", "/l/large"])? == "/l/large\n");
