@@ -77,11 +77,13 @@ pub mod transport;
 mod tree;
 
 pub use client::Client;
+pub use client::acls::{AclChange, AclEntry, Acls};
 pub use client::dir::Dir;
 pub use client::escape::escaped;
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
+pub use client::space::Space;
 pub use client::undelete::Undeleted;
 pub use client::usage::Usage;
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};

@@ -204,6 +204,26 @@ impl Acl {
         Ok(Some(Acl(list)))
     }
 
+    /// Builds an ACL from entries in any order.
+    ///
+    /// # Errors
+    /// `Invalid` if a required entry is missing or an entry is invalid.
+    pub fn from_entries(mut entries: Vec<Entry>) -> Result<Acl> {
+        entries.sort_by_key(|entry| entry.whose.parts());
+        let missing = || Error::new(Code::Invalid, AclFault::MissingClass.to_string());
+        Acl::parse(&Acl(entries).to_bytes())?.ok_or_else(missing)
+    }
+
+    /// The ACL that grants the same as `mode`.
+    pub fn of_mode(mode: u16) -> Acl {
+        let classes = [(Whose::Owner, 6), (Whose::Group, 3), (Whose::Other, 0)];
+        let entry = |(whose, shift): (Whose, u16)| Entry {
+            whose,
+            may: (mode >> shift) & 7,
+        };
+        Acl(classes.map(entry).to_vec())
+    }
+
     /// The value of the attribute.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut bytes = LAYOUT.to_le_bytes().to_vec();

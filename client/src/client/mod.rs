@@ -1,6 +1,7 @@
 //! [`Client`], the entry point of the library. Its methods are grouped by topic in the submodules.
 
 mod accounts;
+pub mod acls;
 mod admin;
 mod atime;
 mod by_inode;
@@ -17,6 +18,7 @@ pub mod namespace;
 pub mod publish;
 mod shared_files;
 pub mod snapshots;
+pub mod space;
 pub mod undelete;
 mod upgrade;
 pub mod usage;
