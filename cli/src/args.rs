@@ -1,7 +1,8 @@
 //! The top-level command line: global flags, the list of subcommands and dispatch.
 
 use crate::commands;
-use crate::context::{Context, runtime};
+use crate::context::Context;
+use crate::context::runtime::run_client;
 use crate::error;
 use anyhow::Result;
 use clap::error::{ContextKind, ContextValue};
@@ -41,101 +42,92 @@ pub struct Arguments {
     command: Command,
 }
 
-#[derive(Debug, Subcommand)]
-enum Command {
-    #[cfg(feature = "servers")]
-    Dev(commands::dev::Dev),
-    #[cfg(feature = "servers")]
-    Cluster(commands::cluster::Cluster),
-    #[cfg(feature = "servers")]
-    Metaserver(commands::metaserver::Metaserver),
-    #[cfg(feature = "servers")]
-    Dataserver(commands::dataserver::Dataserver),
-    #[cfg(feature = "servers")]
-    Config(commands::config::Config),
-    User(commands::user::User),
-    Cert(commands::cert::Cert),
-    Group(commands::group::Group),
-    Whoami(commands::whoami::Whoami),
-    Server(commands::server::Server),
-    Put(commands::put::Put),
-    Get(commands::get::Get),
-    Ls(commands::ls::Ls),
-    Stat(commands::stat::Stat),
-    Cat(commands::cat::Cat),
-    Mkdir(commands::mkdir::Mkdir),
-    Rm(commands::rm::Rm),
-    Rmdir(commands::rmdir::Rmdir),
-    Mv(commands::mv::Mv),
-    Ln(commands::ln::Ln),
-    Cp(commands::cp::Cp),
-    Append(commands::append::Append),
-    Truncate(commands::truncate::Truncate),
-    Chmod(commands::chmod::Chmod),
-    Chown(commands::chown::Chown),
-    Xattr(commands::xattr::Xattr),
-    Locate(commands::locate::Locate),
-    Du(commands::du::Du),
-    Snapshot(commands::snapshot::Snapshot),
-    Schedule(commands::schedule::Schedule),
-    Undelete(commands::undelete::Undelete),
-    Policy(commands::policy::Policy),
-    Backup(commands::backup::Backup),
-    #[cfg(feature = "mount")]
-    Mount(commands::mount::Mount),
-    #[cfg(feature = "mount")]
-    Umount(commands::umount::Umount),
-    Status(commands::status::Status),
-    Upgrade(commands::upgrade::Upgrade),
-    Disk(commands::disk::Disk),
-    Pg(commands::pg::Pg),
-    Keys(commands::keys::Keys),
-    Bench(commands::bench::Bench),
-}
+/// Declares the subcommands in the order of the help text. Each row has the module, which is also
+/// the command's name, its arguments, and the function that completes what their `run` returns:
+/// `run_client` for an async command, and `convert::identity` for one that creates its own runtime.
+macro_rules! subcommands {
+    ($($(#[$condition:meta])? $module:ident::$arguments:ident => $($complete:ident)::+,)*) => {
+        #[derive(Debug, Subcommand)]
+        enum Command {
+            $($(#[$condition])? $arguments(commands::$module::$arguments),)*
+        }
 
-/// Runs the selected subcommand. The listed variants are async client commands; the others create
-/// their own runtime.
-macro_rules! dispatch {
-    ($command:expr, $context:ident, $($variant:ident => $word:literal),* $(,)?) => {
-        match $command {
-            #[cfg(feature = "servers")]
-            Command::Dev(args) => { let $context = $context("dev"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "servers")]
-            Command::Cluster(args) => { let $context = $context("cluster"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "servers")]
-            Command::Metaserver(args) => { let $context = $context("metaserver"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "servers")]
-            Command::Dataserver(args) => { let $context = $context("dataserver"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "servers")]
-            Command::Config(args) => { let $context = $context("config"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "mount")]
-            Command::Mount(args) => { let $context = $context("mount"); finish(&$context, args.run(&$context)) }
-            #[cfg(feature = "mount")]
-            Command::Umount(args) => { let $context = $context("umount"); finish(&$context, args.run(&$context)) }
-            $(Command::$variant(args) => { let $context = $context($word); finish(&$context, runtime::run_client(args.run(&$context))) })*
+        impl Command {
+            fn run(self, cluster: Option<PathBuf>, json: bool) -> ExitCode {
+                match self {$(
+                    $(#[$condition])?
+                    Command::$arguments(arguments) => {
+                        let context = Context::new(cluster, json, stringify!($module));
+                        finish(&context, $($complete)::+(arguments.run(&context)))
+                    }
+                )*}
+            }
         }
     };
+}
+
+subcommands! {
+    put::Put => run_client,
+    get::Get => run_client,
+    ls::Ls => run_client,
+    stat::Stat => run_client,
+    cat::Cat => run_client,
+    head::Head => run_client,
+    tail::Tail => run_client,
+    checksum::Checksum => run_client,
+    mkdir::Mkdir => run_client,
+    touch::Touch => run_client,
+    rm::Rm => run_client,
+    rmdir::Rmdir => run_client,
+    mv::Mv => run_client,
+    ln::Ln => run_client,
+    readlink::Readlink => run_client,
+    cp::Cp => run_client,
+    append::Append => run_client,
+    truncate::Truncate => run_client,
+    chmod::Chmod => run_client,
+    chown::Chown => run_client,
+    acl::Acl => run_client,
+    xattr::Xattr => run_client,
+    locate::Locate => run_client,
+    du::Du => run_client,
+    df::Df => run_client,
+    snapshot::Snapshot => run_client,
+    schedule::Schedule => run_client,
+    undelete::Undelete => run_client,
+    policy::Policy => run_client,
+    backup::Backup => run_client,
+    #[cfg(feature = "mount")]
+    mount::Mount => std::convert::identity,
+    #[cfg(feature = "mount")]
+    umount::Umount => std::convert::identity,
+    #[cfg(feature = "servers")]
+    dev::Dev => std::convert::identity,
+    #[cfg(feature = "servers")]
+    cluster::Cluster => std::convert::identity,
+    #[cfg(feature = "servers")]
+    metaserver::Metaserver => std::convert::identity,
+    #[cfg(feature = "servers")]
+    dataserver::Dataserver => std::convert::identity,
+    #[cfg(feature = "servers")]
+    config::Config => std::convert::identity,
+    status::Status => run_client,
+    user::User => run_client,
+    group::Group => run_client,
+    whoami::Whoami => run_client,
+    cert::Cert => run_client,
+    server::Server => run_client,
+    keys::Keys => run_client,
+    upgrade::Upgrade => run_client,
+    disk::Disk => run_client,
+    pg::Pg => run_client,
+    bench::Bench => run_client,
 }
 
 impl Arguments {
     /// Runs the command and returns its exit code.
     pub fn run(self) -> ExitCode {
-        let Arguments {
-            cluster,
-            json,
-            command,
-        } = self;
-        let context = |word| Context::new(cluster, json, word);
-        dispatch!(command, context,
-            User => "user", Put => "put", Get => "get", Ls => "ls", Stat => "stat", Cat => "cat",
-            Cert => "cert", Mkdir => "mkdir", Rm => "rm", Rmdir => "rmdir", Mv => "mv", Ln => "ln", Cp => "cp",
-            Group => "group", Whoami => "whoami", Server => "server",
-            Append => "append", Truncate => "truncate", Chmod => "chmod", Chown => "chown",
-            Xattr => "xattr", Locate => "locate", Du => "du", Snapshot => "snapshot", Schedule => "schedule", Undelete => "undelete",
-            Policy => "policy", Backup => "backup", Status => "status", Disk => "disk", Pg => "pg", Keys => "keys",
-            Upgrade => "upgrade",
-            Bench => "bench",
-        )
+        self.command.run(self.cluster, self.json)
     }
 }
 

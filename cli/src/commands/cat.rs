@@ -2,6 +2,7 @@
 
 use super::for_each;
 use crate::context::Context;
+use crate::files::glob::expand_at;
 use crate::parse::at::At;
 use crate::parse::path::RemotePath;
 use anyhow::Result;
@@ -28,6 +29,7 @@ impl Cat {
         context
             .with_client(async |client| {
                 let mut out = tokio::io::stdout();
+                let paths = expand_at(client, &self.at, &paths).await?;
                 for_each(context, &paths, async |path| {
                     let client = self.at.client(client, path).await?;
                     client.read_to(path.bytes(), &mut out, None, None).await?;

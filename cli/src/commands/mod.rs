@@ -1,10 +1,12 @@
 //! The subcommands, one module each. The doc comments of their clap items are the `--help` text.
 
+pub mod acl;
 pub mod append;
 pub mod backup;
 pub mod bench;
 pub mod cat;
 pub mod cert;
+pub mod checksum;
 pub mod chmod;
 pub mod chown;
 #[cfg(feature = "servers")]
@@ -16,10 +18,12 @@ pub mod cp;
 pub mod dataserver;
 #[cfg(feature = "servers")]
 pub mod dev;
+pub mod df;
 pub mod disk;
 pub mod du;
 pub mod get;
 pub mod group;
+pub mod head;
 #[cfg(feature = "servers")]
 pub mod join_token;
 pub mod keys;
@@ -35,6 +39,7 @@ pub mod mv;
 pub mod pg;
 pub mod policy;
 pub mod put;
+pub mod readlink;
 pub mod rm;
 pub mod rmdir;
 pub mod schedule;
@@ -42,6 +47,8 @@ pub mod server;
 pub mod snapshot;
 pub mod stat;
 pub mod status;
+pub mod tail;
+pub mod touch;
 pub mod truncate;
 #[cfg(feature = "mount")]
 pub mod umount;

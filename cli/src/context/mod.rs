@@ -146,8 +146,16 @@ impl Context {
     /// # Errors
     /// Standard output cannot be written.
     pub fn print(&self, text: &str) -> Result<()> {
+        self.print_bytes(text.as_bytes())
+    }
+
+    /// Prints bytes that need not be text.
+    ///
+    /// # Errors
+    /// Standard output cannot be written.
+    pub fn print_bytes(&self, bytes: &[u8]) -> Result<()> {
         let mut out = std::io::stdout().lock();
-        out.write_all(text.as_bytes())?;
+        out.write_all(bytes)?;
         Ok(out.flush()?)
     }
 }

@@ -1,7 +1,8 @@
-//! Parsers for command-line values: addresses, snapshot selectors, modes and paths.
+//! Parsers for command-line values: addresses, snapshot selectors, modes, paths and patterns.
 
 #[cfg(feature = "servers")]
 pub mod address;
 pub mod at;
 pub mod mode;
 pub mod path;
+pub mod pattern;

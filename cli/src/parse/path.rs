@@ -8,8 +8,10 @@ pub use quarry_client::escaped;
 use quarry_common::limits::PATH_LEN_MAX;
 use serde_json::Value;
 use std::ffi::{OsStr, OsString};
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
+
+const SCHEME: &[u8] = b"quarry";
 
 /// An absolute path in the cluster. Repeated slashes and `.` are kept for the metaserver to
 /// resolve. A trailing slash requires a directory.
@@ -17,12 +19,42 @@ use std::path::Path;
 pub struct RemotePath(Vec<u8>);
 
 impl RemotePath {
-    /// Parses a command-line argument.
+    /// Parses a command-line argument: `/path` or `quarry:///path`. A URL is not percent-decoded.
+    ///
+    /// # Errors
+    /// [`UsageError`] if the path is relative, empty or too long, or the URL is of another cluster
+    /// or file system.
+    pub fn parse(typed: &OsString) -> Result<RemotePath> {
+        let bytes = typed.as_bytes();
+        let shown = escaped(bytes);
+        let text = match url_parts(bytes) {
+            None => return RemotePath::from_bytes(bytes.to_vec()),
+            Some((scheme, _)) if !scheme.eq_ignore_ascii_case(SCHEME) => {
+                format!("{shown}: not a path in the cluster: expected /PATH or quarry:///PATH")
+            }
+            Some((_, rest)) => match rest.strip_prefix(b"//").unwrap_or(rest) {
+                b"" => format!("{shown}: missing path: the root directory is quarry:///"),
+                path @ [b'/', ..] => return RemotePath::from_bytes(path.to_vec()),
+                path => format!(
+                    "{shown}: only backups can name a cluster in a URL: for a path in this cluster \
+                     write quarry:///{}, and for another cluster use --cluster FILE",
+                    escaped(path)
+                ),
+            },
+        };
+        Err(UsageError::new(text).into())
+    }
+
+    /// Whether an argument that may also be a local path is meant as a `quarry:` URL.
+    pub fn is_url(typed: &OsStr) -> bool {
+        url_parts(typed.as_bytes()).is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case(SCHEME))
+    }
+
+    /// Checks a path that is not a URL.
     ///
     /// # Errors
     /// [`UsageError`] if the path is relative, empty or too long.
-    pub fn parse(typed: &OsString) -> Result<RemotePath> {
-        let bytes = typed.clone().into_vec();
+    pub fn from_bytes(bytes: Vec<u8>) -> Result<RemotePath> {
         let shown = escaped(&bytes);
         if bytes.is_empty() {
             return Err(UsageError::new("empty path: cluster paths start with /").into());
@@ -96,6 +128,15 @@ pub fn local(typed: &OsStr) -> Result<&Path> {
     }
 }
 
+/// Splits `SCHEME:/REST` at the colon.
+fn url_parts(typed: &[u8]) -> Option<(&[u8], &[u8])> {
+    let colon = typed
+        .iter()
+        .position(|byte| !byte.is_ascii_alphanumeric())?;
+    let (scheme, rest) = typed.split_at(colon);
+    (colon > 0 && rest.starts_with(b":/")).then(|| (scheme, &rest[1..]))
+}
+
 /// Without trailing slashes; `/` stays.
 fn trimmed(path: &[u8]) -> &[u8] {
     let end = path.iter().rposition(|byte| *byte != b'/');
@@ -156,6 +197,23 @@ mod tests {
         assert_eq!(parse("/").unwrap().join(b"c").bytes(), b"/c");
         assert_eq!(parse("/a/..").unwrap().name(), None);
         assert_eq!(parse("/").unwrap().name(), None);
+    }
+
+    #[test]
+    fn urls_of_this_cluster_are_paths() {
+        for url in ["quarry:///a%20b", "quarry:/a%20b", "QUARRY:///a%20b"] {
+            assert_eq!(parse(url).unwrap().bytes(), b"/a%20b");
+            assert!(RemotePath::is_url(OsStr::new(url)));
+        }
+        assert!(!RemotePath::is_url(OsStr::new("quarry/a:/b")));
+        for (url, expected) in [
+            ("quarry://data/a", "quarry:///data/a"),
+            ("quarry://", "missing path"),
+            ("hdfs://host/a", "not a path in the cluster"),
+        ] {
+            let error = parse(url).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]
