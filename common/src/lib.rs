@@ -8,6 +8,7 @@ pub mod acl;
 pub mod checksum;
 pub mod codec;
 pub mod config;
+pub mod counter;
 mod deprecated;
 pub mod durable;
 pub mod error;

@@ -64,6 +64,12 @@ pub const LIST_OPS_MAX: usize = 1_000;
 /// from a snapshot in one step.
 pub const LIST_NAMES_MAX: usize = 10_000;
 
+/// Changes in one transaction, and preconditions in one transaction. All are applied by one command.
+pub const TRANSACTION_STEPS_MAX: usize = LIST_OPS_MAX;
+
+/// Entries that `rm -r` removes and `mkdir -p` creates in one transaction.
+pub const TRANSACTION_ENTRIES_MAX: usize = LIST_NAMES_MAX;
+
 /// Extents in one command: about half a megabyte with three receipts each.
 pub const EXTENTS_PER_COMMAND_MAX: usize = 1_000;
 

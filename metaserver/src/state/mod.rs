@@ -34,6 +34,7 @@ pub mod schedules;
 pub mod session;
 pub mod text;
 mod time;
+pub mod transaction;
 pub mod txn;
 pub mod undelete;
 pub mod usage;

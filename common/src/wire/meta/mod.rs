@@ -15,6 +15,7 @@ mod removed;
 mod schedule;
 pub mod servers;
 pub mod snapshot;
+pub mod transaction;
 pub mod upgrade;
 
 pub use crate::deprecated::admin::*;
@@ -37,6 +38,10 @@ pub use read::{DirEntry, Extent, ExtentPage, ExtentSource, Page, Read, ReadReply
 pub use removed::{Policy, Removed};
 pub use schedule::{Plan, Schedule, ScheduleChange, When};
 pub use snapshot::{Settled, Snapshot, SnapshotChange, SnapshotUsage, Touched};
+pub use transaction::{
+    Condition, Destination, Expected, FileVersion, Outcome, Position, Removal, Staged, Step,
+    Transaction,
+};
 
 use super::{Revision, bounds};
 use crate::ids::{Epoch, InodeId, RequestNumber, ServerId, SessionId, ShardId, Version};

@@ -21,7 +21,7 @@ use crate::kv::{Family, KvRead};
 use quarry_common::ids::{ChunkId, InodeId, PoolId, Version};
 use quarry_common::limits::{NAME_LEN_MAX, PAGE_ENTRIES_MAX};
 use quarry_common::token::Capability;
-use quarry_common::wire::meta::{Attr, Caller, FileKind, Read, ReadReply, View};
+use quarry_common::wire::meta::{Attr, Caller, FileKind, Read, ReadReply, Resolved, View};
 use quarry_common::{Code, Error, Result};
 
 /// Answers one read. `capability` makes the right to read a chunk, for extents.
@@ -55,6 +55,33 @@ pub fn read(
             }
             .answer(read, capability)
         }
+    }
+}
+
+/// What [`resolve`] looks for at the end of a path.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum PathEnd {
+    /// An inode that exists. `follow` applies to a final symbolic link.
+    Existing { follow: bool },
+    /// The last name, which need not exist, and its directory.
+    Name,
+}
+
+/// Resolves an absolute path in the live tree.
+pub(super) fn resolve(
+    state: &dyn KvRead,
+    caller: &Caller,
+    path: &[u8],
+    end: PathEnd,
+) -> Result<Resolved> {
+    let reader = Reader {
+        state,
+        caller,
+        snapshot: None,
+    };
+    match end {
+        PathEnd::Existing { follow } => reader.resolve(InodeId::ROOT, path, follow),
+        PathEnd::Name => reader.resolve_parent(InodeId::ROOT, path),
     }
 }
 

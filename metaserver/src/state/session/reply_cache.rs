@@ -27,12 +27,16 @@ pub const REFUSAL_WEIGHT: usize = 256;
 /// The first byte of an encoded [`Answer`] that is an error.
 const REFUSAL_TAG: u8 = 1;
 
+/// The first bytes of an encoded [`Answer`] that reports an aborted transaction. It contains the text of a refusal.
+const ABORTED_TAGS: [u8; 4] = [0, 1, 8, 0];
+
 /// The bytes that an encoded reply counts towards the limits. From level 2 on the weight of a refusal is fixed, so that
 /// releases may word it differently. This includes refusals that were cached before the level rose.
 pub fn weight(answer: &[u8], level: FeatureLevel) -> usize {
-    match answer.first() {
-        Some(&REFUSAL_TAG) if level > FeatureLevel::V1 => REFUSAL_WEIGHT,
-        _ => answer.len(),
+    let is_refusal = answer.first() == Some(&REFUSAL_TAG) || answer.starts_with(&ABORTED_TAGS);
+    match is_refusal && level > FeatureLevel::V1 {
+        true => REFUSAL_WEIGHT,
+        false => answer.len(),
     }
 }
 
