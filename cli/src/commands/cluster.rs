@@ -60,6 +60,7 @@ enum Action {
 #[derive(Debug, clap::Args)]
 struct Init {
     /// Output directory; must be empty or not exist yet
+    #[arg(value_parser = crate::parse::local::parser())]
     dir: PathBuf,
     /// Address of a metaserver (default port 7410); repeat for each one
     ///

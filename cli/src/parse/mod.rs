@@ -3,6 +3,7 @@
 #[cfg(feature = "servers")]
 pub mod address;
 pub mod at;
+pub mod local;
 pub mod mode;
 pub mod path;
 pub mod pattern;

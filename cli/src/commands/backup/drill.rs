@@ -22,7 +22,7 @@ use std::sync::Arc;
 #[derive(Debug, clap::Args)]
 pub struct Drill {
     /// Where to create the scratch directory; needs space for the whole backup [default: $TMPDIR, or /tmp]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::parse::local::parser())]
     scratch: Option<PathBuf>,
     #[command(flatten)]
     password: Password,

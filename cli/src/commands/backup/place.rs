@@ -3,6 +3,7 @@
 use super::prompt::ask;
 use crate::context::{Context, connect, interruptible};
 use crate::error::UsageError;
+use crate::parse::local;
 use crate::parse::path::escaped;
 use anyhow::{Context as _, Result, anyhow};
 use quarry_backup::format::ids::{BackupId, is_id_prefix};
@@ -396,21 +397,6 @@ fn cloud(url: &str) -> Result<Arc<dyn Store>> {
     .into())
 }
 
-/// Refuses what looks as a URL does: nobody means a local directory by it.
-fn check_is_path(typed: &OsStr) -> Result<()> {
-    let bytes = typed.as_bytes();
-    let scheme = bytes.iter().position(|byte| !byte.is_ascii_alphanumeric());
-    if scheme.is_some_and(|at| at > 0 && bytes[at..].starts_with(b":/")) {
-        let text = format!(
-            "unsupported location '{0}': expected a local directory, s3://, gs://, az:// or quarry://CLUSTER/DIR (use \
-             ./{0} for a local directory of that name)",
-            escaped(bytes)
-        );
-        return Err(UsageError::new(text).into());
-    }
-    Ok(())
-}
-
 /// The cluster and the path that `quarry://CLUSTER/PATH` names; `None` for anything else.
 ///
 /// # Errors
@@ -429,7 +415,7 @@ type Found = (PathBuf, ClientFile);
 /// The client file, and the directory there.
 fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>)>> {
     let Some(rest) = typed.as_bytes().strip_prefix(CLUSTER) else {
-        return check_is_path(typed).map(|()| None);
+        return local::repository(typed).map(|()| None);
     };
     let slash = rest.iter().position(|byte| *byte == b'/').ok_or_else(|| {
         let shown = escaped(typed.as_bytes());
@@ -464,21 +450,6 @@ mod tests {
         ] {
             let is_same = absolute(Path::new(one)) == absolute(Path::new(other));
             assert_eq!(is_same, same, "{one} {other}");
-        }
-    }
-
-    #[test]
-    fn what_looks_as_a_url_is_no_local_directory() {
-        for (typed, is_path) in [
-            ("sftp://host/a", false),
-            ("s3:/bucket", false),
-            ("S3://bucket", false),
-            ("a/s3:/b", true),
-            ("./s3:/b", true),
-            ("/a", true),
-            ("a:b", true),
-        ] {
-            assert_eq!(check_is_path(typed.as_ref()).is_ok(), is_path, "{typed}");
         }
     }
 

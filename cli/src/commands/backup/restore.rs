@@ -53,7 +53,9 @@ impl Restore {
             [path, destination] => (RemotePath::parse(path)?.trimmed().to_vec(), destination),
             _ => return Err(UsageError::new("missing destination: expected [PATH] DEST").into()),
         };
-        local(destination)?;
+        if !destination.as_encoded_bytes().starts_with(b"quarry://") {
+            crate::parse::local::destination(destination)?;
+        }
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "restore");
         let bring = async |repository: Arc<Repository>| {

@@ -77,7 +77,7 @@ pub struct Start {
 #[derive(Debug, clap::Args)]
 pub struct DirArg {
     /// State directory of the cluster [default: quarry/dev in the XDG data directory]
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::parse::local::parser())]
     dir: Option<PathBuf>,
 }
 

@@ -18,7 +18,7 @@ pub struct Add {
     #[arg(value_name = "HOST:PORT")]
     address: String,
     /// Directory to create for the new metaserver's files; must not exist yet
-    #[arg(long, value_name = "DIR")]
+    #[arg(long, value_name = "DIR", value_parser = crate::parse::local::parser())]
     out: PathBuf,
 }
 

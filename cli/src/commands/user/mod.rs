@@ -42,7 +42,7 @@ enum Action {
         #[arg(value_parser = name)]
         name: String,
         /// Write the client file to FILE, which must not exist yet [default: standard output]
-        #[arg(long, value_name = "FILE")]
+        #[arg(long, value_name = "FILE", value_parser = crate::parse::local::parser())]
         out: Option<PathBuf>,
     },
     /// List all users
@@ -100,7 +100,7 @@ struct Add {
     #[arg(long, conflicts_with = "admin")]
     gateway: bool,
     /// Write the client file to FILE, which must not exist yet [default: standard output]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::parse::local::parser())]
     out: Option<PathBuf>,
 }
 
