@@ -348,6 +348,9 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
         | Op::AddSchedule { .. }
-        | Op::ChangeSchedule { .. } => Box::new(std::iter::empty()),
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_) => Box::new(std::iter::empty()),
     }
 }

@@ -39,7 +39,12 @@ impl Service {
             certificate: peer.certificate,
         };
         let level = self.level()?;
-        self.leases().begin_opening_at(peer.certificate, level)?;
+        {
+            let mut leases = self.leases();
+            if let Err(refusal) = leases.begin_opening_at(peer.certificate, level) {
+                return Err(leases.handle_refused(peer.certificate, refusal, Instant::now()));
+            }
+        }
         let reply = self.propose(Version::default(), action).await;
         if !matches!(reply, Ok(Reply::Session(_))) {
             self.leases().handle_not_opened(peer.certificate);
@@ -76,9 +81,9 @@ impl Service {
         // A leader that was cut off must not let a client believe that its session lives.
         self.consensus.read_barrier().await?;
         self.check_session(peer, session)?;
-        let renewed = self
-            .leases()
-            .handle_renewal(session, open, Instant::now())?;
+        let announced = self.leases().handle_renewal(session, open, Instant::now());
+        // Too many open files must not hold back the marks, or the session would run out of chunk id ranges.
+        let renewed = !matches!(announced, Ok(false));
         if !renewed && session::find(&*self.kv, session)?.is_some() {
             // This metaserver did not lead for a moment, and has forgotten all leases: the client asks again.
             return Err(not_leader(None));
@@ -100,7 +105,7 @@ impl Service {
             )
             .await?;
         }
-        Ok(MetaReply::Renewed)
+        announced.map(|_| MetaReply::Renewed)
     }
 
     pub(super) async fn close_session(&self, peer: &Peer, session: SessionId) -> Result<MetaReply> {

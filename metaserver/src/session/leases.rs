@@ -27,6 +27,8 @@ pub struct Leases {
     sessions: HashMap<SessionId, Lease>,
     /// Sessions that are open or being opened, by their certificate.
     counts: HashMap<Certificate, usize>,
+    /// When a certificate was first refused a session, if none of its sessions has ended since.
+    refused_since: HashMap<Certificate, Instant>,
     /// Inodes in all leases.
     open: usize,
 }
@@ -58,6 +60,7 @@ impl Leases {
             since: now,
             sessions: HashMap::new(),
             counts: HashMap::new(),
+            refused_since: HashMap::new(),
             open: 0,
         };
         for (session, certificate) in sessions {
@@ -104,6 +107,23 @@ impl Leases {
         Ok(())
     }
 
+    /// Records the `refusal` from [`Leases::begin_opening_at`], and returns the error for the client.
+    ///
+    /// Clients retry `Overloaded`, which helps while programs exit or the sessions of dead ones expire. If no session
+    /// of the certificate has ended for a whole lease, all belong to running clients, and the error is final.
+    pub fn handle_refused(
+        &mut self,
+        certificate: Certificate,
+        refusal: Error,
+        now: Instant,
+    ) -> Error {
+        let since = *self.refused_since.entry(certificate).or_insert(now);
+        match now.saturating_duration_since(since) > self.length {
+            true => Error::new(Code::TooManySessions, refusal.text),
+            false => refusal,
+        }
+    }
+
     /// A session was opened, after [`Leases::begin_opening`].
     pub fn handle_opened(&mut self, session: SessionId, certificate: Certificate, now: Instant) {
         self.sessions.insert(
@@ -123,8 +143,9 @@ impl Leases {
         lease.is_some_and(|lease| lease.certificate == certificate)
     }
 
-    /// It was not.
+    /// Stops counting a session that could not be opened, or has ended.
     pub fn handle_not_opened(&mut self, certificate: Certificate) {
+        self.refused_since.remove(&certificate);
         if let Entry::Occupied(mut count) = self.counts.entry(certificate) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {
@@ -136,7 +157,8 @@ impl Leases {
     /// A session was renewed and told what it has open. False: there is no such session.
     ///
     /// # Errors
-    /// `Overloaded`: all sessions together have too much open. The lease is renewed, and what it had open before counts.
+    /// `TooManyOpenFiles` if all sessions together would exceed the limit. The lease is still renewed, with its previous
+    /// open files.
     pub fn handle_renewal(
         &mut self,
         session: SessionId,
@@ -153,7 +175,7 @@ impl Leases {
                 "the cluster has reached its limit of {OPEN_INODES_IN_ALL_MAX} open files: a \
                  file opened now may be deleted when its last name is removed; close some files"
             );
-            return Err(Error::new(Code::Overloaded, text));
+            return Err(Error::new(Code::TooManyOpenFiles, text));
         }
         lease.open = open.into_iter().collect();
         self.open = others + lease.open.len();
@@ -285,6 +307,23 @@ mod tests {
     }
 
     #[test]
+    fn the_session_limit_is_final_once_no_session_has_ended_for_a_lease() {
+        let start = Instant::now();
+        let all = (1..=SESSIONS_PER_CERTIFICATE_MAX as u64).map(|id| (SessionId(id), ONE));
+        let mut leases = Leases::new(all, start);
+        let refused = |leases: &mut Leases, at| {
+            let refusal = leases.begin_opening(ONE).unwrap_err();
+            leases.handle_refused(ONE, refusal, at).code
+        };
+        let later = start + SESSION_LEASE * 2;
+        assert_eq!(refused(&mut leases, start), Code::Overloaded);
+        assert_eq!(refused(&mut leases, later), Code::TooManySessions);
+        leases.handle_ended(SessionId(1));
+        leases.begin_opening(ONE).unwrap();
+        assert_eq!(refused(&mut leases, later), Code::Overloaded);
+    }
+
+    #[test]
     fn all_sessions_together_hold_so_many_inodes() {
         let now = Instant::now();
         let sessions = [1, 2].map(|session| (SessionId(session), ONE));
@@ -296,10 +335,10 @@ mod tests {
             renewed.map_err(|error| error.code)
         };
         assert_eq!(renew(&mut leases, 1, rest), Ok(true));
-        assert_eq!(renew(&mut leases, 2, some + 1), Err(Code::Overloaded));
+        assert_eq!(renew(&mut leases, 2, some + 1), Err(Code::TooManyOpenFiles));
         assert_eq!(renew(&mut leases, 2, some), Ok(true));
         assert_eq!(renew(&mut leases, 1, rest), Ok(true), "what it had");
-        assert_eq!(renew(&mut leases, 1, rest + 1), Err(Code::Overloaded));
+        assert_eq!(renew(&mut leases, 1, rest + 1), Err(Code::TooManyOpenFiles));
         leases.handle_ended(SessionId(2));
         assert_eq!(renew(&mut leases, 1, rest + 1), Ok(true));
     }

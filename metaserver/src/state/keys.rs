@@ -227,6 +227,8 @@ pub enum SessionKey {
     Locked(InodeId, LockKind),
     /// How many locks it has.
     LockCount,
+    /// An upper bound on the number of its unnamed inodes. Written from feature level 2 on.
+    UnnamedBound,
 }
 
 const SESSION_RECORD: u8 = 0;
@@ -237,6 +239,7 @@ const SESSION_OPEN_CHUNK: u8 = 4;
 const SESSION_ANSWERS: u8 = 5;
 const SESSION_LOCKED: u8 = 6;
 const SESSION_LOCK_COUNT: u8 = 7;
+const SESSION_UNNAMED_BOUND: u8 = 8;
 
 /// `sessions`: something of a session. The record comes first, then everything else by kind.
 pub fn session(session: SessionId, part: SessionKey) -> Vec<u8> {
@@ -264,6 +267,7 @@ pub fn session(session: SessionId, part: SessionKey) -> Vec<u8> {
             &[kind_byte(kind)],
         ]),
         SessionKey::LockCount => join(&[&id, &[SESSION_LOCK_COUNT]]),
+        SessionKey::UnnamedBound => join(&[&id, &[SESSION_UNNAMED_BOUND]]),
     }
 }
 
@@ -282,6 +286,7 @@ pub fn session_part_prefix(session: SessionId, example: SessionKey) -> Vec<u8> {
         SessionKey::OpenChunk(..) => SESSION_OPEN_CHUNK,
         SessionKey::Locked(..) => SESSION_LOCKED,
         SessionKey::LockCount => SESSION_LOCK_COUNT,
+        SessionKey::UnnamedBound => SESSION_UNNAMED_BOUND,
     };
     join(&[&session.0.to_be_bytes(), &[tag]])
 }
@@ -298,6 +303,7 @@ pub fn parse_session(key: &[u8]) -> Result<(SessionId, SessionKey)> {
         SESSION_OPEN_CHUNK => SessionKey::OpenChunk(PoolId(parser.u16()?), ChunkId(parser.u64()?)),
         SESSION_LOCKED => SessionKey::Locked(InodeId(parser.u64()?), parser.kind()?),
         SESSION_LOCK_COUNT => SessionKey::LockCount,
+        SESSION_UNNAMED_BOUND => SessionKey::UnnamedBound,
         _ => return Err(parser.wrong()),
     };
     parser.end((session, part))
@@ -474,6 +480,7 @@ mod tests {
             SessionKey::Locked(i, LockKind::Whole),
             SessionKey::Locked(i, LockKind::Ranges),
             SessionKey::LockCount,
+            SessionKey::UnnamedBound,
         ] {
             let key = session(s, part);
             assert_eq!(parse_session(&key).unwrap(), (s, part));

@@ -242,8 +242,9 @@ fn postpone(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
     Ok(true)
 }
 
-/// Lets a removed name go for good, and what it led to if nothing else does. Returns the bytes that nobody can have back any more.
-fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
+/// Purges a removed name, and orphans its inode if no other name refers to it. Returns the bytes that can no longer be
+/// restored.
+pub(super) fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
     let removed = find(txn, key)?;
     let inode = removed.inode;
     let mut record = txn.referred_inode(inode)?;

@@ -9,12 +9,14 @@ use super::lock::Lock;
 use super::read::View;
 use super::schedule::{Plan, Schedule, ScheduleChange};
 use super::snapshot::{Snapshot, SnapshotChange};
+use super::transaction::{Outcome, Transaction};
 use crate::ids::{ChunkId, FileOffset, Gid, InodeId, LockOwner, PoolId, Uid, Version};
 use crate::limits::{EXTENTS_PER_COMMAND_MAX, LIST_NAMES_MAX, XATTRS_MAX};
 use crate::locks::LockKind;
 use crate::time::Nanos;
 use crate::token::{Capability, OpenFileToken, Receipt};
-use crate::wire::bounds;
+use crate::version::FeatureLevel;
+use crate::wire::{Revision, bounds};
 use serde::{Deserialize, Serialize};
 
 /// The credentials against which permissions are checked.
@@ -186,6 +188,39 @@ pub enum Op {
         number: Version,
         change: ScheduleChange,
     },
+    /// Deletes an unnamed file of the session. Does nothing if the session does not hold the inode. → `Nothing`
+    ReleaseUnnamed { inode: InodeId },
+    /// Ends the undelete period of a deleted entry now. Fails with `NotEmpty` for a directory that was emptied entry by
+    /// entry, as long as one of those entries can be restored. → `Nothing`
+    PurgeRemoved {
+        dir: InodeId,
+        name: Vec<u8>,
+        /// The version of its removal.
+        at: Version,
+    },
+    /// Applies changes to paths atomically if all conditions hold; not in a list. → `Transacted`
+    Transact(Transaction),
+}
+
+impl Op {
+    /// The feature level from which this operation may be proposed.
+    pub fn level(&self) -> FeatureLevel {
+        match self {
+            Op::ReleaseUnnamed { .. } | Op::PurgeRemoved { .. } | Op::Transact(_) => {
+                FeatureLevel::V2
+            }
+            Op::List { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V1, Ord::max),
+            _ => FeatureLevel::V1,
+        }
+    }
+
+    /// The oldest protocol revision whose metaservers can decode this operation.
+    pub fn revision(&self) -> Revision {
+        match self.level() {
+            FeatureLevel::V1 => Revision::V1,
+            _ => Revision::V2,
+        }
+    }
 }
 
 /// What `MakeNode` makes.
@@ -366,4 +401,6 @@ pub enum OpReply {
     Snapshot(Snapshot),
     /// A schedule that was made.
     Schedule(Schedule),
+    /// Whether a transaction was committed.
+    Transacted(Outcome),
 }

@@ -17,6 +17,8 @@ pub mod make_node;
 pub mod mkdir;
 pub mod names;
 pub mod publish;
+pub mod purge_removed;
+pub mod release_unnamed;
 pub mod remove_tree;
 pub mod rename;
 pub mod rmdir;
@@ -144,5 +146,12 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
             number,
             change,
         } => schedules::change(txn, actor, (*dir, *number), *change),
+        Op::Transact(transaction) => {
+            super::transaction::run(txn, actor, transaction).map(OpReply::Transacted)
+        }
+        Op::ReleaseUnnamed { inode } => release_unnamed::release_unnamed(txn, actor, *inode),
+        Op::PurgeRemoved { dir, name, at } => {
+            purge_removed::purge_removed(txn, actor, Place { parent: *dir, name }, *at)
+        }
     }
 }

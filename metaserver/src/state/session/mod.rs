@@ -5,15 +5,15 @@ mod ranges;
 mod reply_cache;
 #[cfg(test)]
 mod tests;
+mod unnamed;
 
 pub use crate::deprecated::state_session::*;
 pub use ranges::{OpenRanges, RANGES_MAX, add_range, check_own, mark};
 pub(crate) use reply_cache::record_refusal;
 pub use reply_cache::{Admission, ReplyCache, admit, record, settle};
+pub use unnamed::{UNNAMED_MAX, hold, holds, release};
 
-use super::data_records::{
-    AnswersRecord, LostAnswersRecord, LostSessionRecord, Present, SessionRecord,
-};
+use super::data_records::{AnswersRecord, LostAnswersRecord, LostSessionRecord, SessionRecord};
 use super::keys::{self, SessionKey, SystemKey};
 use super::locks;
 use super::op_error::{OpError, OpResult};
@@ -21,13 +21,10 @@ use super::records::Record;
 use super::refusal::Refusal;
 use super::txn::{Txn, load};
 use crate::kv::{Family, KvRead, after_prefix, read_all};
-use quarry_common::ids::{Epoch, InodeId, RequestNumber, SessionId};
+use quarry_common::ids::{Epoch, RequestNumber, SessionId};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
-
-/// The limit on the unnamed inodes of one session, which exceeds the concurrent uploads of one client.
-pub const UNNAMED_MAX: usize = 4_096;
 
 /// The number of expired sessions that are remembered. For older ones, the outcome of every request is unknown.
 pub const LOST_MAX: usize = 4_096;
@@ -135,7 +132,8 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
             | SessionKey::Answers
             | SessionKey::Range(..)
             | SessionKey::OpenChunk(..)
-            | SessionKey::LockCount => {}
+            | SessionKey::LockCount
+            | SessionKey::UnnamedBound => {}
         }
         txn.delete(Family::Sessions, keys::session(session, part));
     }
@@ -226,43 +224,4 @@ pub fn check_open(txn: &Txn<'_>, session: SessionId) -> OpResult<SessionRecord> 
     find(txn.state(), session)
         .map_err(OpError::Broken)?
         .ok_or_else(|| Refusal::SessionNotOpen { session }.into())
-}
-
-/// The session holds an inode without a name: it stays until the session ends or it gets a name.
-///
-/// # Errors
-/// `Overloaded` if it holds too many already.
-pub fn hold(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<()> {
-    let prefix = keys::session_part_prefix(session, SessionKey::Unnamed(inode));
-    let held = read_all(txn.state(), Family::Sessions, &prefix, |_, _| Ok(()));
-    if held.map_err(OpError::Broken)?.len() >= UNNAMED_MAX {
-        let text = format!(
-            "the session has reached the limit of {UNNAMED_MAX} unnamed files: publish some of them first"
-        );
-        return Err(Error::new(Code::Overloaded, text).into());
-    }
-    txn.put(
-        Family::Sessions,
-        keys::session(session, SessionKey::Unnamed(inode)),
-        &Present,
-    );
-    Ok(())
-}
-
-/// Whether the session holds that inode without a name.
-pub fn holds(txn: &Txn<'_>, session: SessionId, inode: InodeId) -> OpResult<bool> {
-    Ok(txn
-        .get_bytes(
-            Family::Sessions,
-            &keys::session(session, SessionKey::Unnamed(inode)),
-        )?
-        .is_some())
-}
-
-/// The inode got a name: the session no longer holds it.
-pub fn release(txn: &mut Txn<'_>, session: SessionId, inode: InodeId) {
-    txn.delete(
-        Family::Sessions,
-        keys::session(session, SessionKey::Unnamed(inode)),
-    );
 }
