@@ -56,11 +56,11 @@ impl Client {
         attr_of(self.mutate(op).await?)
     }
 
-    /// Creates a file without a name, like `O_TMPFILE`. It is deleted when the session ends unless [`Client::link_in`]
-    /// gives it a name.
+    /// Creates a file without a name, like `O_TMPFILE`. Unless [`Client::link_in`] gives it a name, it is deleted by
+    /// [`Client::release_unnamed`] or when the session ends.
     ///
     /// # Errors
-    /// `AccessDenied`; `Overloaded` if there are too many unnamed files.
+    /// `AccessDenied`; `TooManyOpenFiles` if the session has 4,096 unnamed files (`Overloaded` at feature level 1).
     pub async fn create_unnamed(&self, parent: InodeId, mode: impl Into<NewMode>) -> Result<Attr> {
         let mode = mode.into();
         attr_of(self.mutate(Op::CreateUnnamed { parent, mode }).await?)

@@ -19,8 +19,8 @@ impl Client {
     /// operation on the returned file is checked as that user.
     ///
     /// # Errors
-    /// `Stale`, `IsDirectory`, `AccessDenied`; `Invalid` if the inode is not a regular file; `Overloaded` if the client
-    /// has too many open files.
+    /// `Stale`, `IsDirectory`, `AccessDenied`; `Invalid` if the inode is not a regular file; `TooManyOpenFiles` if the
+    /// client has too many open files.
     pub async fn open_shared(&self, inode: InodeId) -> Result<(Arc<SharedFile>, Attr)> {
         if self.context.act_as.is_none() {
             // Cached attributes are current, and save a request.
@@ -53,7 +53,7 @@ impl Client {
     }
 
     /// Creates a regular file in `parent`, and opens it for reading and writing regardless of its mode. `name` must not
-    /// exist; `None` creates an unnamed file.
+    /// exist; `None` creates an unnamed file, which lasts until [`Client::release_unnamed`] or the end of the session.
     ///
     /// # Errors
     /// `Exists`, `AccessDenied`; `Stale` if `parent` no longer exists; otherwise the same as [`Client::open_shared`].
@@ -92,7 +92,12 @@ impl Client {
             OpReply::Made { attr, opening } => (attr, Some(opening)),
             other => (attr_of(other)?, None),
         };
-        let file = self.shared_file(&attr)?;
+        let file = self.shared_file(&attr);
+        if file.is_err() && name.is_none() {
+            // If this fails too, the file ends with the session.
+            creator.release_unnamed(parent, attr.inode).await.ok();
+        }
+        let file = file?;
         file.handle_granted(OpenFileToken::READ | OpenFileToken::WRITE, token);
         Ok((file, attr))
     }

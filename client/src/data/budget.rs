@@ -36,7 +36,8 @@ impl MemoryBudget {
         // Clamp a limit that is larger than any machine's memory.
         let reads_max = u32::try_from(reads).unwrap_or(u32::MAX >> 4);
         MemoryBudget {
-            written_max: most - most / 4,
+            // With a limit of zero, no write would ever be admitted.
+            written_max: (most - most / 4).max(1),
             written: AtomicU64::new(0),
             fewer: Notify::new(),
             reads: Arc::new(Semaphore::new(reads_max as usize)),
@@ -99,6 +100,14 @@ mod tests {
         drop(other);
         // More than there is: alone.
         budget.read(u64::MAX).await;
+    }
+
+    #[test]
+    fn the_smallest_budget_admits_one_write_at_a_time() {
+        let budget = MemoryBudget::new(0);
+        assert!(budget.has_space());
+        budget.change(0, 1);
+        assert!(!budget.has_space());
     }
 
     #[tokio::test]

@@ -441,6 +441,7 @@ impl SharedFile {
             return self.attr_placed().await;
         }
         attr.size += more;
+        attr.stored += more;
         Ok(attr)
     }
 
@@ -451,14 +452,17 @@ impl SharedFile {
     pub async fn attr_placed(&self) -> Result<Attr> {
         self.check()?;
         // Read the buffer first: the metaserver then reports whatever is committed in the meantime.
-        let (end, written, deferred) = {
+        let (end, buffered, written, deferred) = {
             let state = self.state();
-            (state.dirty.end(), state.written, state.deferred.clone())
+            let (end, buffered) = (state.dirty.end(), state.dirty.len());
+            (end, buffered, state.written, state.deferred.clone())
         };
         let attr = self.context.stat_inode(self.inode).await;
         let mut attr = attr.map_err(|error| self.named(error))?;
         self.handle_seen(&attr);
         attr.size = attr.size.max(end);
+        // Overwritten bytes count twice until they are committed. Too few would make programs skip data as holes.
+        attr.stored = attr.stored.saturating_add(buffered).min(attr.size);
         if let Some((.., at)) = written {
             // The data will be committed with this time.
             attr.mtime = attr.mtime.max(at);

@@ -130,7 +130,8 @@ impl State {
         }
     }
 
-    async fn renew(&self, session: SessionId) {
+    /// Renews the lease, and returns whether that succeeded.
+    async fn renew(&self, session: SessionId) -> bool {
         let marks = self.ranges().marks();
         let open = self.open_inodes().keys().copied().collect();
         let renewal = Renewal {
@@ -142,14 +143,21 @@ impl State {
         let deadline = Instant::now() + SESSION_RENEW_EVERY;
         let body = MetaBody::RenewSession(renewal);
         match self.meta.call(None, body, deadline).await {
-            Ok(_) => self.ranges().handle_reported(&marks),
-            Err(error) if is_lost(&error) => self.handle_lost(session),
-            // The certificate is revoked, which every operation reports already.
-            Err(error) if error.code == Code::WrongRole => {
-                tracing::debug!(%error, "cannot renew the session");
+            Ok(_) => {}
+            // The lease was renewed and the marks were recorded, but not the open files.
+            Err(error) if error.code == Code::TooManyOpenFiles => tracing::warn!("{error}"),
+            Err(error) => {
+                match error.code {
+                    _ if is_lost(&error) => self.handle_lost(session),
+                    // The certificate is revoked, which every operation reports already.
+                    Code::WrongRole => tracing::debug!(%error, "cannot renew the session"),
+                    _ => tracing::warn!(%error, "cannot renew the session"),
+                }
+                return false;
             }
-            Err(error) => tracing::warn!(%error, "cannot renew the session"),
         }
+        self.ranges().handle_reported(&marks);
+        true
     }
 }
 
@@ -160,7 +168,7 @@ fn announce(open: &mut BTreeMap<InodeId, u32>, inode: InodeId, max: usize) -> Re
             "too many open files: this client has {} files open, which is the limit; close some, or use another client",
             open.len()
         );
-        return Err(Error::new(Code::Overloaded, text));
+        return Err(Error::new(Code::TooManyOpenFiles, text));
     }
     *open.entry(inode).or_default() += 1;
     Ok(())
@@ -194,7 +202,7 @@ impl Sessions {
     /// Reports an inode as open in session renewals, and opens a session if the inode stays open for long.
     ///
     /// # Errors
-    /// `Overloaded` if too many inodes are open.
+    /// `TooManyOpenFiles` if too many inodes are open.
     pub fn hold(self: &Arc<Self>, inode: InodeId) -> Result<OpenInode> {
         announce(&mut self.state.open_inodes(), inode, OPEN_INODES_MAX)?;
         let sessions = self.clone();
@@ -237,6 +245,13 @@ impl Sessions {
         let session = self.session(deadline).await?;
         self.state.renew(session).await;
         Ok(())
+    }
+
+    /// Renews `session` at once. Returns how long its lease lasts at least, counted from the call, or `None` if it was
+    /// not renewed.
+    pub async fn renew_now(&self, session: SessionId) -> Option<Duration> {
+        let is_renewed = self.state.renew(session).await;
+        is_renewed.then(|| *self.state.renew_every() * 6)
     }
 
     /// Returns the current session, opening one if necessary.
@@ -504,7 +519,7 @@ mod tests {
             announce(&mut open, InodeId(inode), 2).unwrap();
         }
         let refused = announce(&mut open, InodeId(3), 2).unwrap_err();
-        assert_eq!(refused.code, Code::Overloaded);
+        assert_eq!(refused.code, Code::TooManyOpenFiles);
         assert!(refused.text.contains("2 files open"), "{refused}");
         announce(&mut open, InodeId(2), 2).unwrap();
         assert_eq!(open, BTreeMap::from([(InodeId(1), 2), (InodeId(2), 2)]));

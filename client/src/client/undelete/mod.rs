@@ -1,4 +1,12 @@
-//! Undelete: listing and restoring deleted files, and setting how long they are kept.
+//! Undelete: listing, restoring and purging deleted files, and setting how long they are kept.
+
+mod below;
+mod purge;
+mod walk;
+
+pub use below::UndeleteOptions;
+pub use purge::PurgeOptions;
+pub use walk::{DeletedEntry, UndeleteEvent};
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -6,8 +14,7 @@ use crate::context::attr_of;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
-use quarry_common::limits::LIST_OPS_MAX;
-use quarry_common::wire::meta::{Attr, FileKind, Op, Policy, Read, ReadReply, Removed};
+use quarry_common::wire::meta::{Attr, FileKind, Op, Policy, Read, ReadReply, Removed, Resolved};
 
 /// The result of [`Client::undelete`].
 #[derive(Debug)]
@@ -30,6 +37,15 @@ impl Client {
         let dir = self.stat(path).await?.inode;
         let removed = self.removed_from(dir).await;
         removed.map_err(|error| error.context(shown(path)))
+    }
+
+    async fn parent_of_deleted(&self, path: &[u8]) -> Result<Resolved> {
+        self.resolve_parent(path).await.map_err(|mut error| {
+            if error.code == Code::NotFound {
+                error.text += ": if a parent directory was deleted too, restore it first";
+            }
+            error
+        })
     }
 
     /// Lists the deleted versions of one name, oldest first, without listing the whole directory.
@@ -71,12 +87,7 @@ impl Client {
     /// `NotFound` if there is nothing to restore; `Exists` if `to` exists; `AccessDenied` if the caller would not have
     /// been allowed to delete the file.
     pub async fn undelete(&self, path: &[u8], at: Option<Version>, to: &[u8]) -> Result<Undeleted> {
-        let place = self.resolve_parent(path).await.map_err(|mut error| {
-            if error.code == Code::NotFound {
-                error.text += ": if a parent directory was deleted too, restore it first";
-            }
-            error
-        })?;
+        let place = self.parent_of_deleted(path).await?;
         let dir = place.parent.inode;
         let all = self.removed_as(dir, &place.name).await?;
         let is_it = |removed: &&Removed| at.is_none_or(|at| removed.at == at);
@@ -119,47 +130,27 @@ impl Client {
                 .iter()
                 .filter(|removed| Some(removed.at) > last_named)
                 .collect();
-            for some in last.chunks(LIST_OPS_MAX) {
-                for (removed, back) in some.iter().zip(self.return_all(dir, some).await?) {
-                    match back {
-                        Ok(()) => {
-                            undeleted.names += 1;
-                            if was_emptied(&removed.attr) {
-                                emptied.push(removed.attr.inode);
-                            }
+            let restore = |removed: &&Removed| Op::Undelete {
+                dir,
+                name: removed.name.clone(),
+                at: removed.at,
+                to: dir,
+                to_name: removed.name.clone(),
+            };
+            let ops: Vec<Op> = last.iter().map(restore).collect();
+            for (removed, restored) in last.iter().zip(self.apply_each(&ops).await?) {
+                match restored {
+                    Ok(()) => {
+                        undeleted.names += 1;
+                        if was_emptied(&removed.attr) {
+                            emptied.push(removed.attr.inode);
                         }
-                        Err(error) => undeleted.failed.push(error.context(shown(&removed.name))),
                     }
+                    Err(error) => undeleted.failed.push(error.context(shown(&removed.name))),
                 }
             }
         }
         Ok(undeleted)
-    }
-
-    /// Restores several entries of a directory, in one mutation if none is rejected.
-    async fn return_all(&self, dir: InodeId, some: &[&Removed]) -> Result<Vec<Result<()>>> {
-        let back = |removed: &&Removed| Op::Undelete {
-            dir,
-            name: removed.name.clone(),
-            at: removed.at,
-            to: dir,
-            to_name: removed.name.clone(),
-        };
-        let all = Op::List {
-            expectations: Vec::new(),
-            ops: some.iter().map(back).collect(),
-        };
-        if self.mutate(all).await.is_ok() {
-            return Ok(some.iter().map(|_| Ok(())).collect());
-        }
-        let mut done = Vec::with_capacity(some.len());
-        for removed in some {
-            done.push(match self.mutate(back(removed)).await {
-                Err(error) if error.code == Code::Unreachable => return Err(error),
-                back => back.map(drop),
-            });
-        }
-        Ok(done)
     }
 
     /// Returns the policy in effect for the directory at `path`.
