@@ -42,6 +42,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 /// (use CLIENT_FILE:DIR to mount a subdirectory):
 ///
 ///   CLIENT_FILE MOUNTPOINT quarry _netdev 0 0
+///
+/// mount(8) and fstab default to 'suid', and 'quarry mount' to 'nosuid'.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Mount {
@@ -127,6 +129,10 @@ impl Mount {
         let (place, note) = check_mountpoint(&self.mountpoint, &plan.options)?;
         if let Some(note) = note.filter(|_| !self.detached) {
             eprintln!("quarry: mount: {note}");
+        }
+        let mut named = self.options.iter().flat_map(|list| list.split(','));
+        if !self.detached && named.any(|option| option == "strictatime") {
+            eprintln!("quarry: mount: 'strictatime' is not supported: using 'relatime'");
         }
         if !self.foreground && !self.detached {
             return daemon::start(&mut self.detached(&plan, &place)?);

@@ -15,6 +15,10 @@ const MOUNT_NAMES: [&str; 2] = ["mount.quarry", "mount.fuse.quarry"];
 /// Our names as a helper of umount(8).
 const UMOUNT_NAMES: [&str; 2] = ["umount.quarry", "umount.fuse.quarry"];
 
+/// The defaults of mount(8). It does not pass them to a helper, even if the user named them, and passes only their
+/// opposites.
+const MOUNT_DEFAULTS: &str = "suid,dev,exec,async";
+
 /// A request from mount(8) or umount(8).
 #[derive(Debug, PartialEq, Eq)]
 pub enum HelperRequest {
@@ -83,6 +87,7 @@ impl HelperArgs {
         }
         let mut line: Vec<OsString> = ["quarry", "mount", "--source"].map(OsString::from).into();
         line.push(source.clone());
+        line.extend(["-o", MOUNT_DEFAULTS].map(OsString::from));
         for list in self.options {
             line.push("-o".into());
             line.push(list);
@@ -133,15 +138,15 @@ mod tests {
         let mounts = |line, words: &str| assert_eq!(of(line), Some(Ok(words.to_owned())), "{line}");
         mounts(
             "/sbin/mount.quarry /etc/q.toml:/home /mnt -o rw,timeout=5",
-            "quarry mount --source /etc/q.toml:/home -o rw,timeout=5 -- /mnt",
+            "quarry mount --source /etc/q.toml:/home -o suid,dev,exec,async -o rw,timeout=5 -- /mnt",
         );
         mounts(
             "mount.fuse.quarry quarry /mnt -n -sv -t fuse.quarry -N 7 -o ro",
-            "quarry mount --source quarry -o ro -- /mnt",
+            "quarry mount --source quarry -o suid,dev,exec,async -o ro -- /mnt",
         );
         mounts(
             "mount.quarry quarry /mnt",
-            "quarry mount --source quarry -- /mnt",
+            "quarry mount --source quarry -o suid,dev,exec,async -- /mnt",
         );
         mounts("mount.quarry quarry /mnt -f -o ro", "");
         mounts(

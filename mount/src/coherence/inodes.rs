@@ -49,6 +49,8 @@ struct CachedInode {
     cached_dentry: Option<DentryKey>,
     /// The state of the file's page cache.
     pages: PageState,
+    /// Whether the kernel has ever read pages of the file.
+    was_read: bool,
     /// When the pages were last invalidated.
     invalidated_at: Option<Instant>,
 }
@@ -158,6 +160,7 @@ impl InodeTable {
             reported_at: None,
             cached_dentry: None,
             pages: PageState::None,
+            was_read: false,
             invalidated_at: None,
         };
         let is_new = cached.get(&attr.inode).is_none();
@@ -280,6 +283,19 @@ impl InodeTable {
         }
     }
 
+    /// Records that the kernel reads pages of a file. Returns whether it is the first time.
+    pub fn record_read(&self, inode: InodeId) -> bool {
+        let mut cached = self.cached();
+        let cached = cached.get_mut(&inode);
+        cached.is_some_and(|cached| !std::mem::replace(&mut cached.was_read, true))
+    }
+
+    /// Whether the kernel has read pages of a file since it cached the inode.
+    pub fn was_read(&self, inode: InodeId) -> bool {
+        let cached = self.cached();
+        cached.get(&inode).is_some_and(|cached| cached.was_read)
+    }
+
     /// Records that a file's pages are being invalidated, or just were.
     pub fn record_invalidation(&self, inode: InodeId) {
         if let Some(cached) = self.cached().get_mut(&inode) {
@@ -306,9 +322,11 @@ impl InodeTable {
         }
     }
 
-    /// Decrements an inode's lookup count.
-    pub fn forget(&self, number: INodeNo, lookups: u64) {
-        self.cached().forget(&self.inode(number), lookups);
+    /// Decrements an inode's lookup count. Returns whether the kernel no longer has the inode.
+    pub fn forget(&self, number: INodeNo, lookups: u64) -> bool {
+        let (mut cached, inode) = (self.cached(), self.inode(number));
+        cached.forget(&inode, lookups);
+        cached.get(&inode).is_none()
     }
 
     /// See [`InodeCache::eviction_candidates`].

@@ -75,6 +75,7 @@ pub mod expiry;
 pub mod inodes;
 pub mod invalidator;
 pub mod lookup_stats;
+pub mod mappings;
 pub mod page_invalidator;
 pub mod pages;
 pub mod search_permission;

@@ -78,6 +78,8 @@ impl MountState {
             _ if attr.kind == FileKind::Directory && self.stale_dirs.contains(attr.inode) => {
                 ttl.attributes = Duration::ZERO;
             }
+            // The reported block count is valid only while the file may be mapped.
+            Some(cached) if cached == attr && self.may_hide_data(attr) => {}
             Some(cached) if cached == attr => ttl.attributes = LEASED,
             // The attributes differ only by this mount's uncommitted writes.
             Some(cached) if cached.modified_at == attr.modified_at => {}

@@ -136,8 +136,8 @@ impl MountState {
     pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> FsResult<i64> {
         let from = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
         let found = match whence {
-            libc::SEEK_DATA => open.file.next_data(from).await?,
-            libc::SEEK_HOLE => open.file.next_hole(from).await?,
+            libc::SEEK_DATA => self.next_data(&open, from).await?,
+            libc::SEEK_HOLE => self.next_hole(&open, from).await?,
             _ => return Err(Errno::EINVAL.into()),
         };
         let found = found.ok_or(Errno::ENXIO)?;

@@ -163,6 +163,7 @@ impl MountState {
         // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
         let inode = self.live_inode(number).map_err(|_| Errno::EXDEV)?;
         let attr = client.link_in(inode, parent, name).await?;
+        self.temporary.handle_linked(inode);
         Ok(self.with_pending_writes(attr).await?)
     }
 
@@ -175,7 +176,12 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
-        Ok(client.unlink_in(parent, name).await?)
+        let temporary = self.temporary.find_unwritten(parent, name).await;
+        client.unlink_in(parent, name).await?;
+        if let Some(inode) = temporary {
+            self.temporary.purge(parent, name, inode);
+        }
+        Ok(())
     }
 
     /// Flushes a file's deferred attributes before its name is removed, because the cluster checks

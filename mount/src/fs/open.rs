@@ -1,10 +1,12 @@
 //! Opens, syncs and closes files.
 
 use crate::coherence::inodes::{ContentVersion, PageState};
+use crate::coherence::mappings::Mappable;
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
+use crate::state::temporary::{NewFile, UnnamedFile};
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
@@ -37,6 +39,10 @@ pub struct OpenFile {
     pub lockers: Mutex<BTreeSet<LockOwner>>,
     /// The count of failed appends that predate this open or were already reported to it.
     pub reported_losses: AtomicU64,
+    /// Set if the file can be mapped for writing through this open.
+    _mappable: Option<Mappable>,
+    /// Set if this open created the file as mkstemp(3) does.
+    _new: Option<NewFile>,
 }
 
 impl OpenFile {
@@ -57,6 +63,8 @@ impl OpenFile {
             version,
             reading: None,
             lockers: Mutex::default(),
+            _mappable: None,
+            _new: None,
         }
     }
 
@@ -77,10 +85,12 @@ impl OpenFile {
 }
 
 impl MountState {
-    /// Applies the mount's direct IO and atime options.
+    /// Applies the mount's direct IO and atime options, and registers an open that can be mapped.
     fn with_options(&self, open: OpenFile, attr: &Attr, flags: i32) -> OpenFile {
         let counts = self.atimes.files && flags & libc::O_NOATIME == 0;
+        let is_mappable = open.is_read && open.is_written;
         OpenFile {
+            _mappable: is_mappable.then(|| self.mappable.add(attr.inode)),
             is_direct: open.is_direct || self.is_direct.load(Ordering::Relaxed),
             reading: counts.then(|| self.client.begin_read(attr)),
             ..open
@@ -124,6 +134,10 @@ impl MountState {
         let keeps_pages = self.inodes.pages(inode) == PageState::Of(version);
         let open = OpenFile::new(file, flags, version, keeps_pages);
         let open = self.with_options(open, &attr, flags);
+        if open.is_written && self.may_hide_data(&attr) {
+            // The kernel may have cached a block count of zero.
+            self.invalidate_attrs_bounded(inode).await;
+        }
         if keeps_pages && flags & libc::O_ACCMODE != libc::O_WRONLY {
             // The kernel has cached pages and may read them without sending a request.
             self.note_read(&open).await;
@@ -179,7 +193,11 @@ impl MountState {
             made => made?,
         };
         let version = self.contents(&attr);
-        let open = OpenFile::new(file, flags, version, false);
+        let like_mkstemp = flags & (libc::O_EXCL | libc::O_ACCMODE) == libc::O_EXCL | libc::O_RDWR;
+        let open = OpenFile {
+            _new: like_mkstemp.then(|| self.temporary.handle_created(parent, name, attr.inode)),
+            ..OpenFile::new(file, flags, version, false)
+        };
         let open = self.with_options(open, &attr, flags);
         Ok((attr, open))
     }
@@ -190,18 +208,20 @@ impl MountState {
         parent: INodeNo,
         mode: NewMode,
         flags: i32,
-    ) -> FsResult<(Attr, OpenFile)> {
+    ) -> FsResult<((Attr, OpenFile), UnnamedFile)> {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_inode(parent)?;
         requester.check_mapped()?;
+        let slot = self.temporary.reserve().await?;
         let (file, attr) = self
             .client
             .make_shared_as(&client, parent, None, mode)
             .await?;
+        let unnamed = self.temporary.adopt(slot, parent, attr.inode);
         let version = self.contents(&attr);
         let open = OpenFile::new(file, flags, version, false);
         let open = self.with_options(open, &attr, flags);
-        Ok((attr, open))
+        Ok(((attr, open), unnamed))
     }
 
     pub async fn sync(&self, open: Arc<OpenFile>) -> FsResult<()> {

@@ -81,7 +81,10 @@ impl Filesystem for FileSystem {
     }
 
     fn forget(&self, _request: &Request, number: INodeNo, lookups: u64) {
-        self.state.inodes.forget(number, lookups);
+        if self.state.inodes.forget(number, lookups) {
+            let inode = self.state.inodes.inode(number);
+            self.state.temporary.handle_forgotten(inode);
+        }
         self.state.snapshots.inodes.forget(number, lookups);
     }
 
@@ -341,7 +344,10 @@ impl Filesystem for FileSystem {
         let work = move |state: Arc<MountState>| async move {
             state.tmpfile(requester, parent, mode, flags).await
         };
-        let finish = |state: &MountState, reply, new| created(state, reply, None, new);
+        let finish = |state: &MountState, reply, (new, unnamed)| {
+            state.temporary.handle_reported(unnamed);
+            created(state, reply, None, new);
+        };
         self.answer(request, "tmpfile", reply, work, finish);
     }
 
@@ -371,6 +377,9 @@ impl Filesystem for FileSystem {
         let under_way = has_pages.then(begin);
         let reader = request.pid();
         let work = move |state: Arc<MountState>| async move {
+            if has_pages {
+                state.handle_pages_read(open.file.inode()).await;
+            }
             tokio::select! {
                 biased;
                 found = state.read(open, offset, len) => found,

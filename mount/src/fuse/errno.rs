@@ -67,6 +67,10 @@ fn of(doing: &'static str, error: &Error) -> Errno {
     };
     match errno {
         libc::EIO | libc::ENOSPC => tracing::warn!("{doing}: {error}"),
+        // The errno does not say which limit was reached.
+        libc::ENFILE | libc::EUSERS | libc::ENOLCK | libc::EMLINK => {
+            tracing::warn!("{doing}: {error}");
+        }
         _ => tracing::debug!("{doing}: {error}"),
     }
     Errno::from_i32(errno)

@@ -16,6 +16,7 @@ use crate::permissions::PermissionMode;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
+use crate::state::temporary::TemporaryFiles;
 use crate::state::{Atimes, MountState};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options};
@@ -124,11 +125,13 @@ pub async fn mount(
     // The kernel has the root inode without a lookup.
     inodes.add_lookup(&root);
     let state = Arc::new(MountState {
+        temporary: TemporaryFiles::new(client.clone(), root.inode),
         client,
         permissions,
         page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
         inodes,
         files: Handles::default(),
+        mappable: Arc::default(),
         dirs: Handles::default(),
         dir_cache: Arc::default(),
         snapshots: SnapshotView::default(),
@@ -301,6 +304,10 @@ pub fn remount(place: &Path, options: &MountOptions) -> Result<()> {
         (MountFlags::SYNCHRONOUS, "sync", options.sync),
     ] {
         flags.set(flag, named.unwrap_or_else(|| there.has_flag(word)));
+    }
+    if !there.has_flag("default_permissions") {
+        // A user mount does not show the cluster's uids.
+        flags |= MountFlags::NOSUID | MountFlags::NODEV;
     }
     let begun = Instant::now();
     loop {

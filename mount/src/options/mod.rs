@@ -104,7 +104,7 @@ const INODES_LEAST: u64 = 1 << 18;
 const INODE_LEN: u64 = 256;
 
 /// Options of mount(8) and fstab(5) that do not concern the file system, or that always apply.
-const OF_MOUNT: [&str; 19] = [
+const OF_MOUNT: [&str; 22] = [
     "defaults",
     "auto",
     "noauto",
@@ -115,14 +115,17 @@ const OF_MOUNT: [&str; 19] = [
     "nofail",
     "_netdev",
     "dirsync",
-    "atime",
-    "diratime",
     "relatime",
     "norelatime",
-    "strictatime",
     "nostrictatime",
     "lazytime",
+    "nolazytime",
+    "iversion",
+    "noiversion",
+    "nomand",
+    "symfollow",
     "silent",
+    "loud",
     "default_permissions",
 ];
 
@@ -199,7 +202,9 @@ impl MountOptions {
             ("exec", None) => self.no_exec = Some(false),
             ("noexec", None) => self.no_exec = Some(true),
             ("noatime", None) => self.no_atime = true,
+            ("atime" | "strictatime", None) => self.no_atime = false,
             ("nodiratime", None) => self.no_dir_atime = true,
+            ("diratime", None) => self.no_dir_atime = false,
             ("async", None) => self.sync = Some(false),
             ("sync", None) => self.sync = Some(true),
             ("remount", None) => self.remount = true,
@@ -278,6 +283,16 @@ mod tests {
         let half = Ttl::of(Duration::from_millis(500));
         assert_eq!(parsed("ttl=0.5").unwrap().ttl, Some(half));
         assert_eq!(parsed("strict").unwrap().ttl, Some(Ttl::NONE));
+    }
+
+    #[test]
+    fn the_last_of_two_opposite_options_wins() {
+        let options = parsed("noatime,nodiratime,atime,diratime,nolazytime,loud");
+        assert_eq!(options, Ok(MountOptions::default()));
+        let options = parsed("suid,dev,exec,atime,nosuid,noexec,noatime").unwrap();
+        let flags = (options.no_suid, options.no_dev, options.no_exec);
+        assert_eq!(flags, (Some(true), Some(false), Some(true)));
+        assert!(options.no_atime);
     }
 
     #[test]

@@ -3,12 +3,14 @@
 pub mod handles;
 pub mod listing;
 pub mod space;
+pub mod temporary;
 
 use crate::coherence::dir_cache::DirCache;
 use crate::coherence::dir_refs::DirRefCounts;
 use crate::coherence::inodes::InodeTable;
 use crate::coherence::invalidator::Invalidator;
 use crate::coherence::lookup_stats::LookupStats;
+use crate::coherence::mappings::MappableFiles;
 use crate::coherence::page_invalidator::PageInvalidator;
 use crate::coherence::ttl::Ttl;
 use crate::fs::dir::OpenDir;
@@ -19,6 +21,7 @@ use crate::permissions::PermissionMode;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
+use crate::state::temporary::TemporaryFiles;
 use fuser::{FileAttr, Notifier};
 use quarry_client::Client;
 use quarry_common::ids::InodeId;
@@ -47,6 +50,10 @@ pub struct MountState {
     pub page_invalidator: Arc<PageInvalidator>,
     /// Open files.
     pub files: Handles<OpenFile>,
+    /// The files that may be mapped for writing.
+    pub mappable: Arc<MappableFiles>,
+    /// Unnamed files, and new files that may be about to lose their names.
+    pub temporary: TemporaryFiles,
     /// Open directories.
     pub dirs: Handles<OpenDir>,
     /// The listings that the kernel has cached.
@@ -95,6 +102,7 @@ impl MountState {
         let number = self.inodes.number(attr.inode);
         let attr = Attr {
             atime: self.client.atime(attr),
+            stored: attr.stored.max(self.may_hide_data(attr).into()),
             ..attr.clone()
         };
         attributes::file_attr(&attr, number, self.permissions.shown(&attr))

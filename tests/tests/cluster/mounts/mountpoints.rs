@@ -52,7 +52,7 @@ pub fn where_it_goes(dev: &Dev, scratch: &Path) -> Result<()> {
         shown,
         "-n",
         "-o",
-        "rw,ro,sync,_netdev,log=/dev/null",
+        "rw,ro,sync,nosuid,_netdev,log=/dev/null",
     ]))?;
     let line = line_of(&place)?.context("it is mounted")?;
     ensure!(
@@ -131,6 +131,28 @@ ends
 mount --fstab "$fstab" "$place"
 shows | grep -qF " ro,"
 cat "$place/file"
+ends
+
+flags() { shows | cut -d ' ' -f 4 | tr , '\n' | grep -E '^(no|sync)' | paste -sd , -; }
+while read -r options expected; do
+    echo "$client $place quarry $options,log=/dev/null 0 0" >"$fstab"
+    mount --fstab "$fstab" "$place"
+    test "$(flags)" = "$expected" || { echo "$options gives $(flags)" >&2; exit 1; }
+    ends
+done <<END
+defaults
+suid
+nosuid nosuid
+nodev,noexec,noatime nodev,noexec,noatime
+user nosuid,nodev,noexec
+user,exec,suid nodev
+noatime,atime,nolazytime
+END
+mount -t quarry -o nosuid,noexec,sync,log=/dev/null "$client" "$place"
+mount -o remount,suid "$place"
+test "$(flags)" = sync,noexec
+mount -o remount,exec,async,nosuid "$place"
+test "$(flags)" = nosuid
 ends
 "#;
 
