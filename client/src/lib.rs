@@ -84,7 +84,7 @@ pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;
-pub use client::undelete::Undeleted;
+pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::usage::Usage;
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;

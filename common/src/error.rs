@@ -87,6 +87,8 @@ codes! {
     IsDirectory = 21 => Kind::Posix(21),
     /// EINVAL.
     Invalid = 22 => Kind::Posix(22),
+    /// ENFILE: the client or the cluster has reached its limit of open or unnamed files.
+    TooManyOpenFiles = 23 => Kind::Posix(23),
     /// EFBIG.
     FileTooBig = 27 => Kind::Posix(27),
     /// ENOSPC: the whole cluster is full.
@@ -109,6 +111,8 @@ codes! {
     TooManySymlinks = 40 => Kind::Posix(40),
     /// ENODATA: no such extended attribute.
     NoAttribute = 61 => Kind::Posix(61),
+    /// EUSERS: the certificate has reached its limit of sessions, and none of them is ending.
+    TooManySessions = 87 => Kind::Posix(87),
     /// EOPNOTSUPP.
     NotSupported = 95 => Kind::Posix(95),
     /// ESTALE: the inode is gone.
@@ -381,6 +385,7 @@ mod tests {
         20 NotDirectory Posix(20)
         21 IsDirectory Posix(21)
         22 Invalid Posix(22)
+        23 TooManyOpenFiles Posix(23)
         27 FileTooBig Posix(27)
         28 ClusterFull Posix(28)
         30 ReadOnly Posix(30)
@@ -392,6 +397,7 @@ mod tests {
         39 NotEmpty Posix(39)
         40 TooManySymlinks Posix(40)
         61 NoAttribute Posix(61)
+        87 TooManySessions Posix(87)
         95 NotSupported Posix(95)
         116 Stale Posix(116)
         1000 Overloaded Retry

@@ -125,6 +125,9 @@ pub const SESSIONS_PER_CERTIFICATE_MAX: usize = 4_096;
 /// Inodes that one session may have open: enough for a few thousand processes. The leader tracks each.
 pub const OPEN_INODES_MAX: usize = 65_536;
 
+/// Unnamed files of one session. A single command deletes them all when the session ends.
+pub const UNNAMED_FILES_MAX: usize = 4_096;
+
 /// The leader answers a lock wait after this long, and the client repeats it. It is well below the client's
 /// timeout per attempt.
 pub const LOCK_WAIT: Duration = Duration::from_secs(1);

@@ -11,6 +11,11 @@ use quarry_common::{Code, Error};
 /// Turns expansion off, for scripts that pass names that they did not choose.
 const NO_GLOB_VARIABLE: &str = "QUARRY_NO_GLOB";
 
+/// Whether the user has turned expansion off.
+pub fn is_off() -> bool {
+    std::env::var_os(NO_GLOB_VARIABLE).is_some_and(|on| !on.is_empty() && on != "0")
+}
+
 /// Replaces each pattern with the paths that it matches, in order of their names.
 ///
 /// A path that exists is not a pattern. A pattern without a match is kept, so that the command
@@ -27,12 +32,11 @@ pub async fn expand(client: &Client, paths: &[RemotePath]) -> Result<Vec<RemoteP
 /// # Errors
 /// As [`expand`].
 pub async fn expand_at(client: &Client, at: &At, paths: &[RemotePath]) -> Result<Vec<RemotePath>> {
-    let is_off = std::env::var_os(NO_GLOB_VARIABLE).is_some_and(|on| !on.is_empty() && on != "0");
     let tree = Tree { client, at };
     let mut expanded = Vec::with_capacity(paths.len());
     for path in paths {
         let is_special = |byte: &u8| br"*?[{\".contains(byte);
-        if is_off || !path.bytes().iter().any(is_special) || tree.exists(path).await? {
+        if is_off() || !path.bytes().iter().any(is_special) || tree.exists(path).await? {
             expanded.push(path.clone());
             continue;
         }

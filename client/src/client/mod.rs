@@ -20,6 +20,7 @@ mod shared_files;
 pub mod snapshots;
 pub mod space;
 pub mod undelete;
+mod unnamed;
 mod upgrade;
 pub mod usage;
 

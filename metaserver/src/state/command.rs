@@ -196,6 +196,7 @@ impl Action {
             Action::Account(_) | Action::Certificate(_) | Action::Join(_) | Action::Rotate(_) => {
                 FeatureLevel::V2
             }
+            Action::Mutate { op, .. } | Action::MutateConfirmed { op, .. } => op.level(),
             _ => FeatureLevel::V1,
         }
     }

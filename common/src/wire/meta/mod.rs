@@ -160,6 +160,7 @@ impl MetaBody {
     pub fn revision(&self) -> Revision {
         match self {
             MetaBody::Admin(op) => op.revision(),
+            MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }
     }
