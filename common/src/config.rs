@@ -3,6 +3,7 @@
 //! [`ConfigFile`] reads the file and rejects unknown keys. The command line overrides keys with its flags
 //! ([`ConfigFile::set`]) and then decodes the result into the role's configuration type.
 
+pub mod units;
 pub mod values;
 
 use crate::error::{Code, Error, Result};
@@ -11,6 +12,7 @@ use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
+use units::Unit;
 
 /// The keys of a configuration file, and what is put over them.
 #[derive(Clone, Debug, PartialEq)]
@@ -105,12 +107,23 @@ impl ConfigFile {
         folder.map_or_else(|| path.to_path_buf(), |folder| folder.join(path))
     }
 
-    /// The keys as a role's own type.
+    /// The keys as a role's own type. A key that ends in a [`Unit`] also takes a text such as `"10min"`.
     ///
     /// # Errors
     /// `Configuration`: a value has the wrong type, or a key is missing or (deeper down) unknown.
     pub fn decode<T: DeserializeOwned>(&self) -> Result<T> {
-        Value::Table(self.table.clone())
+        let mut table = self.table.clone();
+        for (key, value) in table.iter_mut() {
+            if let (Some(unit), Some(text)) = (Unit::of_key(key), value.as_str()) {
+                let typed = unit.parse(text);
+                let typed = typed.map_err(|error| self.wrong(&format!("{key}: {error}")))?;
+                if let Some(note) = typed.note {
+                    tracing::warn!("{key}: {note}");
+                }
+                *value = Value::Integer(typed.value);
+            }
+        }
+        Value::Table(table)
             .try_into()
             .map_err(|error: toml::de::Error| {
                 let text = error.to_string();

@@ -22,7 +22,8 @@ pub struct InputFile {
     mode: u32,
 }
 
-/// Reads a regular file of at most [`FILE_LEN_MAX`] bytes of UTF-8; symbolic links are followed.
+/// Reads a regular file of at most [`FILE_LEN_MAX`] bytes of text, as [`decode`] takes it. Symbolic links
+/// are followed.
 ///
 /// # Errors
 /// Those of the system. For what is no such file the text says what it is instead; it names no path,
@@ -69,11 +70,45 @@ fn text_of(file: File) -> Result<String> {
         let text = format!("it exceeds the limit of {FILE_LEN_MAX} bytes: is it the right file?");
         return Err(Error::new(ErrorKind::FileTooLarge, text));
     }
-    String::from_utf8(bytes).map_err(|error| {
-        let at = error.utf8_error().valid_up_to();
-        let text = format!("invalid UTF-8 at byte {at}: is it the right file?");
-        Error::new(ErrorKind::InvalidData, text)
+    decode(&bytes)
+}
+
+/// Decodes UTF-8, or the UTF-16 that Notepad and PowerShell write. A byte order mark of UTF-8 and CRLF line ends are
+/// kept, so that a file which is rewritten keeps them. Lines that end in CR alone get LF instead.
+///
+/// # Errors
+/// `InvalidData`, with the position of the first byte that is not text.
+pub fn decode(bytes: &[u8]) -> Result<String> {
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
+        // Without a byte order mark, the zero halves of ASCII characters show the byte order.
+        [1..0x80, 0, 1..0x80, 0, ..] => decode_utf16(bytes, u16::from_le_bytes)?,
+        [0, 1..0x80, 0, 1..0x80, ..] => decode_utf16(bytes, u16::from_be_bytes)?,
+        _ => String::from_utf8(bytes.to_vec()).map_err(|error| {
+            let at = error.utf8_error().valid_up_to();
+            let line = bytes[..at].split(|byte| *byte == b'\n').count();
+            let text = format!(
+                "invalid UTF-8 at byte {at}, in line {line}: if it is the right file, save it as UTF-8"
+            );
+            Error::new(ErrorKind::InvalidData, text)
+        })?,
+    };
+    Ok(match text.contains('\n') {
+        true => text,
+        false => text.replace('\r', "\n"),
     })
+}
+
+fn decode_utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String> {
+    let (pairs, rest) = bytes.as_chunks::<2>();
+    let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
+    let text = String::from_utf16(&units).ok();
+    text.filter(|text| rest.is_empty() && !text.contains('\0'))
+        .ok_or_else(|| {
+            let text = "it starts as UTF-16 but is not valid UTF-16: save it as UTF-8";
+            Error::new(ErrorKind::InvalidData, text)
+        })
 }
 
 impl InputFile {
@@ -129,6 +164,23 @@ mod tests {
         assert!(said(&path).contains("1048576"));
         std::fs::write(&path, b"ab\xff").unwrap();
         assert!(said(&path).contains("byte 2"));
+    }
+
+    #[test]
+    fn utf16_is_decoded_with_or_without_a_byte_order_mark() {
+        let text = "rack = 'Zürich'\r\n";
+        for mark in ["", "\u{feff}"] {
+            for order in [u16::to_le_bytes, u16::to_be_bytes] {
+                let marked = format!("{mark}{text}");
+                let bytes: Vec<u8> = marked.encode_utf16().flat_map(order).collect();
+                assert_eq!(decode(&bytes).unwrap(), text);
+                let cut = decode(&bytes[..bytes.len() - 1]).unwrap_err();
+                assert!(cut.to_string().contains("UTF-16"), "{cut}");
+            }
+        }
+        assert_eq!(decode(b"a\rb\r").unwrap(), "a\nb\n");
+        let latin1 = decode(b"a\n# Z\xfcrich").unwrap_err().to_string();
+        assert!(latin1.contains("line 2"), "{latin1}");
     }
 
     #[test]

@@ -1,4 +1,13 @@
-//! Timestamps as they are stored and sent.
+//! Timestamps as they are stored and sent, and as users type and read them.
+
+mod calendar;
+mod format;
+mod parse;
+mod zone;
+
+pub use format::{format_minute, format_second};
+pub use parse::{Direction, parse_time};
+pub use zone::{LOCAL_ZONE, parse_zone, zone_name};
 
 use serde::{Deserialize, Serialize};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -31,6 +40,11 @@ impl Nanos {
             self.0.div_euclid(1_000_000_000),
             self.0.rem_euclid(1_000_000_000) as u32,
         )
+    }
+
+    /// The same time for calendar arithmetic.
+    pub fn timestamp(self) -> jiff::Timestamp {
+        jiff::Timestamp::from_nanosecond(self.0.into()).expect("jiff covers the years 1677 to 2262")
     }
 
     /// Microseconds since 1970, 0 before: the unit of versions.
