@@ -3,22 +3,41 @@
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::meta::unexpected;
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::retention::Retention;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Op, OpReply, Plan, Read, ReadReply, Schedule, ScheduleChange};
 
 impl Client {
     /// Adds a schedule on which the cluster takes snapshots of the directory at `path`.
     ///
     /// # Errors
-    /// `Invalid` if the plan is invalid; `NotPermitted` unless the caller owns the directory.
-    pub async fn add_schedule(&self, path: &[u8], plan: Plan) -> Result<Schedule> {
+    /// `Invalid` if the plan is invalid; `NotPermitted` unless the caller owns the directory; `NotSupported` for
+    /// `last=N` or a time zone before an upgrade from release 0.1.0 is finalized.
+    pub async fn add_schedule(&self, path: &[u8], mut plan: Plan) -> Result<Schedule> {
         let dir = self.stat(path).await?.inode;
+        // Metaservers of the first release read only the printed form of a rule.
+        for rule in std::iter::once(&mut plan.keep).chain(&mut plan.keep_backups) {
+            *rule = rule.parse::<Retention>()?.to_string();
+        }
+        let at_first_level = plan.check_level(FeatureLevel::V1);
         match self.mutate(Op::AddSchedule { dir, plan }).await {
             Ok(OpReply::Schedule(schedule)) => Ok(schedule),
             Ok(_) => Err(unexpected("a schedule")),
-            Err(error) => Err(error.context(shown(path))),
+            Err(error) => Err(match at_first_level {
+                // Such a leader calls a newer rule invalid.
+                Err(cause) if error.code == Code::Invalid && self.has_old_leader().await => cause,
+                _ => error,
+            }
+            .context(shown(path))),
         }
+    }
+
+    /// Whether the leader runs the first release, which cannot list the servers.
+    async fn has_old_leader(&self) -> bool {
+        let servers = self.servers().await;
+        servers.is_err_and(|error| error.code == Code::NotSupported)
     }
 
     /// Returns the schedules of the directory at `path`, each with its directory's path. With `None`, returns all

@@ -3,6 +3,9 @@
 //! A schedule is due when its latest past time is newer than the one that it last ran for. So missed runs are caught up
 //! once, by whichever metaserver leads by then. If the schedule has a backup target, a separate process backs up its
 //! newest snapshot.
+//!
+//! Only the leader looks up time zones, and it puts the resulting times into the command. A leader that does not know a
+//! schedule's zone runs it in UTC, deletes none of its snapshots, and reports this.
 
 use super::Service;
 use super::backups::Backups;
@@ -14,15 +17,14 @@ use crate::state::records::InodeRecord;
 use crate::state::schedules::{Run, ScheduleRecord, schedules};
 use crate::state::text::quoted;
 use crate::state::txn::load;
-use croner::Cron;
+use croner::parser::{CronParser, FixedTimeRule};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::retention::Retention;
-use quarry_common::time::Nanos;
+use quarry_common::time::{LOCAL_ZONE, Nanos};
 use quarry_common::wire::meta::{Op, Plan, When};
 use quarry_common::{Code, Error, Result};
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -83,7 +85,8 @@ fn due(schedule: &ScheduleRecord, now: Nanos) -> Option<Nanos> {
     if schedule.wanted {
         return Some(now);
     }
-    let last = last_before(&schedule.plan.when, now).ok().flatten()?;
+    let zone = zone_of(&schedule.plan.keep).unwrap_or(TimeZone::UTC);
+    let last = last_before(&schedule.plan.when, &zone, now).ok()??;
     let is_new = last > schedule.ran_for || is_far_ahead(schedule.ran_for, now);
     (!schedule.paused && is_new).then_some(last)
 }
@@ -103,28 +106,55 @@ fn not_kept(keep: &str, mut own: Vec<(Version, Nanos)>, now: Nanos) -> Result<Ve
     Ok(all.filter(|at| !kept.contains(at)).collect())
 }
 
-/// The last time that is meant and has passed.
-fn last_before(when: &When, now: Nanos) -> Result<Option<Nanos>> {
-    match when {
-        When::Every(seconds) => {
-            let len = i64::from((*seconds).max(1)) * 1_000_000_000;
-            Ok(Some(Nanos(now.0 - now.0.rem_euclid(len))))
-        }
+/// Looks up the time zone of a retention rule.
+fn zone_of(rule: &str) -> Result<TimeZone> {
+    let rule: Retention = rule.parse()?;
+    let is_local = |name: &str| name.eq_ignore_ascii_case(LOCAL_ZONE);
+    if rule.zone_name().is_some_and(is_local) {
+        let text = "a schedule needs the name of its time zone, such as Europe/Berlin: the metaservers' local zones may differ";
+        return Err(Error::new(Code::Invalid, text));
+    }
+    let zone = rule.zone();
+    zone.map_err(|error| error.context("on the leading metaserver"))
+}
+
+/// The latest scheduled time that is not after `now`.
+fn last_before(when: &When, zone: &TimeZone, now: Nanos) -> Result<Option<Nanos>> {
+    let now = Timestamp::from_second(now.parts().0).unwrap_or_default();
+    let last = match when {
+        When::Every(seconds) => last_multiple(i64::from((*seconds).max(1)), zone, now),
         When::Cron(text) => {
             let refuse = |error: croner::errors::CronError| {
                 let text = format!(
-                    "invalid cron expression '{text}' ({error}): for example, '30 2 * * *' means 02:30 UTC every day"
+                    "invalid cron expression '{text}' ({error}): for example, '30 2 * * *' means 02:30 every day"
                 );
                 Error::new(Code::Invalid, text)
             };
-            let cron = Cron::from_str(text).map_err(refuse)?;
-            let (seconds, _) = now.parts();
-            let now = Timestamp::from_second(seconds).unwrap_or_default();
-            let now = now.to_zoned_datetime(TimeZone::UTC);
+            // As in cron(8), a job at fixed times runs once even if the clocks skip or repeat its time.
+            let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard);
+            let cron = parser.build().parse(text).map_err(refuse)?;
+            let now = now.to_zoned_datetime(zone.clone());
             let last = cron.find_previous_occurrence(&now, true).ok();
-            Ok(last.map(|last| Nanos::from_parts(last.timestamp().as_second(), 0)))
+            last.map(|last| last.timestamp())
         }
+    };
+    Ok(last.map(|last| Nanos::from_parts(last.as_second(), 0)))
+}
+
+/// The latest time up to `now` at which the clocks of `zone` showed a multiple of `len` seconds since 1970.
+fn last_multiple(len: i64, zone: &TimeZone, now: Timestamp) -> Option<Timestamp> {
+    let clock = now.as_second() + i64::from(zone.to_offset(now).seconds());
+    let elapsed = clock.rem_euclid(len);
+    // Short intervals continue through an hour that the clocks repeat.
+    if len <= 3_600 {
+        return Timestamp::from_second(now.as_second() - elapsed).ok();
     }
+    // A time that the clocks skipped is postponed, possibly beyond `now`.
+    let multiples = [clock - elapsed, clock - elapsed - len];
+    multiples.into_iter().find_map(|multiple| {
+        let civil = TimeZone::UTC.to_datetime(Timestamp::from_second(multiple).ok()?);
+        zone.to_timestamp(civil).ok().filter(|time| *time <= now)
+    })
 }
 
 /// Refuses what would run more often than once a minute, or never.
@@ -144,7 +174,7 @@ fn check_when(when: &When) -> Result<()> {
         }
         When::Every(_) | When::Cron(_) => {}
     }
-    match last_before(when, Nanos::now())? {
+    match last_before(when, &TimeZone::UTC, Nanos::now())? {
         Some(_) => Ok(()),
         None => refuse("the schedule would never run: no future time matches it".to_owned()),
     }
@@ -178,18 +208,17 @@ impl Service {
             When::Cron(text) => text.len(),
             When::Every(_) => 0,
         };
-        let mut kept = vec![&plan.keep];
-        kept.extend(&plan.keep_backups);
-        let mut lens = kept.iter().map(|keep| keep.len()).chain([when_len]);
+        let mut lens = plan.rules().map(str::len).chain([when_len]);
         if lens.any(|len| len > TEXT_LEN_MAX) {
             let text = format!(
                 "a schedule's times and its retention rule are limited to {TEXT_LEN_MAX} bytes each"
             );
             return refuse(Code::TooBig, &text);
         }
-        for keep in kept {
-            keep.parse::<Retention>()?;
+        for rule in plan.rules() {
+            zone_of(rule)?;
         }
+        plan.check_level(self.level()?)?;
         if plan.keep_backups.is_some() && plan.backup.is_none() {
             let text = "a retention rule for backups requires a backup target";
             return refuse(Code::Invalid, text);
@@ -230,7 +259,12 @@ impl Service {
             if failed.iter().map(String::len).sum::<usize>() > FAILED_LEN_MAX {
                 break;
             }
-            let Some(why) = schedule.failed else { continue };
+            let unknown_zone = zone_of(&schedule.plan.keep).err();
+            let unknown_zone =
+                unknown_zone.map(|error| format!("runs in UTC and deletes no snapshots: {error}"));
+            let Some(why) = schedule.failed.or(unknown_zone) else {
+                continue;
+            };
             match self.path_of(dir) {
                 Ok(path) => failed.push(format!("the schedule of {}: {why}", quoted(&path))),
                 Err(error) if error.code == Code::NotFound => {}
@@ -299,6 +333,48 @@ mod tests {
         }
     }
 
+    /// The runs of a schedule in Berlin during the `hours` after `start`, in UTC.
+    fn runs_in_berlin(when: When, start: &str, hours: i64) -> Vec<String> {
+        let mut schedule = schedule(when, start);
+        schedule.plan.keep = "7d,tz=Europe/Berlin".into();
+        let ticks = (1..=hours * 12).map(|tick| Nanos(at(start).0 + tick * 300_000_000_000));
+        let runs = ticks.filter_map(|now| {
+            schedule.ran_for = due(&schedule, now)?;
+            assert_eq!(schedule.ran_for, now);
+            Some(now.timestamp().strftime("%d %H:%M").to_string())
+        });
+        runs.collect()
+    }
+
+    #[test]
+    fn runs_follow_the_zone_through_changes_of_its_clocks() {
+        let (spring, autumn) = ("2026-03-28T12:00:00Z", "2026-10-24T12:00:00Z");
+        let cron = |text: &str| When::Cron(text.into());
+        for (when, start, expected) in [
+            (When::Every(86_400), spring, ["28 23:00", "29 22:00"]),
+            (When::Every(86_400), autumn, ["24 22:00", "25 23:00"]),
+            (cron("30 2 * * *"), spring, ["29 01:00", "30 00:30"]),
+            (cron("30 2 * * *"), autumn, ["25 00:30", "26 01:30"]),
+            (cron("30 2,15 25 * *"), autumn, ["25 00:30", "25 14:30"]),
+        ] {
+            assert_eq!(runs_in_berlin(when, start, 40), expected);
+        }
+        for start in [spring, autumn] {
+            assert_eq!(runs_in_berlin(When::Every(1_800), start, 24).len(), 48);
+        }
+    }
+
+    #[test]
+    fn a_leader_without_the_zone_takes_snapshots_and_deletes_none() {
+        let mut schedule = schedule(When::Every(86_400), "2026-11-19T00:00:00Z");
+        schedule.plan.keep = "last=1,tz=Europe/Nowhere".into();
+        let now = at("2026-11-20T00:00:00Z");
+        assert_eq!(due(&schedule, now), Some(now));
+        let own = vec![(Version(1), schedule.ran_for)];
+        assert_eq!(not_kept(&schedule.plan.keep, own, now).unwrap(), []);
+        assert!(zone_of(&schedule.plan.keep).is_err() && zone_of("1d,tz=local").is_err());
+    }
+
     #[test]
     fn a_clock_that_was_wrong_for_a_while_neither_ends_schedules_nor_their_snapshots() {
         let mut schedule = schedule(When::Every(3_600), "2031-01-01T00:00:00Z");
@@ -360,7 +436,8 @@ mod tests {
 
     #[test]
     fn a_cron_expression_is_told_from_nonsense() {
-        let last = |text: &str| last_before(&When::Cron(text.into()), at("2026-11-20T10:00:00Z"));
+        let now = at("2026-11-20T10:00:00Z");
+        let last = |text: &str| last_before(&When::Cron(text.into()), &TimeZone::UTC, now);
         assert_eq!(
             last("30 2 * * 1").unwrap(),
             Some(at("2026-11-16T02:30:00Z"))

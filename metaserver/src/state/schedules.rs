@@ -13,6 +13,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::{SCHEDULES_PER_DIRECTORY_MAX, SNAPSHOTS_PER_DIRECTORY_MAX};
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
+use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{OpReply, Plan, Schedule, ScheduleChange};
 use quarry_common::{Code, Result};
 use serde::{Deserialize, Serialize};
@@ -99,7 +100,7 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
         return Err(Refusal::BackupTargetShared.into());
     }
     let others = others.iter().map(|(.., other)| &*other.plan.keep);
-    check_keep(&plan.keep, others)?;
+    check_keep(&plan.keep, others, txn.level())?;
     let number = txn.version();
     let schedule = ScheduleRecord {
         plan: plan.clone(),
@@ -114,9 +115,16 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
 }
 
 /// Refuses to keep more snapshots than a directory can have, together with its other schedules: no more would be taken.
-fn check_keep<'a>(keep: &str, others: impl Iterator<Item = &'a str>) -> Result<()> {
-    // The leader has refused what can not be read.
-    let count = |keep: &str| keep.parse::<Retention>().map_or(0, |kept| kept.count_max());
+fn check_keep<'a>(
+    keep: &str,
+    others: impl Iterator<Item = &'a str>,
+    level: FeatureLevel,
+) -> Result<()> {
+    // The leader refuses a rule that is invalid at this level. If one gets here, it counts as 0 on every release.
+    let count = |keep: &str| match keep.parse::<Retention>() {
+        Ok(rule) if Retention::level_of(keep) <= level => rule.count_max(),
+        _ => 0,
+    };
     let (own, others) = (
         count(keep),
         others.map(count).fold(0, usize::saturating_add),
@@ -291,6 +299,13 @@ mod tests {
         add(home, "24h,7d,4w,12m,3y").unwrap();
         assert_eq!(refusal(add(home, "96h")), Code::TooBig, "together");
         add(InodeId::ROOT, "4095h").unwrap();
+    }
+
+    #[test]
+    fn new_rules_count_only_from_level_2_and_need_no_zone_database() {
+        let check = |level| check_keep("last=5000,tz=Europe/Nowhere", std::iter::empty(), level);
+        assert_eq!(check(FeatureLevel::V1), Ok(()));
+        assert_eq!(check(FeatureLevel::V2).unwrap_err().code, Code::TooBig);
     }
 
     #[test]
