@@ -3,10 +3,12 @@
 mod join;
 
 use crate::context::Context;
+use crate::parse::value::setting;
 use crate::server;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_common::config::ConfigFile;
+use quarry_common::config::units::Unit;
 use quarry_common::identity::{Identity, Role};
 use quarry_dataserver::DataserverConfig;
 use std::path::{Path, PathBuf};
@@ -100,7 +102,7 @@ pub struct Run {
     )]
     replace_disk: Vec<PathBuf>,
     /// Interval between scans of each disk for chunks that the metaserver has no record of
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_COLLECT_EVERY_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_COLLECT_EVERY_SECONDS", value_parser = setting(Unit::Seconds))]
     collect_every_seconds: Option<i64>,
 }
 

@@ -4,9 +4,11 @@ use crate::context::Context;
 use crate::error::UsageError;
 use crate::output::format::exactly;
 use crate::parse::path::{RemotePath, json_object};
+use crate::parse::value::whole_seconds;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::Client;
+use quarry_common::typed::clean;
 use serde_json::json;
 use std::ffi::OsString;
 
@@ -42,26 +44,18 @@ enum Action {
 struct Undelete(Option<u32>);
 
 fn undelete(typed: &str) -> std::result::Result<Undelete, String> {
-    let Some(("undelete", value)) = typed.split_once('=') else {
-        return Err("expected undelete=TIME, the only policy".into());
+    let setting = typed.split_once('=');
+    let Some((_, value)) = setting.filter(|(name, _)| clean(name).eq_ignore_ascii_case("undelete"))
+    else {
+        return Err("expected undelete=DURATION, the only policy".into());
     };
-    if value == "inherit" {
-        return Ok(Undelete(None));
-    }
-    let wrong = || {
-        format!("invalid duration '{value}': expected 0, inherit, or a duration such as 12h or 7d")
-    };
-    if value == "0" {
-        return Ok(Undelete(Some(0)));
-    }
-    let span: jiff::Span = value.parse().map_err(|_| wrong())?;
-    let days = jiff::SpanRelativeTo::days_are_24_hours();
-    let seconds = span
-        .total((jiff::Unit::Second, days))
-        .map_err(|_| wrong())?;
-    match (1.0..=f64::from(u32::MAX)).contains(&seconds) {
-        true => Ok(Undelete(Some(seconds as u32))),
-        false => Err(wrong()),
+    match clean(value).to_ascii_lowercase().as_str() {
+        "inherit" => Ok(Undelete(None)),
+        "off" => Ok(Undelete(Some(0))),
+        _ => match whole_seconds(value) {
+            Ok(seconds) => Ok(Undelete(Some(seconds))),
+            Err(error) => Err(format!("{error} (undelete also takes 0 and inherit)")),
+        },
     }
 }
 
@@ -124,6 +118,9 @@ mod tests {
             "undelete=",
             "undelete=-1d",
             "undelete=soon",
+            "undelete=7",
+            "undelete=0.5s",
+            "undelete=200y",
             "replicas=3",
         ] {
             assert!(undelete(wrong).is_err(), "{wrong}");

@@ -5,12 +5,15 @@ use crate::error::UsageError;
 use crate::output::format::{exactly, local, rfc3339};
 use crate::output::table::Table;
 use crate::parse::path::{RemotePath, escaped, json_object};
+use crate::parse::{value, zone};
 use anyhow::{Result, anyhow, bail};
 use clap::Subcommand;
+use jiff::tz::TimeZone;
 use quarry_client::Client;
 use quarry_common::ids::Version;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
+use quarry_common::typed::clean;
 use quarry_common::wire::meta::{Plan, Schedule as Made, ScheduleChange, When};
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -32,29 +35,7 @@ pub struct Schedule {
 #[derive(Debug, Subcommand)]
 enum Action {
     /// Add a snapshot schedule to a directory
-    Add {
-        /// Directory in the cluster that you own
-        dir: OsString,
-        /// Interval between snapshots, aligned to midnight UTC, such as 15m, 1h or 1d
-        #[arg(long, value_name = "TIME", value_parser = every, required_unless_present = "cron")]
-        every: Option<u32>,
-        /// Cron expression as in cron(8), in UTC and without seconds: '30 2 * * *' is 02:30 every day
-        #[arg(long, value_name = "EXPRESSION", conflicts_with = "every")]
-        cron: Option<String>,
-        /// Snapshots to keep. The default keeps the newest in each of the last 24 hours, 7 days, 4 weeks, 12 months and
-        /// 3 years. The schedules of one directory can keep at most 4095 in total
-        #[arg(long, value_name = "COUNTS", default_value = "24h,7d,4w,12m,3y", value_parser = keep)]
-        keep: String,
-        /// Back up the newest snapshot to this repository, like 'quarry backup create' (admins only). The backup runs
-        /// on the leader, with the leader's environment; the leader runs two backups at a time
-        #[arg(long, value_name = "TARGET")]
-        backup: Option<String>,
-        /// Backups of this directory to keep, in the format of --keep. The others are forgotten after each new backup,
-        /// and their data is deleted a day later. Backups of other directories are not affected [default: keep all
-        /// until 'quarry backup prune']
-        #[arg(long, value_name = "COUNTS", requires = "backup", value_parser = keep)]
-        keep_backups: Option<String>,
-    },
+    Add(Add),
     /// List the schedules of a directory, or all schedules (admins only)
     List {
         /// Directory in the cluster
@@ -70,6 +51,36 @@ enum Action {
     Run(Which),
 }
 
+/// The settings of a new schedule.
+#[derive(Debug, clap::Args)]
+struct Add {
+    /// Directory in the cluster that you own
+    dir: OsString,
+    /// Interval between snapshots, aligned to midnight in the schedule's time zone, such as 15min, 1h or 1d
+    #[arg(long, value_name = "DURATION", value_parser = every, required_unless_present = "cron")]
+    every: Option<u32>,
+    /// Cron expression as in cron(8), in the schedule's time zone and without seconds: '30 2 * * *' is 02:30 every day
+    #[arg(long, value_name = "EXPRESSION", conflicts_with = "every")]
+    cron: Option<String>,
+    /// Time zone of the runs, and of the days, weeks, months and years in --keep and --keep-backups: a name such as
+    /// Europe/Berlin, an offset such as +01:00, or local [default: UTC]
+    #[arg(long, value_name = "ZONE", value_parser = value::zone, allow_hyphen_values = true)]
+    timezone: Option<TimeZone>,
+    /// Snapshots to keep. The default keeps the newest in each of the last 24 hours, 7 days, 4 weeks, 12 months and
+    /// 3 years; last=N keeps the newest N. The schedules of one directory can keep at most 4095 in total
+    #[arg(long, value_name = "RULE", default_value = "24h,7d,4w,12mo,3y", value_parser = value::retention)]
+    keep: Retention,
+    /// Back up the newest snapshot to this repository, like 'quarry backup create' (admins only). The backup runs
+    /// on the leader, with the leader's environment; the leader runs two backups at a time
+    #[arg(long, value_name = "TARGET")]
+    backup: Option<String>,
+    /// Backups of this directory to keep, in the format of --keep. The others are forgotten after each new backup,
+    /// and their data is deleted a day later. Backups of other directories are not affected [default: keep all
+    /// until 'quarry backup prune']
+    #[arg(long, value_name = "RULE", requires = "backup", value_parser = value::retention)]
+    keep_backups: Option<Retention>,
+}
+
 /// Selects one schedule.
 #[derive(Debug, clap::Args)]
 struct Which {
@@ -79,24 +90,52 @@ struct Which {
     number: Option<u64>,
 }
 
-fn every(typed: &str) -> std::result::Result<u32, String> {
-    let wrong = || {
-        format!(
-            "invalid interval '{typed}': expected a duration from a minute to a year, such as 15m, 1h or 1d"
-        )
-    };
-    let span: jiff::Span = typed.parse().map_err(|_| wrong())?;
-    let days = jiff::SpanRelativeTo::days_are_24_hours();
-    let seconds = span
-        .total((jiff::Unit::Second, days))
-        .map_err(|_| wrong())?;
-    let is_fit = (60.0..=366.0 * 86_400.0).contains(&seconds);
-    is_fit.then_some(seconds as u32).ok_or_else(wrong)
+fn every(text: &str) -> std::result::Result<u32, String> {
+    // 'schedule list' prints the word.
+    let cleaned = clean(text);
+    let seconds = value::whole_seconds(cleaned.strip_prefix("every ").unwrap_or(text))?;
+    match (60..=366 * 86_400).contains(&seconds) {
+        true => Ok(seconds),
+        false => Err(format!(
+            "invalid interval '{cleaned}': expected a duration from a minute to a year, such as 15min, 1h or 1d"
+        )),
+    }
 }
 
-fn keep(typed: &str) -> std::result::Result<String, String> {
-    let parsed = typed.parse::<Retention>();
-    parsed.map(|_| typed.to_owned()).map_err(|error| error.text)
+impl Add {
+    fn plan(self) -> Result<Plan> {
+        let when = match (self.every, self.cron) {
+            (Some(seconds), None) => When::Every(seconds),
+            (None, Some(cron)) => When::Cron(clean(&cron)),
+            _ => return Err(UsageError::new("specify either --every or --cron").into()),
+        };
+        if let Some(target) = &self.backup {
+            crate::parse::local::repository(target.as_ref())?;
+        }
+        let rules = std::iter::once(&self.keep).chain(&self.keep_backups);
+        let zone = zone::named(self.timezone, rules)?.unwrap_or_else(|| {
+            zone::note_utc("the schedule's times and days");
+            TimeZone::UTC
+        });
+        let in_zone = |rule: Retention| rule.in_zone(&zone).to_string();
+        Ok(Plan {
+            when,
+            keep: in_zone(self.keep),
+            backup: self.backup,
+            keep_backups: self.keep_backups.map(in_zone),
+        })
+    }
+
+    async fn run(self, context: &Context) -> Result<()> {
+        let dir = RemotePath::parse(&self.dir)?;
+        let plan = self.plan()?;
+        let add = async |client: &Client| Ok(client.add_schedule(dir.bytes(), plan).await?);
+        let made = context.with_client(add).await?;
+        match context.json {
+            true => context.print_json(&value(dir.bytes(), &made)),
+            false => context.print(&format!("{}\n", made.number)),
+        }
+    }
 }
 
 impl Schedule {
@@ -106,34 +145,7 @@ impl Schedule {
     /// Cluster errors.
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
-            Action::Add {
-                dir,
-                every,
-                cron,
-                keep,
-                backup,
-                keep_backups,
-            } => {
-                let dir = RemotePath::parse(&dir)?;
-                let when = match (every, cron) {
-                    (Some(seconds), None) => When::Every(seconds),
-                    (None, Some(cron)) => When::Cron(cron),
-                    _ => return Err(UsageError::new("specify either --every or --cron").into()),
-                };
-                let plan = Plan {
-                    when,
-                    keep,
-                    backup,
-                    keep_backups,
-                };
-                let add =
-                    async |client: &Client| Ok(client.add_schedule(dir.bytes(), plan).await?);
-                let made = context.with_client(add).await?;
-                match context.json {
-                    true => context.print_json(&value(dir.bytes(), &made)),
-                    false => context.print(&format!("{}\n", made.number)),
-                }
-            }
+            Action::Add(add) => add.run(context).await,
             Action::List { dir } => list(context, dir.as_ref()).await,
             Action::Remove(which) => which.change(context, ScheduleChange::Remove).await,
             Action::Pause(which) => which.change(context, ScheduleChange::Pause(true)).await,
@@ -222,7 +234,15 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
         return context.print_json(&all.iter().map(|(path, one)| value(path, one)).collect());
     }
     let mut table = Table::new(
-        &["directory", "number", "when", "keep", "last run", ""],
+        &[
+            "directory",
+            "number",
+            "when",
+            "keep",
+            "zone",
+            "last run",
+            "",
+        ],
         &[1],
     );
     for (path, one) in &all {
@@ -239,7 +259,8 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
             escaped(path),
             one.number.to_string(),
             when(&one.plan.when),
-            one.plan.keep.clone(),
+            without_zone(&one.plan.keep),
+            one.plan.timezone(),
             ran_for(one).map_or("never".into(), local),
             notes.join("; "),
         ]);
@@ -247,7 +268,15 @@ async fn list(context: &Context, dir: Option<&OsString>) -> Result<()> {
     context.print(&table.text())
 }
 
-/// For when it ran last.
+/// A rule without its time zone, which has a column of its own.
+fn without_zone(rule: &str) -> String {
+    match rule.parse::<Retention>() {
+        Ok(rule) => rule.in_zone(&TimeZone::UTC).to_string(),
+        Err(_) => rule.to_owned(),
+    }
+}
+
+/// The scheduled time of the last run.
 fn ran_for(one: &Made) -> Option<Nanos> {
     // A new one has the time of its making, from which on it counts.
     (one.ran_for != one.number.time()).then_some(one.ran_for)
@@ -269,6 +298,7 @@ fn value(path: &[u8], one: &Made) -> Value {
         "number": one.number,
         "every_seconds": every,
         "cron": cron,
+        "timezone": one.plan.timezone(),
         "keep": one.plan.keep,
         "backup": one.plan.backup,
         "keep_backups": one.plan.keep_backups,
@@ -289,7 +319,8 @@ mod tests {
             assert_eq!(every(typed), Ok(seconds));
             assert_eq!(when(&When::Every(seconds)), format!("every {typed}"));
         }
-        assert!(every("10s").is_err() && every("soon").is_err() && keep("7x").is_err());
+        assert_eq!(every("every 1h"), Ok(3_600));
+        assert!(every("10s").is_err() && every("soon").is_err() && every("2y").is_err());
         assert_eq!(when(&When::Cron("0 1 * * *".into())), "0 1 * * *");
     }
 }

@@ -1,23 +1,15 @@
 //! Formats sizes, counts, times and modes for output.
 
-use quarry_common::time::Nanos;
+use jiff::tz::TimeZone;
+use quarry_common::duration::format_duration;
+use quarry_common::size::format_size;
+use quarry_common::time::{Nanos, format_minute, format_second};
 use quarry_common::wire::meta::FileKind;
+use std::time::Duration;
 
 /// Bytes in powers of 1,024, as `ls -h` shows them: `999`, `1.2K`, `64M`.
 pub fn human(bytes: u64) -> String {
-    const UNITS: [&str; 7] = ["", "K", "M", "G", "T", "P", "E"];
-    let mut value = bytes as f64;
-    let mut unit = 0;
-    // 1023.5K would be shown as 1024K.
-    while value >= 1023.5 && unit + 1 < UNITS.len() {
-        value /= 1024.0;
-        unit += 1;
-    }
-    match (unit, value < 9.95) {
-        (0, _) => bytes.to_string(),
-        (_, true) => format!("{value:.1}{}", UNITS[unit]),
-        (_, false) => format!("{value:.0}{}", UNITS[unit]),
-    }
+    format_size(bytes)
 }
 
 /// A count with commas: `1,234,567`.
@@ -40,32 +32,24 @@ pub fn counted(count: u64, one: &str, many: &str) -> String {
 
 /// Seconds in the largest unit that divides them: `15m`, `36h`, `7d`.
 pub fn exactly(seconds: u32) -> String {
-    let units = [(86_400, "d"), (3_600, "h"), (60, "m"), (1, "s")];
-    match units.iter().find(|(len, _)| seconds.is_multiple_of(*len)) {
-        Some((len, unit)) if seconds > 0 => format!("{}{unit}", seconds / len),
-        _ => "0".into(),
-    }
+    format_duration(Duration::from_secs(seconds.into()))
 }
 
-/// A time as RFC 3339 in UTC, or as `@SECONDS` if it is out of range.
+/// A time as RFC 3339 in UTC.
 pub fn rfc3339(time: Nanos) -> String {
-    let (seconds, nanos) = time.parts();
-    match jiff::Timestamp::new(seconds, nanos as i32) {
-        Ok(stamp) => stamp.to_string(),
-        Err(_) => format!("@{seconds}"),
-    }
+    time.timestamp().to_string()
 }
 
 /// A time as `ls -l` shows it, in the local zone.
 pub fn local(time: Nanos) -> String {
-    let (seconds, nanos) = time.parts();
-    match jiff::Timestamp::new(seconds, nanos as i32) {
-        Ok(stamp) => {
-            let zoned = stamp.to_zoned_datetime(jiff::tz::TimeZone::system());
-            zoned.strftime("%Y-%m-%d %H:%M").to_string()
-        }
-        Err(_) => format!("@{seconds}"),
-    }
+    format_minute(time, &TimeZone::system())
+}
+
+/// A time in the local zone, rounded up to the second. Typed back, it selects the snapshot that was taken at `time`,
+/// and does not shorten a lock that ends then.
+pub fn local_rounded_up(time: Nanos) -> String {
+    let rounded = Nanos(time.0.saturating_add(999_999_999));
+    format_second(rounded, &TimeZone::system())
 }
 
 /// The letter of a kind in `ls -l`.

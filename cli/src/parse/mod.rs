@@ -7,3 +7,5 @@ pub mod local;
 pub mod mode;
 pub mod path;
 pub mod pattern;
+pub mod value;
+pub mod zone;

@@ -26,4 +26,5 @@ mod snapshot_figures;
 mod snapshots;
 mod trees;
 mod upgrades;
+mod values;
 mod waiting;

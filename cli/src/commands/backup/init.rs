@@ -1,6 +1,7 @@
 //! `quarry backup init`: creates a backup repository.
 
-use super::place::{Password, Target};
+use super::password::Password;
+use super::place::Target;
 use crate::context::Context;
 use crate::error::UsageError;
 use anyhow::{Context as _, Result};
@@ -21,7 +22,7 @@ pub struct Init {
     encrypt: bool,
     /// Encrypt the repository with a new random key, written to this new file. Pass the file to later commands with
     /// --password-file. Keep a copy elsewhere: without the key, the backups cannot be restored
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["encrypt", "password_file"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["encrypt", "password_file"], value_parser = crate::parse::local::parser())]
     new_key: Option<PathBuf>,
     #[command(flatten)]
     password: Password,
@@ -46,8 +47,8 @@ impl Init {
         })?;
         let password = match &self.new_key {
             Some(file) => Some(new_key(file)?),
-            None if self.encrypt => Some(self.password.get(&target, true)?),
-            None if self.password.given(&target)?.is_some() => {
+            None if self.encrypt => Some(self.password.for_new(&self.target)?),
+            None if self.password.is_given(&self.target)? => {
                 let text = "a password was given without --encrypt: add --encrypt to encrypt the repository";
                 return Err(UsageError::new(text).into());
             }

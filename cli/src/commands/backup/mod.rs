@@ -4,6 +4,7 @@ mod create;
 mod drill;
 mod init;
 mod list;
+mod password;
 mod place;
 mod prompt;
 mod prune;

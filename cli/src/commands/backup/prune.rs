@@ -4,7 +4,9 @@ use super::place::{Password, Target};
 use crate::context::Context;
 use crate::output::format::{counted, human};
 use crate::parse::path::RemotePath;
+use crate::parse::{value, zone};
 use anyhow::Result;
+use jiff::tz::TimeZone;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;
 use quarry_backup::repository::gc::{Directory, PrunePolicy, prune};
@@ -53,10 +55,15 @@ impl Forget {
 /// the same time.
 #[derive(Debug, clap::Args)]
 pub struct Prune {
-    /// Forget the backups that this retention rule does not keep. For each directory, 24h,7d,4w,12m,3y keeps the newest
-    /// backup in each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years that have one
-    #[arg(long, value_name = "PERIODS")]
+    /// Forget the backups that this retention rule does not keep. For each directory, 24h,7d,4w,12mo,3y keeps the
+    /// newest backup in each of the last 24 hours, 7 days, 4 weeks, 12 months and 3 years that have one, and last=N
+    /// keeps the newest N
+    #[arg(long, value_name = "RULE", value_parser = value::retention)]
     keep: Option<Retention>,
+    /// Time zone of the days, weeks, months and years in --keep: a name such as Europe/Berlin, an offset such as
+    /// +01:00, or local [default: UTC]
+    #[arg(long, value_name = "ZONE", requires = "keep", value_parser = value::zone, allow_hyphen_values = true)]
+    timezone: Option<TimeZone>,
     /// Forget only backups of the directory that was last backed up from this path (needs the cluster's client file)
     #[arg(long, value_name = "DIR", requires = "keep")]
     directory: Option<OsString>,
@@ -84,7 +91,15 @@ impl Prune {
             }),
             None => None,
         };
-        let keep = self.keep.map(|retention| PrunePolicy { retention, only });
+        let zone = zone::named(self.timezone, &self.keep)?;
+        if zone.is_none() && self.keep.as_ref().is_some_and(Retention::counts_days) {
+            zone::note_utc("the days of --keep");
+        }
+        let zone = zone.unwrap_or(TimeZone::UTC);
+        let keep = self.keep.map(|rule| PrunePolicy {
+            retention: rule.in_zone(&zone),
+            only,
+        });
         let work = async |repository| Ok(prune(&repository, keep.as_ref(), self.now).await?);
         let collected = target.whole()?.open(context, &self.password, work).await?;
         if context.json {

@@ -15,7 +15,6 @@ use clap::Subcommand;
 use cpu::Processes;
 use limits::Limits;
 use quarry_client::Client;
-use quarry_common::size::parse_size;
 use quarry_common::wire::meta::Status;
 use report::Report;
 use std::path::PathBuf;
@@ -31,7 +30,7 @@ pub struct Bench {
     #[command(subcommand)]
     what: What,
     /// Directory for measuring the local disk [default: next to one of the cluster's disks on this machine]
-    #[arg(long, global = true, value_name = "DIR")]
+    #[arg(long, global = true, value_name = "DIR", value_parser = crate::parse::local::parser())]
     scratch: Option<PathBuf>,
 }
 
@@ -221,7 +220,7 @@ fn local_disk(status: &Status) -> PathBuf {
 
 /// A number of bytes, at least one.
 fn parse_positive(text: &str) -> Result<u64, String> {
-    match parse_size(text)? {
+    match crate::parse::value::size(text)? {
         0 => Err("the size must be at least 1 byte".into()),
         size => Ok(size),
     }

@@ -5,9 +5,11 @@ use crate::context::Context;
 use crate::error::UsageError;
 use crate::output::format::{local, rfc3339};
 use crate::parse::path::json_object;
+use crate::parse::value;
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use quarry_client::{ClientFile, MetaAddress};
 use quarry_common::config::values;
+use quarry_common::duration::CalendarDuration;
 use quarry_common::identity::renewal::{FileFormat, IdentityFile};
 use quarry_common::identity::{Authority, Identity, PeerName, Role, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ClusterId, ServerId};
@@ -41,7 +43,7 @@ pub struct Issue {
     user: Option<String>,
     /// File to create or update; an existing one also selects the server or user [default: standard
     /// output]
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = crate::parse::local::parser())]
     out: Option<PathBuf>,
     /// Lifetime of the certificate and of each renewal, such as 12h, 30d or 2y [default: 90d for
     /// servers, 365d for users]
@@ -51,7 +53,7 @@ pub struct Issue {
     /// configuration next to the CA's file, or in your client file]
     #[arg(long, value_name = "ID=HOST:PORT", value_delimiter = ',', value_parser = meta_address)]
     metaservers: Vec<MetaAddress>,
-    /// Outrank a revocation of this time (RFC 3339), if it is ahead of this machine's clock
+    /// Outrank a revocation of this time, if it is ahead of this machine's clock
     #[arg(long, value_name = "TIME", value_parser = timestamp)]
     issued_after: Option<Nanos>,
 }
@@ -267,9 +269,9 @@ fn create(path: &Path, text: &str) -> std::io::Result<()> {
 }
 
 fn lifetime(typed: &str) -> Result<Duration, String> {
-    let span = typed.trim().parse::<jiff::Span>().ok();
     let now = jiff::Timestamp::now().to_zoned_datetime(jiff::tz::TimeZone::UTC);
-    let length = span.and_then(|span| span.to_duration(&now).ok());
+    let end = value::noted(CalendarDuration::parse(typed)?).after(&now);
+    let length = end.map(|end| end.duration_since(now.timestamp()));
     let length = length.and_then(|length| u64::try_from(length.as_secs()).ok());
     let length = length.map(Duration::from_secs);
     let length = length.filter(|length| !length.is_zero() && *length <= VALID_MAX);
@@ -288,10 +290,9 @@ fn meta_address(typed: &str) -> Result<MetaAddress, String> {
 }
 
 fn timestamp(typed: &str) -> Result<Nanos, String> {
-    let parsed = typed.trim().parse::<jiff::Timestamp>().ok();
-    let parsed = parsed.ok_or("expected a time such as 2027-03-01T12:00:00Z")?;
+    let (seconds, _) = value::any_time(typed)?.parts();
     // The end of the second, in case the time was shown without its fraction.
-    Ok(Nanos::from_parts(parsed.as_second(), 999_999_999))
+    Ok(Nanos::from_parts(seconds, 999_999_999))
 }
 
 #[cfg(all(test, feature = "servers"))]

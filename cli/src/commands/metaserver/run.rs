@@ -3,9 +3,11 @@
 mod join;
 
 use super::bootstrap_marker::BootstrapMarker;
+use crate::parse::value::setting;
 use crate::server;
 use anyhow::{Context as _, Result};
 use quarry_common::config::ConfigFile;
+use quarry_common::config::units::Unit;
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::input_file;
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
@@ -66,30 +68,30 @@ pub struct Run {
     #[arg(long, value_name = "DIR", env = "QUARRY_DIR")]
     dir: Option<PathBuf>,
     /// Size of the metadata block cache, in MiB
-    #[arg(long, value_name = "MIB", env = "QUARRY_CACHE_MIB")]
+    #[arg(long, value_name = "MIB", env = "QUARRY_CACHE_MIB", value_parser = setting(Unit::Mebibytes))]
     cache_mib: Option<i64>,
     /// Delete unreferenced data after this many seconds
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_DOOM_GRACE_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_DOOM_GRACE_SECONDS", value_parser = setting(Unit::Seconds))]
     doom_grace_seconds: Option<i64>,
     /// Mark a disk as out, and rebuild its data on other disks, after it has been down for this
     /// many seconds
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_OUT_AFTER_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_OUT_AFTER_SECONDS", value_parser = setting(Unit::Seconds))]
     out_after_seconds: Option<i64>,
     /// End a client's session, and release its locks, after this many seconds without a renewal [default: 60]
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_SESSION_LEASE_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_SESSION_LEASE_SECONDS", value_parser = setting(Unit::Seconds))]
     session_lease_seconds: Option<i64>,
     /// Mark a dataserver as down after this many seconds without a heartbeat [default: 5]
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_DOWN_AFTER_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_DOWN_AFTER_SECONDS", value_parser = setting(Unit::Seconds))]
     down_after_seconds: Option<i64>,
     /// How long a disk that failed repeatedly must stay healthy to count as up; doubles with each failure [default: 10]
-    #[arg(long, value_name = "SECONDS", env = "QUARRY_FLAP_WAIT_SECONDS")]
+    #[arg(long, value_name = "SECONDS", env = "QUARRY_FLAP_WAIT_SECONDS", value_parser = setting(Unit::Seconds))]
     flap_wait_seconds: Option<i64>,
     /// Interval between the leader's heartbeats to the other metaservers, in milliseconds [default: 100]
-    #[arg(long, value_name = "MS", env = "QUARRY_HEARTBEAT_INTERVAL_MS")]
+    #[arg(long, value_name = "MS", env = "QUARRY_HEARTBEAT_INTERVAL_MS", value_parser = setting(Unit::Milliseconds))]
     heartbeat_interval_ms: Option<i64>,
     /// Replace a leader that is silent for this many milliseconds; raise it if the round trip between
     /// metaservers exceeds 300 ms [default: 700]
-    #[arg(long, value_name = "MS", env = "QUARRY_ELECTION_TIMEOUT_MS")]
+    #[arg(long, value_name = "MS", env = "QUARRY_ELECTION_TIMEOUT_MS", value_parser = setting(Unit::Milliseconds))]
     election_timeout_ms: Option<i64>,
 }
 

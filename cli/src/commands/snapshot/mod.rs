@@ -4,7 +4,7 @@ mod diff;
 mod restore;
 
 use crate::context::Context;
-use crate::output::format::{human, local, rfc3339};
+use crate::output::format::{human, local_rounded_up, rfc3339};
 use crate::output::table::Table;
 use crate::parse::at::until;
 use crate::parse::path::{RemotePath, json_object};
@@ -86,7 +86,7 @@ enum Action {
         dir: OsString,
         /// Snapshot name
         name: OsString,
-        /// End of the lock: a time such as 2027-01-01 or 2027-01-01T10:00, or a duration from now such as 30d
+        /// End of the lock: a time such as 2027-01-01 or 2027-01-01T10:00, or a duration from now such as 30d or 6mo
         #[arg(long, value_name = "TIME")]
         until: String,
     },
@@ -215,7 +215,7 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
     for one in &all {
         table.row(vec![
             crate::parse::path::escaped(&one.name),
-            local(one.taken_at()),
+            local_rounded_up(one.taken_at()),
             human(one.bytes),
             one.files.to_string(),
             notes(one),
@@ -228,7 +228,10 @@ async fn list(context: &Context, dir: &OsString) -> Result<()> {
 fn notes(one: &Taken) -> String {
     let mut notes = Vec::new();
     if one.locked_until > Nanos::now() {
-        notes.push(format!("locked until {}", local(one.locked_until)));
+        notes.push(format!(
+            "locked until {}",
+            local_rounded_up(one.locked_until)
+        ));
     }
     if !one.holds.is_empty() {
         notes.push(format!("held by {}", one.holds.join(", ")));

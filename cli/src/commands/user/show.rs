@@ -1,6 +1,6 @@
 //! Formats users for `quarry user list`, `quarry user show` and `quarry whoami`.
 
-use crate::output::format::{local, rfc3339};
+use crate::output::format::{local, local_rounded_up, rfc3339};
 use crate::output::table::Table;
 use quarry_common::identity::Role;
 use quarry_common::ids::Gid;
@@ -79,7 +79,7 @@ pub fn details(accounts: &Accounts, user: &User, more: &[(&str, String)]) -> Str
         ("role", role(accounts, user).unwrap_or("user").to_owned()),
     ];
     if let Some(until) = accounts.revocations.get(Role::User, &user.name) {
-        let until = local(until);
+        let until = local_rounded_up(until);
         lines.push(("revoked", format!("client files issued up to {until}")));
     }
     let line = |(label, value): &(&str, String)| format!("{:<9}{value}\n", format!("{label}:"));
