@@ -26,6 +26,11 @@ pub struct At {
 }
 
 impl At {
+    /// Whether `--at` was given.
+    pub fn is_set(&self) -> bool {
+        self.at.is_some()
+    }
+
     /// Returns a client for the live tree or the snapshot that `path` refers to.
     ///
     /// # Errors
