@@ -1,14 +1,20 @@
 //! Checks that backups are restorable: finds damaged or missing objects and the files that they affect.
 
 use crate::format::configuration::Configuration;
-use crate::format::ids::BackupId;
+use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::repository::blobs::Blobs;
-use crate::repository::catalogue::{Catalogue, examine};
-use crate::repository::reachability::{Lost, Reachability};
-use crate::repository::{BACKUPS, CONFIGURATIONS, INDEX, PACKS, Repository, each, is_damage};
+use crate::repository::catalogue::{Pack, examine};
+use crate::repository::inventory::Inventory;
+use crate::repository::reachability::{Lost, Marker};
+use crate::repository::spill::SpillMap;
+use crate::repository::writer::Kind;
+use crate::repository::{
+    BACKUPS, CONFIGURATIONS, INDEX, PACKS, Repository, TREES, each, is_archived, is_damage,
+    tree_copies,
+};
 use quarry_client::Progress;
-use quarry_common::error::{Code, Result};
-use std::collections::{BTreeMap, HashSet};
+use quarry_common::error::{Code, Error, Result};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -40,27 +46,47 @@ impl VerifyReport {
     }
 }
 
+/// The result of reading all packs.
+#[derive(Default)]
+struct Findings {
+    /// Packs that are or were damaged. A read-only store cannot record their state.
+    examined: HashMap<PackId, Pack>,
+    damaged_copies: Vec<PackId>,
+    /// Number of packs that were not read because they are archived, and the error of one.
+    archived: Option<(usize, Error)>,
+}
+
 /// Checks that every object the backups need exists and has the right length. With `deep`, also reads and checks every
 /// byte. Later backups do not reuse blobs that are found to be damaged.
 ///
 /// # Errors
-/// Store errors. Damage is not an error: it is listed in the report.
+/// Store errors. Damage is not an error: it is listed in the report. `NotYet` if archived packs prevent a complete
+/// check and no damage was found elsewhere.
 pub async fn verify(
     repository: &Arc<Repository>,
     deep: bool,
     progress: &Arc<Progress>,
 ) -> Result<VerifyReport> {
-    if deep {
-        check_all_packs(repository, progress).await?;
-    }
-    loop {
+    let findings = match deep {
+        true => check_all_packs(repository, progress).await?,
+        false => Findings::default(),
+    };
+    let report = loop {
         let before = pack_names(repository).await?;
-        let report = check_structure(repository).await?;
-        // What a prune moves meanwhile may be seen neither where it was nor where it is.
+        let report = check_structure(repository, &findings).await?;
+        // A blob that a prune moves meanwhile may be seen in neither pack.
         if report.is_clean() || pack_names(repository).await?.is_superset(&before) {
-            return Ok(report);
+            break report;
         }
+    };
+    if let Some((count, error)) = findings.archived {
+        let text = format!("{count} of {} packs were not read", report.packs);
+        if report.is_clean() {
+            return Err(error.context(format!("no damage found, but {text}")));
+        }
+        tracing::warn!("{text}: {error}");
     }
+    Ok(report)
 }
 
 async fn pack_names(repository: &Repository) -> Result<HashSet<String>> {
@@ -69,7 +95,10 @@ async fn pack_names(repository: &Repository) -> Result<HashSet<String>> {
 }
 
 /// Checks the objects that exist against the backups and the recorded damage.
-async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
+async fn check_structure(
+    repository: &Arc<Repository>,
+    findings: &Findings,
+) -> Result<VerifyReport> {
     let mut report = VerifyReport::default();
     for name in CONFIGURATIONS {
         let read = repository.store.get(name, None).await;
@@ -83,28 +112,58 @@ async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
     }
     let backups = repository.backups().await?;
     report.backups = backups.len();
-    let catalogue = Catalogue::load(repository).await?;
-    for (name, error) in &catalogue.damaged_indexes {
+    let mut inventory = Inventory::load(repository).await?;
+    for number in 0..inventory.packs.len() {
+        if let Some(examined) = findings.examined.get(&inventory.packs[number].id) {
+            inventory.handle_examined(number, examined.clone())?;
+        }
+    }
+    let mut bad_copies = findings.damaged_copies.clone();
+    for pack in &inventory.packs {
+        if !pack.has_copy && inventory.copies.contains_key(&pack.id) {
+            bad_copies.push(pack.id);
+        }
+    }
+    for id in bad_copies {
+        let text = format!(
+            "is a damaged copy of {PACKS}/{id}; no data is lost: run 'quarry backup prune' to repair it"
+        );
+        report.damaged.insert(format!("{TREES}/{id}"), text);
+    }
+    for (name, error) in &inventory.damaged_indexes {
         let text = format!(
             "{}; no data is lost: run 'quarry backup prune' to repair it",
             error.text
         );
         report.damaged.insert(format!("{INDEX}/{name}"), text);
     }
-    report.packs = catalogue.packs.len();
-    report.bytes = catalogue.packs.iter().map(|pack| pack.len).sum();
-    for pack in &catalogue.packs {
+    report.packs = inventory.packs.len();
+    report.bytes = inventory.packs.iter().map(|pack| pack.len).sum();
+    for pack in &inventory.packs {
         if let Some(damage) = &pack.damage {
             let name = format!("{PACKS}/{}", pack.id);
             report.damaged.insert(name, damage.why.clone());
         }
     }
-    let index = Arc::new(catalogue.index(&HashSet::new()));
+    let index = Arc::new(inventory.index(&HashSet::new())?);
     let blobs = Blobs::new(repository.clone(), index.clone());
-    let mut reachability = Reachability::default();
+    // The blobs that backups need and no pack has.
+    let mut absent = SpillMap::<0>::default();
+    let mut note =
+        |id: BlobId, _: Kind| match inventory.missing.is_empty() || index.locate(&id)?.is_some() {
+            true => Ok(()),
+            false => absent.insert(id.0, []),
+        };
+    let mut marker = Marker::default();
     for listed in backups {
         let lost = match listed.manifest {
-            Ok(manifest) => reachability.add(&blobs, &manifest.root).await?,
+            Ok(manifest) => {
+                let lost = marker.add(&blobs, &manifest.root, &mut note).await?;
+                if let Some(error) = inventory.opaque_error().filter(|_| !lost.is_empty()) {
+                    return Err(error.context(format!("cannot check backup {}", listed.id)));
+                }
+                lost
+            }
             Err(error) => {
                 let name = format!("{BACKUPS}/{}", listed.id);
                 report.damaged.insert(name, error.text);
@@ -115,35 +174,53 @@ async fn check_structure(repository: &Arc<Repository>) -> Result<VerifyReport> {
             report.lost.push((listed.id, (*lost).clone()));
         }
     }
-    for pack in catalogue.missing.values() {
-        let mut slots = pack.slots.iter();
-        // One that nobody needs has been removed.
-        if slots.any(|slot| reachability.blobs.contains_key(&slot.id) && !index.has(&slot.id)) {
-            let name = format!("{PACKS}/{}", pack.id);
-            report.damaged.insert(name, "is missing".into());
+    for (pack, (_, range)) in &inventory.missing {
+        // A missing pack that no backup needs was deleted on purpose.
+        for slot in inventory.slots(*range)? {
+            if absent.get(&slot.id.0)?.is_some() {
+                let name = format!("{PACKS}/{pack}");
+                report.damaged.insert(name, "is missing".into());
+                break;
+            }
         }
     }
     Ok(report)
 }
 
-/// Reads all packs and records their damage.
-async fn check_all_packs(repository: &Arc<Repository>, progress: &Arc<Progress>) -> Result<()> {
-    let packs = Catalogue::load(repository).await?.packs;
-    let total = packs.iter().map(|pack| pack.len).sum();
-    progress
-        .files_total
-        .store(packs.len() as u64, Ordering::Relaxed);
+/// Reads all packs and tree copies, and records the damage.
+async fn check_all_packs(
+    repository: &Arc<Repository>,
+    progress: &Arc<Progress>,
+) -> Result<Findings> {
+    let inventory = Arc::new(Inventory::load(repository).await?);
+    let count = inventory.packs.len();
+    let total = inventory.packs.iter().map(|pack| pack.len).sum();
+    progress.files_total.store(count as u64, Ordering::Relaxed);
     progress.bytes_total.store(total, Ordering::Relaxed);
     progress.walk_done.store(true, Ordering::Relaxed);
-    let examined = each(packs, PACKS_AT_ONCE, |pack| {
+    let results = each(0..count, PACKS_AT_ONCE, |number| {
         let (repository, progress) = (repository.clone(), progress.clone());
+        let inventory = inventory.clone();
         async move {
-            let len = pack.len;
-            examine(&repository, pack).await?;
-            progress.bytes.fetch_add(len, Ordering::Relaxed);
+            let pack = &inventory.packs[number];
+            let is_copy_bad = pack.has_copy && !tree_copies::check(&repository, pack.id).await?;
+            let examined = match examine(&repository, inventory.pack(pack)?).await {
+                Ok(now) => Ok((now.damage.is_some() || pack.damage.is_some()).then_some(now)),
+                Err(error) if is_archived(&error) => Err(error),
+                Err(error) => return Err(error),
+            };
+            progress.bytes.fetch_add(pack.len, Ordering::Relaxed);
             progress.files.fetch_add(1, Ordering::Relaxed);
-            Ok(())
+            Ok((pack.id, is_copy_bad, examined))
         }
     });
-    examined.await.map(drop)
+    let mut findings = Findings::default();
+    for (id, is_copy_bad, examined) in results.await? {
+        findings.damaged_copies.extend(is_copy_bad.then_some(id));
+        match examined {
+            Ok(pack) => findings.examined.extend(pack.map(|pack| (id, pack))),
+            Err(error) => findings.archived.get_or_insert((0, error)).0 += 1,
+        }
+    }
+    Ok(findings)
 }

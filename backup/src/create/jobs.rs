@@ -6,7 +6,7 @@ use crate::format::entry::{Below, ENTRY_VERSION, Entry, Node};
 use crate::format::manifest::Unread;
 use crate::format::record;
 use crate::repository::blobs::Blobs;
-use crate::repository::is_damage;
+use crate::repository::is_unreadable;
 use crate::repository::stream::Stream;
 use crate::repository::writer::{Kind, Writer};
 use quarry_client::local::Xattrs;
@@ -152,7 +152,7 @@ impl Jobs {
             Some(old) => match self.blobs.entries(&old).await {
                 Ok(old) => old,
                 // Then all is read again.
-                Err(error) if is_damage(&error) => Vec::new(),
+                Err(error) if is_unreadable(&error) => Vec::new(),
                 Err(error) => return Err(error),
             },
             None => Vec::new(),
@@ -236,7 +236,7 @@ impl Jobs {
         let has = |span: &Span| span.blob().is_none_or(|id| self.blobs.index().has(&id));
         match self.blobs.spans(contents).await {
             Ok(spans) => Ok(spans.iter().all(has)),
-            Err(error) if is_damage(&error) => Ok(false),
+            Err(error) if is_unreadable(&error) => Ok(false),
             Err(error) => Err(error),
         }
     }

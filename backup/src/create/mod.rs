@@ -17,11 +17,11 @@ pub use source::snapshot_of;
 use crate::format::ids::BackupId;
 use crate::format::manifest::{self, Manifest};
 use crate::format::running::Task;
+use crate::repository::base::Base;
 use crate::repository::blobs::Blobs;
-use crate::repository::catalogue::Catalogue;
 use crate::repository::run::Run;
 use crate::repository::writer::Writer;
-use crate::repository::{Repository, is_damage};
+use crate::repository::{Repository, is_unreadable};
 use incremental::{Plan, PlanQuery, Planner};
 use jobs::Jobs;
 use quarry_client::{Client, Progress, SnapshotSelector};
@@ -73,11 +73,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
     // Nobody removes a backup that is there now before this run has ended. Its packs are looked for after it.
     let previous = repository.newest(cluster, top.inode).await?;
     let previous = previous.map(|(_, manifest)| manifest);
-    let catalogue = Catalogue::load(repository).await?;
-    let index = Arc::new(catalogue.index(&run.garbage()));
-    let is_whole = catalogue.is_whole(&index);
-    drop(catalogue);
-    let blobs = Blobs::new(repository.clone(), index.clone());
+    let Base { blobs, is_whole } = Base::load(run, previous.as_ref()).await?;
     let has_all_xattrs = source.client.user().await?.admin;
     let old_lacks_xattrs =
         has_all_xattrs && previous.as_ref().is_some_and(|old| !old.has_all_xattrs);
@@ -88,7 +84,7 @@ async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Ma
         }
         _ => None,
     };
-    let writer = Arc::new(Writer::new(repository.clone(), index));
+    let writer = Arc::new(Writer::new(repository.clone(), blobs.index()));
     let jobs = Jobs::new(
         source.client.clone(),
         writer.clone(),
@@ -145,7 +141,7 @@ async fn plan(source: &Source, blobs: &Blobs, previous: &Manifest) -> Result<Opt
                 for (folder, contents) in folders {
                     match blobs.entries(&contents).await {
                         Ok(entries) => planner.handle_entries(folder, entries),
-                        Err(error) if is_damage(&error) => return Ok(None),
+                        Err(error) if is_unreadable(&error) => return Ok(None),
                         Err(error) => return Err(error),
                     }
                 }

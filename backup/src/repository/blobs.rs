@@ -1,7 +1,8 @@
 //! Reads blobs, and the files and directories built from them. Every blob is verified against its id.
 
-use super::catalogue::{BlobLocation, Catalogue, Index};
-use super::{PACKS, Repository, failed_task, is_damage};
+use super::catalogue::{BlobLocation, Index};
+use super::inventory::Inventory;
+use super::{PACKS, Repository, TREES, failed_task, is_damage, is_unreadable};
 use crate::format::contents::{Contents, SPAN_VERSION, Span};
 use crate::format::entry::{ENTRY_VERSION, Entry};
 use crate::format::ids::{BlobId, PackId};
@@ -32,17 +33,20 @@ const SHORT_LEN_MAX: u32 = 256 << 10;
 /// Blobs of a file that are read ahead.
 const AHEAD: usize = 6;
 
+/// A pack or its tree copy: the folder and the name.
+type PackObject = (&'static str, PackId);
+
 type Window = Arc<OnceCell<Bytes>>;
 
 /// Windows of packs, with when each was last used.
 #[derive(Default)]
 struct Windows {
-    kept: HashMap<(PackId, u64), (u64, Window)>,
+    kept: HashMap<(PackObject, u64), (u64, Window)>,
     uses: u64,
 }
 
 impl Windows {
-    fn get(&mut self, key: (PackId, u64)) -> Window {
+    fn get(&mut self, key: (PackObject, u64)) -> Window {
         self.uses += 1;
         let now = self.uses;
         if let Some((used, window)) = self.kept.get_mut(&key) {
@@ -61,7 +65,7 @@ impl Windows {
     }
 
     /// Returns the next window to prefetch, if access looks sequential and it is not cached.
-    fn next(&mut self, (pack, first): (PackId, u64)) -> Option<(u64, Window)> {
+    fn next(&mut self, (pack, first): (PackObject, u64)) -> Option<(u64, Window)> {
         let has = |first| self.kept.contains_key(&(pack, first));
         let next = first + WINDOW_LEN;
         let reads_on = first.checked_sub(WINDOW_LEN).is_some_and(has) && !has(next);
@@ -76,12 +80,8 @@ pub struct Blobs {
     windows: Mutex<Windows>,
     /// Packs that have disappeared. The index is reloaded once for each. `None` disables reloading.
     gone: Option<tokio::sync::Mutex<HashSet<PackId>>>,
-}
-
-/// Where all blobs are now.
-async fn index_of(repository: &Arc<Repository>) -> Result<Arc<Index>> {
-    let catalogue = Catalogue::load(repository).await?;
-    Ok(Arc::new(catalogue.index(&HashSet::new())))
+    /// The error of an archived pack with unknown contents, which may hold any blob that the index lacks.
+    opaque: Option<Error>,
 }
 
 impl Blobs {
@@ -92,6 +92,7 @@ impl Blobs {
             index: RwLock::new(index),
             windows: Mutex::default(),
             gone: None,
+            opaque: None,
         }
     }
 
@@ -101,14 +102,21 @@ impl Blobs {
     /// # Errors
     /// Store errors.
     pub async fn load(repository: &Arc<Repository>) -> Result<Blobs> {
-        let index = index_of(repository).await?;
+        let inventory = Inventory::load(repository).await?;
+        let index = Arc::new(inventory.index(&HashSet::new())?);
         Ok(Blobs {
             gone: Some(Default::default()),
+            opaque: inventory.opaque_error(),
             ..Blobs::new(repository.clone(), index)
         })
     }
 
-    /// Where they are.
+    /// The repository that they are in.
+    pub fn repository(&self) -> &Arc<Repository> {
+        &self.repository
+    }
+
+    /// Their locations.
     pub fn index(&self) -> Arc<Index> {
         let index = self.index.read();
         index.unwrap_or_else(PoisonError::into_inner).clone()
@@ -117,9 +125,9 @@ impl Blobs {
     /// All bytes of a blob.
     ///
     /// # Errors
-    /// `ChecksumMismatch` if it is damaged or lost, naming the pack; those of the store.
+    /// `ChecksumMismatch` if it is damaged or lost, naming the pack; `NotYet` if the pack is archived; those of the store.
     pub async fn read(&self, id: &BlobId) -> Result<Bytes> {
-        let mut found = self.index().find(id);
+        let mut found = self.index().locate(id)?;
         while let Some((pack, place)) = found {
             match self.read_at(id, pack, place).await {
                 Err(mut error) if error.code == Code::NotFound => {
@@ -132,6 +140,9 @@ impl Blobs {
                 }
                 read => return read,
             }
+        }
+        if let Some(error) = &self.opaque {
+            return Err(error.clone());
         }
         let text = format!("blob {id} is lost or damaged");
         Err(Error::new(Code::ChecksumMismatch, text))
@@ -147,16 +158,30 @@ impl Blobs {
             return Ok(None);
         };
         let mut gone = gone.lock().await;
-        let is_old = |index: &Index| index.find(id).is_some_and(|(home, _)| home == pack);
-        // Unless somebody has looked while this one waited.
-        if is_old(&self.index()) && gone.insert(pack) {
-            let now = index_of(&self.repository).await?;
+        let is_old = self
+            .index()
+            .locate(id)?
+            .is_some_and(|(home, _)| home == pack);
+        // Another task may have reloaded the index while this one waited.
+        if is_old && gone.insert(pack) {
+            let inventory = Inventory::load(&self.repository).await?;
+            let now = Arc::new(inventory.index(&HashSet::new())?);
             *self.index.write().unwrap_or_else(PoisonError::into_inner) = now;
         }
-        Ok(self.index().find(id).filter(|(home, _)| *home != pack))
+        Ok(self.index().locate(id)?.filter(|(home, _)| *home != pack))
     }
 
     async fn read_at(&self, id: &BlobId, pack: PackId, place: BlobLocation) -> Result<Bytes> {
+        if place.has_copy {
+            match self.read_from(id, (TREES, pack), place).await {
+                Err(error) if error.code == Code::NotFound || is_unreadable(&error) => {}
+                read => return read,
+            }
+        }
+        self.read_from(id, (PACKS, pack), place).await
+    }
+
+    async fn read_from(&self, id: &BlobId, pack: PackObject, place: BlobLocation) -> Result<Bytes> {
         let start = u64::from(place.offset);
         let range = start..start + u64::from(place.stored_len);
         let stored = match place.stored_len <= SHORT_LEN_MAX {
@@ -169,10 +194,10 @@ impl Blobs {
             stored_len: place.stored_len,
         };
         pack::load(&self.repository.keys, &slot, stored?)
-            .map_err(|error| error.context(format!("{PACKS}/{pack}")))
+            .map_err(|error| error.context(format!("{}/{}", pack.0, pack.1)))
     }
 
-    async fn read_short(&self, pack: PackId, range: Range<u64>) -> Result<Bytes> {
+    async fn read_short(&self, pack: PackObject, range: Range<u64>) -> Result<Bytes> {
         let first = range.start / WINDOW_LEN * WINDOW_LEN;
         let (window, next) = {
             let windows = self.windows.lock();
@@ -297,8 +322,12 @@ fn whole(first: u64) -> Range<u64> {
     first..first + WINDOW_LEN + u64::from(SHORT_LEN_MAX)
 }
 
-async fn fetch(repository: &Repository, pack: PackId, range: Range<u64>) -> Result<Bytes> {
-    let name = format!("{PACKS}/{pack}");
+async fn fetch(
+    repository: &Repository,
+    (folder, pack): PackObject,
+    range: Range<u64>,
+) -> Result<Bytes> {
+    let name = format!("{folder}/{pack}");
     let fetched = repository.store.get(&name, Some(range)).await;
     fetched.map_err(|mut error| {
         // It is a matter of this pack.

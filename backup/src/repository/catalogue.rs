@@ -1,9 +1,9 @@
-//! The catalogue of packs and the blobs in them.
-//!
-//! The store's listing decides which packs exist. Indexes only avoid reading the blob list at the end of each pack, so
-//! a missing or damaged index costs time but no data, and the packs of a killed run are found without one.
+//! Packs, their index objects and their recorded damage.
 
-use super::{AT_ONCE, DAMAGED, INDEX, PACKS, Repository, each, failed_task, is_damage, is_full};
+use super::index::IndexedPack;
+use super::inventory::Inventory;
+use super::spill::SpillMap;
+use super::{DAMAGED, INDEX, PACKS, Repository, failed_task, is_damage, is_full, is_retained};
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, HEAD_LEN, SLOT_LEN_MAX, SLOTS_FULL, Slot};
 use crate::format::record;
@@ -14,11 +14,12 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+pub use super::index::{BlobLocation, Index};
 #[allow(deprecated)]
 pub use crate::deprecated::Place;
 
 /// The version of an index.
-const INDEX_VERSION: u8 = 1;
+pub(super) const INDEX_VERSION: u8 = 1;
 
 /// The version of a list of damaged blobs.
 const DAMAGED_VERSION: u8 = 1;
@@ -79,12 +80,10 @@ impl Damage {
         };
         Damage { why, bad }
     }
-}
 
-impl Pack {
-    /// One that an index names, as it was found.
-    fn new(indexed: Indexed, found_len: u64, stored: Nanos) -> Pack {
-        let damage = (found_len != indexed.len).then(|| {
+    /// The damage to an indexed pack that the store lists with `found_len` bytes, if that is wrong.
+    pub(super) fn of_length(indexed: &Indexed, found_len: u64) -> Option<Damage> {
+        (found_len != indexed.len).then(|| {
             let mut end = HEAD_LEN;
             let cut_off = indexed.slots.iter().filter(|slot| {
                 end += u64::from(slot.stored_len);
@@ -94,18 +93,14 @@ impl Pack {
                 why: format!("has {found_len} bytes, expected {}", indexed.len),
                 bad: cut_off.map(|slot| slot.id).collect(),
             }
-        });
-        Pack {
-            id: indexed.id,
-            len: indexed.len,
-            stored,
-            slots: indexed.slots,
-            damage,
-        }
+        })
     }
 }
 
 /// The packs and indexes of a repository, and their known damage.
+///
+/// It holds every blob list in memory, so it suits the inspection of small repositories. Backups, restores and prunes do
+/// not use it.
 #[derive(Default)]
 pub struct Catalogue {
     /// All packs, in the order in which they were stored.
@@ -126,72 +121,21 @@ impl Catalogue {
     /// # Errors
     /// Store errors.
     pub async fn load(repository: &Arc<Repository>) -> Result<Catalogue> {
-        // Packs first: an index that is written meanwhile has packs that are not seen, and harms nobody.
-        let objects = repository.store.list(PACKS).await?;
-        let mut there: HashMap<PackId, (u64, Nanos)> = objects
-            .iter()
-            .filter_map(|object| {
-                let id = PackId::parse(&object.name)?;
-                Some((id, (object.len, object.modified)))
-            })
-            .collect();
-        let mut catalogue = Catalogue::default();
-        for (name, read) in indexes(repository).await? {
-            let indexed = match read {
-                Ok(indexed) => indexed,
-                Err(error) => {
-                    catalogue.damaged_indexes.push((name, error));
-                    continue;
-                }
-            };
-            catalogue.indexes.push(name);
-            for indexed in indexed {
-                match there.remove(&indexed.id) {
-                    Some((len, stored)) => {
-                        catalogue.packs.push(Pack::new(indexed, len, stored));
-                    }
-                    None => drop(catalogue.missing.insert(indexed.id, indexed)),
-                }
-            }
-        }
-        // Two indexes may name a pack, while they are merged.
-        for pack in &catalogue.packs {
-            catalogue.missing.remove(&pack.id);
-        }
-        let read = each(there, AT_ONCE, |(id, (len, stored))| {
-            let repository = repository.clone();
-            async move {
-                let (slots, damage) = match read_list(&repository, id, len).await {
-                    Ok(slots) => (slots, None),
-                    Err(error) if is_damage(&error) => {
-                        let (why, bad) = (error.text, HashSet::new());
-                        (Vec::new(), Some(Damage { why, bad }))
-                    }
-                    // A prune has removed it just now.
-                    Err(error) if error.code == Code::NotFound => return Ok(None),
-                    Err(error) => return Err(error),
-                };
-                Ok(Some(Pack {
-                    id,
-                    len,
-                    stored,
-                    slots,
-                    damage,
-                }))
-            }
+        let inventory = Inventory::load(repository).await?;
+        let packs = inventory.packs.iter().map(|pack| inventory.pack(pack));
+        let missing = inventory.missing.iter().map(|(&id, &(len, range))| {
+            let slots = inventory.slots(range)?;
+            Ok((id, Indexed { id, len, slots }))
         });
-        catalogue.packs.extend(read.await?.into_iter().flatten());
-        let (mut marks, lost) = marks(repository).await?;
-        catalogue.lost = lost;
-        for pack in &mut catalogue.packs {
-            if let Some(bad) = marks.remove(&pack.id) {
-                pack.damage = Some(Damage::new(bad, pack.slots.len()));
-            }
-        }
-        catalogue
-            .packs
-            .sort_unstable_by_key(|pack| (pack.stored, pack.id));
-        Ok(catalogue)
+        let packs = packs.collect::<Result<_>>()?;
+        let missing = missing.collect::<Result<_>>()?;
+        Ok(Catalogue {
+            packs,
+            missing,
+            lost: inventory.lost,
+            indexes: inventory.indexes,
+            damaged_indexes: inventory.damaged_indexes,
+        })
     }
 
     /// Whether every blob known to be damaged or lost has an intact copy. `index` must come from this catalogue.
@@ -200,29 +144,33 @@ impl Catalogue {
         let damages = self.packs.iter().filter_map(|pack| pack.damage.as_ref());
         let bad = damages.flat_map(|damage| &damage.bad);
         let mut all = missing.map(|slot| &slot.id).chain(bad).chain(&self.lost);
-        // Of one without a list nobody knows what was in it.
-        let is_known = |pack: &Pack| pack.damage.is_none() || !pack.slots.is_empty();
+        // The contents of a pack without a list are unknown.
+        let is_known = |pack: &Pack| !pack.slots.is_empty();
         all.all(|blob| index.has(blob)) && self.packs.iter().all(is_known)
     }
 
     /// Builds the index of all readable blobs. New backups must not reuse blobs that are only in `garbage` packs.
     pub fn index(&self, garbage: &HashSet<PackId>) -> Index {
-        let is_garbage = |pack: &&Pack| garbage.contains(&pack.id);
-        let (garbage, good): (Vec<&Pack>, Vec<&Pack>) = self.packs.iter().partition(is_garbage);
-        let mut index = Index {
-            good_from: garbage.len() as u32,
-            ..Index::default()
-        };
-        // The last one that has a blob counts.
-        for pack in garbage.into_iter().chain(good) {
-            index.add(pack);
+        let mut packs: Vec<&Pack> = self.packs.iter().collect();
+        // The last pack that has a blob wins.
+        packs.sort_by_key(|pack| !garbage.contains(&pack.id));
+        let mut index = Index::new(SpillMap::in_memory(), false);
+        for pack in packs {
+            let entry = IndexedPack {
+                id: pack.id,
+                is_garbage: garbage.contains(&pack.id),
+                has_copy: false.into(),
+            };
+            let added = index.add(entry, &pack.slots, pack.damage.as_ref());
+            added.expect("an index in memory does no IO");
         }
         index
     }
 }
 
 /// Reads a whole pack and records its unreadable blobs, so that backups do not reuse them and a prune replaces the
-/// pack. Clears the record of blobs that are readable again. Returns the pack with its current damage.
+/// pack. Clears the record of blobs that are readable again. Returns the pack with its current damage. A
+/// store that is full or read-only keeps no record, which is logged.
 ///
 /// # Errors
 /// Store errors.
@@ -230,13 +178,28 @@ pub async fn examine(repository: &Arc<Repository>, pack: Pack) -> Result<Pack> {
     let name = format!("{DAMAGED}/{}", pack.id);
     let was_damaged = pack.damage.is_some();
     let pack = check_pack(repository, pack).await?;
-    if let Some(damage) = &pack.damage {
-        let bad: Vec<&BlobId> = damage.bad.iter().collect();
-        repository.write(&name, DAMAGED_VERSION, &bad).await?;
-    } else if was_damaged {
-        repository.store.remove(&name).await?;
+    let recorded = match &pack.damage {
+        Some(damage) => {
+            let bad: Vec<&BlobId> = damage.bad.iter().collect();
+            repository.write(&name, DAMAGED_VERSION, &bad).await
+        }
+        None if was_damaged => repository.store.remove(&name).await,
+        None => Ok(()),
+    };
+    match recorded {
+        Err(error) if is_unwritable(&error) => {
+            let id = pack.id;
+            tracing::warn!("cannot record the state of {PACKS}/{id} for later backups: {error}");
+        }
+        recorded => recorded?,
     }
     Ok(pack)
+}
+
+fn is_unwritable(error: &Error) -> bool {
+    is_full(error)
+        || is_retained(error)
+        || matches!(error.code, Code::AccessDenied | Code::ReadOnly)
 }
 
 async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack> {
@@ -250,7 +213,7 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
         }
         Err(error) if is_damage(&error) => {
             if pack.slots.is_empty() {
-                match read_list(repository, pack.id, pack.len).await {
+                match read_list(repository, PACKS, pack.id, pack.len).await {
                     Err(error) if !is_damage(&error) => return Err(error),
                     read => pack.slots = read.unwrap_or_default(),
                 }
@@ -321,7 +284,9 @@ pub async fn write_lost(repository: &Repository, lost: &[BlobId]) -> Result<()> 
 }
 
 /// Reads the recorded damaged blobs of each pack, and the lost blobs.
-async fn marks(repository: &Repository) -> Result<(HashMap<PackId, HashSet<BlobId>>, Vec<BlobId>)> {
+pub(super) async fn marks(
+    repository: &Repository,
+) -> Result<(HashMap<PackId, HashSet<BlobId>>, Vec<BlobId>)> {
     let (mut marks, mut lost) = (HashMap::new(), Vec::new());
     for object in repository.store.list(DAMAGED).await? {
         let name = format!("{DAMAGED}/{}", object.name);
@@ -348,14 +313,25 @@ pub async fn write_index(
     run: &BackupId,
     packs: Vec<Indexed>,
 ) -> Result<()> {
-    let mut packs = packs.into_iter().peekable();
+    let entry = |number: usize| Ok(packs[number].clone());
+    write_index_from(repository, run, packs.len(), entry).await
+}
+
+/// Like [`write_index`] for `count` packs, but holds only the entries of one object at a time.
+pub(super) async fn write_index_from(
+    repository: &Repository,
+    run: &BackupId,
+    count: usize,
+    entry: impl Fn(usize) -> Result<Indexed>,
+) -> Result<()> {
     let mut written: Vec<String> = Vec::new();
-    while packs.peek().is_some() {
+    let mut next = 0;
+    while next < count {
         let mut blobs = 0;
         let mut some = Vec::new();
-        while blobs < BLOBS_FULL
-            && let Some(pack) = packs.next()
-        {
+        while blobs < BLOBS_FULL && next < count {
+            let pack = entry(next)?;
+            next += 1;
             blobs += pack.slots.len();
             some.push(pack);
         }
@@ -374,26 +350,14 @@ pub async fn write_index(
     Ok(())
 }
 
-async fn indexes(repository: &Arc<Repository>) -> Result<Vec<(String, Result<Vec<Indexed>>)>> {
-    let objects = repository.store.list(INDEX).await?;
-    let read = each(objects, AT_ONCE, |object| {
-        let repository = repository.clone();
-        async move {
-            let name = format!("{INDEX}/{}", object.name);
-            match repository.read(&name, INDEX_VERSION).await {
-                // Another one has its packs by now.
-                Err(error) if error.code == Code::NotFound => Ok(None),
-                Err(error) if !is_damage(&error) => Err(error),
-                read => Ok(Some((object.name, read))),
-            }
-        }
-    });
-    Ok(read.await?.into_iter().flatten().collect())
-}
-
 /// Reads the list at the end of a pack.
-async fn read_list(repository: &Repository, id: PackId, len: u64) -> Result<Vec<Slot>> {
-    let name = format!("{PACKS}/{id}");
+pub(super) async fn read_list(
+    repository: &Repository,
+    folder: &str,
+    id: PackId,
+    len: u64,
+) -> Result<Vec<Slot>> {
+    let name = format!("{folder}/{id}");
     let end = |tail: u64| Some(len.saturating_sub(tail)..len);
     let mut tail = repository.store.get(&name, end(TAIL_LEN)).await?;
     let needed = pack::tail_len(len, &tail).map_err(|error| error.context(&name))?;
@@ -402,64 +366,4 @@ async fn read_list(repository: &Repository, id: PackId, len: u64) -> Result<Vec<
     }
     let tail = tail.slice(tail.len().saturating_sub(needed as usize)..);
     pack::list(&repository.keys, &tail).map_err(|error| error.context(&name))
-}
-
-/// The location of a blob in a pack.
-#[derive(Clone, Copy, Debug)]
-pub struct BlobLocation {
-    /// The pack, by its number in the index.
-    pack: u32,
-    /// Its offset in the pack.
-    pub offset: u32,
-    /// Its stored length in the pack.
-    pub stored_len: u32,
-    /// Its length.
-    pub len: u32,
-}
-
-/// Where all blobs are: some sixty bytes each.
-#[derive(Default)]
-pub struct Index {
-    packs: Vec<PackId>,
-    /// Packs from this number on are no garbage.
-    good_from: u32,
-    places: HashMap<BlobId, BlobLocation>,
-}
-
-impl Index {
-    fn add(&mut self, pack: &Pack) {
-        let number = self.packs.len() as u32;
-        self.packs.push(pack.id);
-        let mut offset = HEAD_LEN as u32;
-        for slot in &pack.slots {
-            let place = BlobLocation {
-                pack: number,
-                offset,
-                stored_len: slot.stored_len,
-                len: slot.len,
-            };
-            let damage = pack.damage.as_ref();
-            if damage.is_none_or(|damage| !damage.bad.contains(&slot.id)) {
-                self.places.insert(slot.id, place);
-            }
-            offset = offset.saturating_add(slot.stored_len);
-        }
-    }
-
-    /// Where a blob is; `None` if it is nowhere, or damaged.
-    pub fn find(&self, id: &BlobId) -> Option<(PackId, BlobLocation)> {
-        let place = self.places.get(id)?;
-        Some((self.packs[place.pack as usize], *place))
-    }
-
-    /// Whether a readable copy of the blob exists.
-    pub fn has(&self, id: &BlobId) -> bool {
-        self.places.contains_key(id)
-    }
-
-    /// Whether a blob is in a pack that stays: a new backup may rely on it.
-    pub fn keeps(&self, id: &BlobId) -> bool {
-        let place = self.places.get(id);
-        place.is_some_and(|place| place.pack >= self.good_from)
-    }
 }

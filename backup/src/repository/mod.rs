@@ -3,6 +3,7 @@
 //! ```text
 //! repository.toml, repository-copy.toml    format, id and encrypted secret
 //! packs/HASH                               blobs: parts of files and directories
+//! trees/HASH                               in object stores: copies of the packs that hold directories
 //! index/ID-X                               the blobs in each pack; losing an index costs time but no data
 //! damaged/HASH                             blobs of a pack that were found to be damaged
 //! backups/ID                               manifests, written last; an empty one fences the run ID
@@ -10,15 +11,24 @@
 //! garbage/ID                               backups and packs pending deletion
 //! ```
 
+pub(crate) mod base;
 pub mod blobs;
 pub mod catalogue;
 pub mod chunker;
+mod expiry;
 pub mod gc;
+mod index;
+pub(crate) mod inventory;
 pub mod reachability;
 pub mod run;
+mod scratch;
+mod slot_log;
+pub(crate) mod spill;
 pub mod stream;
+mod sweep;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
+pub(crate) mod tree_copies;
 pub mod writer;
 
 use crate::format::configuration::Configuration;
@@ -44,8 +54,11 @@ pub use crate::deprecated::{Listed, collect, cutter, reach};
 /// Names of the two copies of the configuration.
 pub const CONFIGURATIONS: [&str; 2] = ["repository.toml", "repository-copy.toml"];
 
-/// Where packs are.
+/// Folder of the packs.
 pub const PACKS: &str = "packs";
+
+/// Folder of the copies of tree packs, in stores that can archive `packs/`.
+pub const TREES: &str = "trees";
 
 /// Folder of the index objects.
 pub const INDEX: &str = "index";
@@ -279,6 +292,21 @@ pub fn is_damage(error: &Error) -> bool {
         error.code,
         Code::ChecksumMismatch | Code::Malformed | Code::Io
     )
+}
+
+/// Whether a read failed because the object is in an archive class, from which it must be restored first.
+pub fn is_archived(error: &Error) -> bool {
+    error.code == Code::NotYet
+}
+
+/// Whether a read failed because the object is damaged or archived, so that repeating it does not help.
+pub fn is_unreadable(error: &Error) -> bool {
+    is_damage(error) || is_archived(error)
+}
+
+/// Whether the store refused to delete or replace an object, as a retention lock makes it do.
+pub fn is_retained(error: &Error) -> bool {
+    error.code == Code::Locked
 }
 
 /// Whether an error of storing says that the store is full.

@@ -2,10 +2,12 @@
 
 use super::blobs::Blobs;
 use super::is_damage;
+use super::spill::SpillMap;
 use super::writer::Kind;
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
 use crate::format::ids::BlobId;
+use quarry_common::codec;
 use quarry_common::error::Result;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -65,12 +67,42 @@ impl Lost {
     }
 }
 
-/// The blobs reachable from a set of backups. Shared directories are read once.
+/// The blobs reachable from a set of backups, in memory. Shared directories are read once.
 #[derive(Default)]
 pub struct Reachability {
     /// All blobs.
     pub blobs: HashMap<BlobId, Kind>,
-    folders: HashMap<Contents, Arc<Lost>>,
+    marker: Marker,
+}
+
+impl Reachability {
+    /// Adds the blobs that a backup references, and returns the data it has lost.
+    ///
+    /// # Errors
+    /// Store errors.
+    pub async fn add(&mut self, blobs: &Blobs, root: &Entry) -> Result<Arc<Lost>> {
+        let mut note = |id: BlobId, kind: Kind| -> Result<()> {
+            self.blobs.insert(id, kind);
+            Ok(())
+        };
+        self.marker.add(blobs, root, &mut note).await
+    }
+}
+
+/// Receives each referenced blob at least once.
+type Sink<'a> = dyn FnMut(BlobId, Kind) -> Result<()> + Send + 'a;
+
+/// Walks backups in bounded memory. Shared directories are read once.
+#[derive(Default)]
+pub(crate) struct Marker {
+    /// The directories walked so far, by [`directory_key`].
+    walked: SpillMap<0>,
+    /// Those of them that have lost data.
+    damaged: HashMap<[u8; 32], Arc<Lost>>,
+}
+
+fn directory_key(contents: &Contents) -> [u8; 32] {
+    blake3::hash(&codec::encode(contents)).into()
 }
 
 /// The state of the blobs of one file or directory.
@@ -92,27 +124,30 @@ struct Frame {
     lost: Lost,
 }
 
-impl Reachability {
-    /// Adds the blobs that a backup references, and returns the data it has lost.
-    ///
-    /// # Errors
-    /// Store errors.
-    pub async fn add(&mut self, blobs: &Blobs, root: &Entry) -> Result<Arc<Lost>> {
+impl Marker {
+    /// Passes the blobs that a backup references to `sink`, except those below directories that were walked before.
+    /// Returns the data that the backup has lost.
+    pub(crate) async fn add(
+        &mut self,
+        blobs: &Blobs,
+        root: &Entry,
+        sink: &mut Sink<'_>,
+    ) -> Result<Arc<Lost>> {
         let Node::Directory { contents, .. } = &root.node else {
             return Ok(Arc::default());
         };
-        if let Some(lost) = self.folders.get(contents) {
-            return Ok(lost.clone());
+        if let Some(lost) = self.recall(contents)? {
+            return Ok(lost);
         }
-        let mut stack = vec![self.open(blobs, Vec::new(), contents.clone()).await?];
+        let mut stack = vec![Marker::open(blobs, Vec::new(), contents.clone(), sink).await?];
         loop {
             let Some(frame) = stack.last_mut() else {
                 return Ok(Arc::default());
             };
             if let Some((name, contents)) = frame.below.pop() {
-                match self.folders.get(&contents) {
-                    Some(lost) => frame.lost.add(&name, lost),
-                    None => stack.push(self.open(blobs, name, contents).await?),
+                match self.recall(&contents)? {
+                    Some(lost) => frame.lost.add(&name, &lost),
+                    None => stack.push(Marker::open(blobs, name, contents, sink).await?),
                 }
                 continue;
             }
@@ -120,7 +155,11 @@ impl Reachability {
                 return Ok(Arc::default());
             };
             let lost = Arc::new(frame.lost);
-            self.folders.insert(frame.contents, lost.clone());
+            let key = directory_key(&frame.contents);
+            self.walked.insert(key, [])?;
+            if !lost.is_empty() {
+                self.damaged.insert(key, lost.clone());
+            }
             match stack.last_mut() {
                 Some(above) => above.lost.add(&frame.name, &lost),
                 None => return Ok(lost),
@@ -128,30 +167,51 @@ impl Reachability {
         }
     }
 
-    /// Notes the blobs of something.
-    async fn note(&mut self, blobs: &Blobs, contents: &Contents, kind: Kind) -> Result<Noted> {
-        if let Contents::Spans { spans, .. } = contents {
-            let upper = spans.iter().filter_map(|span| span.blob());
-            self.blobs.extend(upper.map(|id| (id, kind)));
-        }
-        let (spans, lists) = match blobs.spans_and_lists(contents).await {
-            Ok(read) => read,
-            Err(error) if is_damage(&error) => return Ok(Noted::Unknown),
-            Err(error) => return Err(error),
-        };
-        let parts: Vec<BlobId> = spans.iter().filter_map(|span| span.blob()).collect();
-        self.blobs.extend(parts.iter().map(|id| (*id, kind)));
-        self.blobs
-            .extend(lists.into_iter().map(|id| (id, Kind::Tree)));
-        let index = blobs.index();
-        Ok(match parts.iter().all(|id| index.has(id)) {
-            true => Noted::Whole,
-            false => Noted::Damaged,
-        })
+    /// The data lost below a directory, if it was walked before.
+    fn recall(&self, contents: &Contents) -> Result<Option<Arc<Lost>>> {
+        let key = directory_key(contents);
+        let walked = self.walked.get(&key)?;
+        Ok(walked.map(|_| self.damaged.get(&key).cloned().unwrap_or_default()))
     }
 
-    async fn open(&mut self, blobs: &Blobs, name: Vec<u8>, contents: Contents) -> Result<Frame> {
-        let noted = self.note(blobs, &contents, Kind::Tree).await?;
+    /// Passes the blobs of one file or directory to `sink`.
+    async fn note(
+        blobs: &Blobs,
+        contents: &Contents,
+        kind: Kind,
+        sink: &mut Sink<'_>,
+    ) -> Result<Noted> {
+        let (spans, lists) = match (blobs.spans_and_lists(contents).await, contents) {
+            (Ok(read), _) => read,
+            (Err(error), Contents::Spans { spans, .. }) if is_damage(&error) => {
+                for id in spans.iter().filter_map(|span| span.blob()) {
+                    sink(id, Kind::Tree)?;
+                }
+                return Ok(Noted::Unknown);
+            }
+            (Err(error), _) => return Err(error),
+        };
+        for id in lists {
+            sink(id, Kind::Tree)?;
+        }
+        let index = blobs.index();
+        let mut noted = Noted::Whole;
+        for id in spans.iter().filter_map(|span| span.blob()) {
+            sink(id, kind)?;
+            if index.locate(&id)?.is_none() {
+                noted = Noted::Damaged;
+            }
+        }
+        Ok(noted)
+    }
+
+    async fn open(
+        blobs: &Blobs,
+        name: Vec<u8>,
+        contents: Contents,
+        sink: &mut Sink<'_>,
+    ) -> Result<Frame> {
+        let noted = Marker::note(blobs, &contents, Kind::Tree, sink).await?;
         let entries = match blobs.entries(&contents).await {
             // Also if its list could not be read just before: then its blobs were not noted.
             Ok(entries) if noted != Noted::Unknown => entries,
@@ -171,7 +231,7 @@ impl Reachability {
             match entry.node {
                 Node::Directory { contents, .. } => below.push((entry.name, contents)),
                 Node::File { contents, .. } => {
-                    match self.note(blobs, &contents, Kind::Data).await? {
+                    match Marker::note(blobs, &contents, Kind::Data, sink).await? {
                         Noted::Whole => {}
                         Noted::Damaged => lost.add(&entry.name, &Lost::file(true)),
                         Noted::Unknown => lost.add(&entry.name, &Lost::file(false)),

@@ -1,7 +1,7 @@
 //! Runs (backups and prunes in progress). A run announces itself before it depends on existing packs; [`super::gc`]
 //! describes the protocol.
 
-use super::{AT_ONCE, BACKUPS, GARBAGE, RUNNING, Repository, each, is_damage};
+use super::{AT_ONCE, BACKUPS, GARBAGE, RUNNING, Repository, each, is_damage, is_retained};
 use crate::format::ids::{BackupId, PackId};
 use crate::format::manifest::{MANIFEST_VERSION, Manifest};
 use crate::format::record;
@@ -130,9 +130,11 @@ impl Run {
         let read = lists.iter().filter(|list| list.garbage.is_some());
         announcement.read = read.map(|list| list.name.clone()).collect();
         let name = format!("{RUNNING}/{id}");
-        repository
-            .write(&name, RUNNING_VERSION, announcement)
-            .await?;
+        match repository.write(&name, RUNNING_VERSION, announcement).await {
+            // The first announcement stays. It names no list, so prunes delete nothing until this run has ended.
+            Err(error) if is_retained(&error) => tracing::info!("{error}"),
+            written => written?,
+        }
         Ok((since, lists))
     }
 
@@ -184,7 +186,10 @@ impl Run {
                     ended => ended?,
                 }
             }
-            repository.store.remove(&name).await?;
+            match repository.store.remove(&name).await {
+                Err(error) if is_retained(&error) => tracing::info!("{error}"),
+                removed => removed?,
+            }
         }
         Ok(others)
     }

@@ -1,7 +1,8 @@
 //! Tests backups of synthetic directories on an in-memory store, with a failure injected at every call, damaged
 //! objects, and concurrent runs.
 
-mod trees;
+mod limits;
+pub(crate) mod trees;
 
 use self::trees::{HOLE_LEN, Tree, back_up, old_entries, read_back, read_from, tree};
 use super::blobs::Blobs;

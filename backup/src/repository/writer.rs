@@ -1,14 +1,15 @@
 //! Writes blobs with deduplication. New blobs are compressed, encrypted and collected into packs, which are uploaded in
 //! the background.
 
-use super::catalogue::{Index, Indexed, write_index};
+use super::catalogue::{Index, Indexed, write_index_from};
 use super::chunker::GearTable;
-use super::{PACKS, Repository, failed_task};
-use crate::format::ids::{BackupId, BlobId};
+use super::slot_log::{SlotLog, SlotRange};
+use super::spill::SpillMap;
+use super::{PACKS, Repository, TREES, failed_task};
+use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, PackBuilder, Slot};
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};
-use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
@@ -47,18 +48,49 @@ struct Shared {
     state: Mutex<State>,
 }
 
+/// The packs that a [`Writer`] has stored.
+#[derive(Default)]
+pub(super) struct StoredPacks {
+    /// Id, length and blobs of each.
+    packs: Vec<(PackId, u64, SlotRange)>,
+    log: SlotLog,
+}
+
+impl StoredPacks {
+    pub(super) fn count(&self) -> usize {
+        self.packs.len()
+    }
+
+    /// The entry of one pack for an index object.
+    pub(super) fn indexed(&self, number: usize) -> Result<Indexed> {
+        let (id, len, range) = self.packs[number];
+        let slots = self.log.read(range)?;
+        Ok(Indexed { id, len, slots })
+    }
+}
+
 #[derive(Default)]
 struct State {
-    new: HashSet<BlobId>,
+    /// The blobs added by this run, each with 1 if it was added as a tree.
+    new: SpillMap<1>,
     data: Option<PackBuilder>,
     tree: Option<PackBuilder>,
-    stored: Vec<Indexed>,
+    stored: StoredPacks,
     failed: Option<Error>,
 }
 
 impl State {
     fn check(&self) -> Result<()> {
         self.failed.clone().map_or(Ok(()), Err)
+    }
+
+    /// Returns true if the caller must store the blob. With `needs_tree_pack`, an equal data blob does not count.
+    fn claim(&mut self, id: BlobId, kind: Kind, needs_tree_pack: bool) -> Result<bool> {
+        if self.new.get(&id.0)? >= Some([u8::from(needs_tree_pack)]) {
+            return Ok(false);
+        }
+        let inserted = self.new.insert(id.0, [u8::from(kind == Kind::Tree)]);
+        inserted.map(|()| true)
     }
 
     /// Adds a blob to its pack; returns one that is full.
@@ -85,34 +117,43 @@ impl Shared {
         self.state().failed.get_or_insert(error).clone()
     }
 
+    fn needs_copy(&self, kind: Kind) -> bool {
+        kind == Kind::Tree && self.repository.store.can_archive()
+    }
+
     /// Adds a blob to a pack unless it is already stored. Returns its id, and the pack if that is full.
     fn put(&self, kind: Kind, bytes: Bytes) -> Result<(BlobId, Option<PackBuilder>)> {
         let keys = &self.repository.keys;
         let id = keys.name(&bytes);
-        {
-            let mut state = self.state();
-            state.check()?;
-            if self.known.keeps(&id) || !state.new.insert(id) {
-                return Ok((id, None));
-            }
+        self.state().check()?;
+        if self.known.is_reusable(&id, kind)? {
+            return Ok((id, None));
         }
-        // From here on others count on it.
+        let is_new = self.state().claim(id, kind, self.needs_copy(kind));
+        if !is_new.map_err(|error| self.fail(error))? {
+            return Ok((id, None));
+        }
+        // From here on, other streams deduplicate against it.
         let (slot, stored) = pack::store(keys, id, bytes).map_err(|error| self.fail(error))?;
         Ok((id, self.state().push(kind, slot, stored)))
     }
 
-    async fn upload(self: Arc<Self>, builder: PackBuilder) -> Result<()> {
+    async fn upload(self: Arc<Self>, kind: Kind, builder: PackBuilder) -> Result<()> {
         let shared = self.clone();
         let finish = move || builder.finish(&shared.repository.keys);
         let full = tokio::task::spawn_blocking(finish);
         let full = full.await.map_err(failed_task)??;
+        let store = &self.repository.store;
+        // The copy goes first, so that a run that finds the pack finds the copy.
+        if self.needs_copy(kind) {
+            let name = format!("{TREES}/{}", full.id);
+            store.put(&name, full.pieces.clone()).await?;
+        }
         let name = format!("{PACKS}/{}", full.id);
-        self.repository.store.put(&name, full.pieces).await?;
-        self.state().stored.push(Indexed {
-            id: full.id,
-            len: full.len,
-            slots: full.slots,
-        });
+        store.put(&name, full.pieces).await?;
+        let mut state = self.state();
+        let slots = state.stored.log.append(&full.slots)?;
+        state.stored.packs.push((full.id, full.len, slots));
         Ok(())
     }
 }
@@ -151,12 +192,12 @@ impl Writer {
         };
         if let Some(full) = full {
             let turn = self.uploads.clone().acquire_owned().await;
-            self.upload(full, turn.ok());
+            self.upload(kind, full, turn.ok());
         }
         Ok(id)
     }
 
-    fn upload(&self, builder: PackBuilder, turn: Option<OwnedSemaphorePermit>) {
+    fn upload(&self, kind: Kind, builder: PackBuilder, turn: Option<OwnedSemaphorePermit>) {
         let shared = self.shared.clone();
         let uploading = self.uploading.lock();
         let mut uploading = uploading.unwrap_or_else(PoisonError::into_inner);
@@ -164,7 +205,7 @@ impl Writer {
         while uploading.try_join_next().is_some() {}
         uploading.spawn(async move {
             let _turn = turn;
-            if let Err(error) = shared.clone().upload(builder).await {
+            if let Err(error) = shared.clone().upload(kind, builder).await {
                 shared.fail(error);
             }
         });
@@ -175,9 +216,10 @@ impl Writer {
     /// # Errors
     /// Store errors.
     pub async fn finish(&self, run: &BackupId) -> Result<u64> {
-        let stored = self.finish_without_index().await?;
-        let added = stored.iter().map(|pack| pack.len).sum();
-        write_index(&self.shared.repository, run, stored).await?;
+        let stored = self.flush().await?;
+        let added = stored.packs.iter().map(|(_, len, _)| len).sum();
+        let entry = |number| stored.indexed(number);
+        write_index_from(&self.shared.repository, run, stored.count(), entry).await?;
         Ok(added)
     }
 
@@ -186,15 +228,28 @@ impl Writer {
     /// # Errors
     /// Store errors.
     pub async fn finish_without_index(&self) -> Result<Vec<Indexed>> {
+        let stored = self.flush().await?;
+        (0..stored.count())
+            .map(|number| stored.indexed(number))
+            .collect()
+    }
+
+    /// Uploads the open packs and waits for all uploads.
+    pub(super) async fn flush(&self) -> Result<StoredPacks> {
         // Blobs of files that were given up may be on their way still, and others count on them.
         let turns = self.turns.acquire_many(self.turns_max).await;
         drop(turns.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?);
         let rest = {
             let mut state = self.shared.state();
-            [state.data.take(), state.tree.take()]
+            [
+                (Kind::Data, state.data.take()),
+                (Kind::Tree, state.tree.take()),
+            ]
         };
-        for builder in rest.into_iter().flatten() {
-            self.upload(builder, None);
+        for (kind, builder) in rest {
+            if let Some(builder) = builder {
+                self.upload(kind, builder, None);
+            }
         }
         let uploading = {
             let uploading = self.uploading.lock();

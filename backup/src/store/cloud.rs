@@ -1,238 +1,275 @@
 //! A store in Amazon S3 or a compatible service, Google Cloud Storage, or Azure Blob Storage.
 //!
-//! Credentials, region and endpoint come from each service's usual environment variables (`AWS_ACCESS_KEY_ID`,
-//! `AWS_ENDPOINT_URL`, `GOOGLE_SERVICE_ACCOUNT`, `AZURE_STORAGE_ACCOUNT_NAME` and so on). The tests run against moto.
-//! Azurite 3.35 and fake-gcs-server were tried outside the test suite in December 2026.
+//! ```text
+//! settings    the environment variables, and the client built from them
+//! transport   timeouts that measure progress rather than total time
+//! failure     what an error means, and what the user can do about it
+//! retry       whether and when to repeat a request
+//! ```
+//!
+//! The `object_store` crate does not retry here: it gives up on a conditional write whose connection was reset and on
+//! transient errors with status 400, and it retries status 501. The tests run against a mock of S3 and against moto.
+
+mod failure;
+#[cfg(test)]
+mod mock;
+mod retry;
+mod settings;
+#[cfg(test)]
+mod tests;
+mod transport;
 
 use super::outage::OutageDetector;
 use super::{Object, Pending, Store};
 use bytes::Bytes;
-use object_store::aws::AmazonS3Builder;
-use object_store::azure::MicrosoftAzureBuilder;
-use object_store::gcp::GoogleCloudStorageBuilder;
+use failure::{Class, Failure, Operation};
 use object_store::path::Path;
 use object_store::{
-    BackoffConfig, ClientOptions, GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode,
-    PutOptions, PutPayload, RetryConfig,
+    GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
+use retry::{RETRY_FOR, Retry};
+use settings::Settings;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
-
-/// Request timeout: the time to upload a pack over the slowest practical link.
-const REQUEST_MAX: Duration = Duration::from_secs(300);
-
-/// How long a failed request is retried, if the store has responded before.
-const RETRY_FOR: Duration = Duration::from_secs(600);
-
-/// Retries before the store's first response. After these few seconds, its address is assumed to be wrong.
-const FIRST_RETRIES: usize = 6;
-
-/// Retries after the first response: high enough that `RETRY_FOR` ends them first.
-const RETRIES: usize = 1_000;
-
-/// Base of the exponential backoff.
-const LONGER: f64 = 3.0;
-
-/// The instance metadata service, which `object_store` queries when no credentials are configured.
-const INSTANCE_METADATA_ADDRESS: &str = "169.254.169.254";
-
-fn boxed(store: impl ObjectStore) -> Box<dyn ObjectStore> {
-    Box::new(store)
-}
-
-/// Builds a client from the URL and the environment.
-fn connect(url: &str, retry: RetryConfig) -> object_store::Result<Box<dyn ObjectStore>> {
-    let options = ClientOptions::new().with_timeout(REQUEST_MAX);
-    match url.split_once("://").unwrap_or_default().0 {
-        "gs" => GoogleCloudStorageBuilder::from_env()
-            .with_client_options(with_http(options, "GOOGLE_BASE"))
-            .with_retry(retry)
-            .with_url(url)
-            .build()
-            .map(boxed),
-        "az" => MicrosoftAzureBuilder::from_env()
-            .with_client_options(with_http(options, "AZURE_ENDPOINT"))
-            .with_retry(retry)
-            .with_url(url)
-            .build()
-            .map(boxed),
-        _ => AmazonS3Builder::from_env()
-            .with_client_options(with_http(options, "AWS_ENDPOINT"))
-            .with_retry(retry)
-            .with_url(url)
-            .build()
-            .map(boxed),
-    }
-}
-
-/// Maps an object store error to an error code.
-fn code(error: &object_store::Error) -> Code {
-    use object_store::Error as Of;
-    match error {
-        Of::NotFound { .. } => Code::NotFound,
-        Of::AlreadyExists { .. } | Of::Precondition { .. } => Code::Exists,
-        Of::PermissionDenied { .. } | Of::Unauthenticated { .. } => Code::AccessDenied,
-        _ => Code::Unreachable,
-    }
-}
-
-fn is_answer<T>(answer: &object_store::Result<T>) -> bool {
-    !answer
-        .as_ref()
-        .is_err_and(|error| code(error) == Code::Unreachable)
-}
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Instant;
+use transport::Upload;
 
 /// A folder of an object store.
 pub struct Cloud {
-    /// Clients with the retry policies for before and after the first response.
-    stores: [Box<dyn ObjectStore>; 2],
+    /// Both change when the store turns out to need other requests than the default ones.
+    client: Mutex<(Settings, Arc<dyn ObjectStore>)>,
     has_answered: AtomicBool,
+    lacks_conditional_put: AtomicBool,
     outage_detector: OutageDetector,
     folder: String,
     url: String,
 }
 
+/// The part of an object that has arrived, so that an interrupted download can resume.
+#[derive(Default)]
+struct Download {
+    bytes: Vec<u8>,
+    /// The object's ETag and the range that is still missing.
+    rest: Option<(String, Range<u64>)>,
+}
+
 impl Cloud {
-    /// The folder at `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER` or `az://CONTAINER/FOLDER`.
+    /// The folder at `s3://BUCKET/FOLDER`, `gs://BUCKET/FOLDER` or `az://CONTAINER/FOLDER`, configured by the service's
+    /// environment variables.
     ///
     /// # Errors
-    /// `Configuration`: the environment does not say how to reach it.
+    /// `Configuration`: a variable is missing or invalid.
     pub fn new(url: &str) -> Result<Cloud> {
-        let refused =
-            |error: object_store::Error| Error::new(Code::Configuration, format!("{url}: {error}"));
+        let variables = std::env::vars_os().filter_map(|(name, value)| {
+            Some((name.into_string().ok()?, value.into_string().ok()?))
+        });
+        Cloud::with_variables(url, variables)
+    }
+
+    fn with_variables(
+        url: &str,
+        variables: impl IntoIterator<Item = (String, String)>,
+    ) -> Result<Cloud> {
+        let settings = Settings::new(url, variables).map_err(|error| error.context(url))?;
+        let client = settings.connect().map_err(|error| error.context(url))?;
         let (_, rest) = url.split_once("://").unwrap_or_default();
         let (_, folder) = rest.split_once('/').unwrap_or_default();
-        let store = |max_retries| {
-            let retry = RetryConfig {
-                max_retries,
-                retry_timeout: RETRY_FOR,
-                backoff: BackoffConfig {
-                    base: LONGER,
-                    ..BackoffConfig::default()
-                },
-            };
-            connect(url, retry).map_err(refused)
-        };
         Ok(Cloud {
-            stores: [store(FIRST_RETRIES)?, store(RETRIES)?],
+            client: Mutex::new((settings, client)),
             has_answered: AtomicBool::new(false),
+            lacks_conditional_put: AtomicBool::new(false),
             outage_detector: OutageDetector::default(),
             folder: folder.trim_matches('/').to_owned(),
             url: url.trim_end_matches('/').to_owned(),
         })
     }
 
-    fn remote(&self) -> &dyn ObjectStore {
-        &*self.stores[usize::from(self.has_answered.load(Ordering::Relaxed))]
+    fn lock(&self) -> MutexGuard<'_, (Settings, Arc<dyn ObjectStore>)> {
+        self.client.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for an answer, and says so if that is in vain.
-    async fn wait<T>(
-        &self,
-        request: impl Future<Output = object_store::Result<T>>,
-    ) -> object_store::Result<T> {
-        // That there is no such object is an answer as well.
-        let probe = || async {
-            let path = self.path("any");
-            is_answer(&self.stores[0].head(&path).await)
-        };
-        let report = || {
-            let minutes = RETRY_FOR.as_secs() / 60;
-            let url = &self.url;
-            tracing::warn!("{url} is not responding: retrying for up to {minutes} minutes");
-        };
-        let answer = self.outage_detector.wait(request, probe, report).await;
-        if is_answer(&answer) {
-            self.outage_detector.handle_answer();
-        }
-        answer
+    fn remote(&self) -> Arc<dyn ObjectStore> {
+        self.lock().1.clone()
     }
 
     fn path(&self, name: &str) -> Path {
         Path::from(format!("{}/{name}", self.folder))
     }
 
-    fn failed(&self, name: &str, error: object_store::Error) -> Error {
-        let mut text = format!("{}/{name}: {error}", self.url);
-        if text.contains(INSTANCE_METADATA_ADDRESS) {
-            text.push_str(
-                " (no credentials found in the environment: set for example AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, \
-                 GOOGLE_SERVICE_ACCOUNT, or AZURE_STORAGE_ACCOUNT_KEY)",
-            );
-        }
-        Error::new(code(&error), text).with_source(error)
-    }
-
-    async fn store(&self, name: &str, payload: PutPayload, mode: PutMode) -> Result<()> {
-        let options = PutOptions {
-            mode,
-            ..PutOptions::default()
-        };
-        let path = self.path(name);
-        let stored = self.remote().put_opts(&path, payload, options);
-        let stored = self.wait(stored).await;
-        stored.map(drop).map_err(|error| self.failed(name, error))
-    }
-
-    async fn create_new(&self, name: &str, bytes: Bytes) -> Result<()> {
-        let path = self.path(name);
-        let options = PutOptions {
-            mode: PutMode::Create,
-            ..PutOptions::default()
-        };
-        let created = self.remote().put_opts(&path, bytes.clone().into(), options);
-        match self.wait(created).await {
-            // A store that cannot refuse. Two who create one name at once are then both told that they did: that is a run that
-            // wakes up after a day in the moment in which a prune ends it.
-            Err(object_store::Error::NotImplemented { .. }) => {
-                match self.wait(self.remote().head(&path)).await {
-                    Ok(_) => {
-                        let text = format!("{}/{name}: already exists", self.url);
-                        Err(Error::new(Code::Exists, text))
-                    }
-                    Err(object_store::Error::NotFound { .. }) => {
-                        self.store(name, bytes.into(), PutMode::Overwrite).await
-                    }
-                    Err(error) => Err(self.failed(name, error)),
-                }
+    /// Waits for `operation` with all its retries, and warns once if the store stops responding.
+    async fn watch<T>(&self, operation: impl Future<Output = T>) -> T {
+        let probe = || async {
+            let (remote, path) = (self.remote(), self.path("any"));
+            match remote.head(&path).await {
+                Ok(_) => true,
+                Err(error) => !Failure::of(&error, Operation::Read).is_transient(),
             }
-            created => created.map(drop).map_err(|error| self.failed(name, error)),
+        };
+        let report = || {
+            let minutes = RETRY_FOR.as_secs() / 60;
+            let url = &self.url;
+            tracing::warn!("{url} is not responding: retrying for up to {minutes} minutes");
+        };
+        self.outage_detector.wait(operation, probe, report).await
+    }
+
+    /// Handles the result of one attempt. Returns `Ok(None)`, after a delay, if the request is to be repeated.
+    async fn settle<T>(
+        &self,
+        operation: Operation,
+        result: object_store::Result<T>,
+        retry: &mut Retry,
+    ) -> std::result::Result<Option<T>, Failure> {
+        let result = result.map_err(|error| Failure::of(&error, operation));
+        if result.as_ref().err().is_none_or(Failure::is_from_store) {
+            self.has_answered.store(true, Ordering::Relaxed);
         }
+        if !result.as_ref().is_err_and(Failure::is_transient) {
+            self.outage_detector.handle_answer();
+        }
+        let failure = match result {
+            Ok(value) => return Ok(Some(value)),
+            Err(failure) => failure,
+        };
+        if let Some(setting) = failure.workaround(operation)
+            && retry.may_adapt()
+            && self.adapt(setting)
+        {
+            return Ok(None);
+        }
+        let has_answered = self.has_answered.load(Ordering::Relaxed);
+        let jitter = rand::random_range(0.5..1.0);
+        match retry.next_delay(failure.class, has_answered, Instant::now()) {
+            Some(delay) => {
+                tracing::info!("{}: {}: retrying", self.url, failure.cause);
+                tokio::time::sleep(delay.mul_f64(jitter)).await;
+                Ok(None)
+            }
+            None => Err(failure),
+        }
+    }
+
+    /// Applies an S3 setting to all later requests. Returns false if this store cannot use it.
+    fn adapt(&self, (name, value): (&str, &str)) -> bool {
+        let mut client = self.lock();
+        let Some(settings) = client.0.with_s3_default(name, value) else {
+            return false;
+        };
+        if settings != client.0 {
+            let Ok(remote) = settings.connect() else {
+                return false;
+            };
+            *client = (settings, remote);
+        }
+        true
+    }
+
+    fn failed(&self, name: &str, failure: Failure) -> Error {
+        failure.into_error(&format!("{}/{name}", self.url), name)
+    }
+
+    async fn upload(
+        &self,
+        name: &str,
+        payload: &PutPayload,
+        operation: Operation,
+    ) -> std::result::Result<(), Failure> {
+        let path = self.path(name);
+        let upload = Upload::new(payload.clone());
+        let mut retry = Retry::new(Instant::now());
+        loop {
+            let mut options = PutOptions::default();
+            if operation == Operation::Create {
+                options.mode = PutMode::Create;
+            }
+            options.extensions.insert(upload.clone());
+            let remote = self.remote();
+            let stored = remote.put_opts(&path, payload.clone(), options).await;
+            if self.settle(operation, stored, &mut retry).await?.is_some() {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn replace(&self, name: &str, payload: PutPayload) -> Result<()> {
+        let Err(failure) = self.upload(name, &payload, Operation::Write).await else {
+            return Ok(());
+        };
+        // A write-once bucket refuses to replace an object, even with a retry of the request that stored it.
+        if matches!(failure.class, Class::Retained | Class::Denied)
+            && let Ok(stored) = self.read(name, None).await
+        {
+            if stored == Bytes::from(payload) {
+                return Ok(());
+            }
+            return Err(self.failed(name, failure.retained()));
+        }
+        Err(self.failed(name, failure))
+    }
+
+    /// If the response to an earlier attempt was lost, this fails with `Exists`, and the caller compares the contents.
+    async fn create_new(&self, name: &str, bytes: Bytes) -> Result<()> {
+        // Some stores ignore the condition. Without this check, fencing a finished run would erase its manifest there.
+        match self.read(name, None).await {
+            Err(error) if error.code == Code::NotFound => {}
+            Err(error) => return Err(error),
+            Ok(_) => {
+                let text = format!("{}/{name}: already exists", self.url);
+                return Err(Error::new(Code::Exists, text));
+            }
+        }
+        let payload = PutPayload::from(bytes);
+        if !self.lacks_conditional_put.load(Ordering::Relaxed) {
+            match self.upload(name, &payload, Operation::Create).await {
+                Err(failure) if failure.class == Class::Unsupported => {
+                    self.lacks_conditional_put.store(true, Ordering::Relaxed);
+                }
+                created => return created.map_err(|failure| self.failed(name, failure)),
+            }
+        }
+        // Two concurrent creates can both succeed here. That needs a run that was silent for a day to commit at the
+        // moment when a prune fences it.
+        self.replace(name, payload).await
     }
 
     async fn read(&self, name: &str, range: Option<Range<u64>>) -> Result<Bytes> {
         if range.as_ref().is_some_and(Range::is_empty) {
             return Ok(Bytes::new());
         }
-        let options = GetOptions {
-            range: range.map(GetRange::Bounded),
-            ..GetOptions::default()
-        };
-        let read = async {
-            self.remote()
-                .get_opts(&self.path(name), options)
-                .await?
-                .bytes()
-                .await
-        };
-        let read = self.wait(read).await;
-        // Whoever uses a repository reads its configuration first.
-        if read.is_ok() {
-            self.has_answered.store(true, Ordering::Relaxed);
+        let path = self.path(name);
+        let mut download = Download::default();
+        let mut retry = Retry::new(Instant::now());
+        let mut furthest = 0;
+        loop {
+            let received = download.resume(self.remote(), &path, range.clone()).await;
+            if download.bytes.len() > furthest {
+                furthest = download.bytes.len();
+                retry = Retry::new(Instant::now());
+            }
+            match self.settle(Operation::Read, received, &mut retry).await {
+                Ok(Some(true)) => return Ok(download.bytes.into()),
+                Ok(Some(false) | None) => {}
+                Err(failure) if failure.class == Class::PastEnd => return Ok(Bytes::new()),
+                Err(failure) => return Err(self.failed(name, failure)),
+            }
         }
-        read.map_err(|error| self.failed(name, error))
     }
 
     async fn objects(&self, folder: &str) -> Result<Vec<Object>> {
         let path = self.path(folder);
-        let listed = self.remote().list_with_delimiter(Some(&path));
-        let listed = self
-            .wait(listed)
-            .await
-            .map_err(|error| self.failed(folder, error))?;
+        let mut retry = Retry::new(Instant::now());
+        let listed = loop {
+            let remote = self.remote();
+            let listed = remote.list_with_delimiter(Some(&path)).await;
+            match self.settle(Operation::List, listed, &mut retry).await {
+                Ok(Some(listed)) => break listed,
+                Ok(None) => {}
+                Err(failure) => return Err(self.failed(folder, failure)),
+            }
+        };
         let objects = listed.objects.into_iter().filter_map(|object| {
             Some(Object {
                 name: object.location.filename()?.to_owned(),
@@ -245,39 +282,84 @@ impl Cloud {
 
     async fn delete(&self, name: &str) -> Result<()> {
         let path = self.path(name);
-        match self.wait(self.remote().delete(&path)).await {
-            Err(object_store::Error::NotFound { .. }) => Ok(()),
-            deleted => deleted.map_err(|error| self.failed(name, error)),
+        let mut retry = Retry::new(Instant::now());
+        loop {
+            let remote = self.remote();
+            let deleted = remote.delete(&path).await;
+            match self.settle(Operation::Delete, deleted, &mut retry).await {
+                Ok(Some(())) => return Ok(()),
+                Ok(None) => {}
+                Err(failure) if failure.class == Class::NotFound => return Ok(()),
+                Err(failure) => return Err(self.failed(name, failure)),
+            }
         }
     }
 }
 
-/// Allows plain HTTP if the configured endpoint uses it.
-fn with_http(options: ClientOptions, variable: &str) -> ClientOptions {
-    let given = |name: String| std::env::var(name).is_ok_and(|url| url.starts_with("http://"));
-    let is_http = given(variable.to_owned()) || given(format!("{variable}_URL"));
-    options.with_allow_http(is_http)
+impl Download {
+    /// Requests the missing bytes. Returns false if the object was replaced meanwhile, and the download must restart.
+    async fn resume(
+        &mut self,
+        remote: Arc<dyn ObjectStore>,
+        path: &Path,
+        range: Option<Range<u64>>,
+    ) -> object_store::Result<bool> {
+        let rest = self.rest.clone().filter(|(_, rest)| !rest.is_empty());
+        let range = rest.as_ref().map(|(_, rest)| rest.clone()).or(range);
+        let options = GetOptions {
+            range: range.map(GetRange::Bounded),
+            ..GetOptions::default()
+        };
+        let result = remote.get_opts(path, options).await?;
+        let etag = result.meta.e_tag.clone();
+        match rest {
+            Some((expected, _)) if etag.as_ref() != Some(&expected) => {
+                *self = Download::default();
+                return Ok(false);
+            }
+            Some(_) => {}
+            None => {
+                let len = result.range.end - result.range.start;
+                self.bytes = Vec::with_capacity(len as usize);
+            }
+        }
+        self.rest = etag.map(|etag| (etag, result.range.clone()));
+        let mut body = result.into_stream();
+        loop {
+            let next = std::future::poll_fn(|context| body.as_mut().poll_next(context));
+            let Some(piece) = next.await.transpose()? else {
+                return Ok(true);
+            };
+            self.bytes.extend_from_slice(&piece);
+            if let Some((_, rest)) = &mut self.rest {
+                rest.start += piece.len() as u64;
+            }
+        }
+    }
 }
 
 impl Store for Cloud {
     fn put<'a>(&'a self, name: &'a str, pieces: Vec<Bytes>) -> Pending<'a, ()> {
-        let payload = pieces.into_iter().collect();
-        Box::pin(self.store(name, payload, PutMode::Overwrite))
+        Box::pin(self.watch(self.replace(name, pieces.into_iter().collect())))
     }
 
     fn create<'a>(&'a self, name: &'a str, bytes: Bytes) -> Pending<'a, ()> {
-        Box::pin(self.create_new(name, bytes))
+        Box::pin(self.watch(self.create_new(name, bytes)))
     }
 
     fn get<'a>(&'a self, name: &'a str, range: Option<Range<u64>>) -> Pending<'a, Bytes> {
-        Box::pin(self.read(name, range))
+        Box::pin(self.watch(self.read(name, range)))
     }
 
     fn list<'a>(&'a self, folder: &'a str) -> Pending<'a, Vec<Object>> {
-        Box::pin(self.objects(folder))
+        Box::pin(self.watch(self.objects(folder)))
     }
 
     fn remove<'a>(&'a self, name: &'a str) -> Pending<'a, ()> {
-        Box::pin(self.delete(name))
+        Box::pin(self.watch(self.delete(name)))
+    }
+
+    fn can_archive(&self) -> bool {
+        true
     }
 }

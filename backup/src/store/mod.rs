@@ -47,6 +47,11 @@ pub trait Store: Send + Sync + 'static {
     /// Lists the objects in a folder, in no particular order. A missing folder is empty.
     fn list<'a>(&'a self, folder: &'a str) -> Pending<'a, Vec<Object>>;
 
-    /// Removes an object. Succeeds if it does not exist.
+    /// Removes an object. Succeeds if it does not exist. Fails with `Locked` if the store retains it.
     fn remove<'a>(&'a self, name: &'a str) -> Pending<'a, ()>;
+
+    /// Whether the store may move objects to an archive class, where reading them fails with `NotYet`.
+    fn can_archive(&self) -> bool {
+        false
+    }
 }

@@ -6,12 +6,12 @@ use crate::format::ids::BackupId;
 use crate::format::manifest::{Manifest, Snapshot};
 use crate::format::record;
 use crate::format::running::Task;
+use crate::repository::base::Base;
 use crate::repository::blobs::Blobs;
-use crate::repository::catalogue::Catalogue;
 use crate::repository::run::Run;
 use crate::repository::stream::Stream;
 use crate::repository::writer::{Kind, Writer};
-use crate::repository::{Repository, is_damage};
+use crate::repository::{Repository, is_damage, is_unreadable};
 use quarry_client::{Piece, Source};
 use quarry_common::error::Result;
 use quarry_common::ids::{ClusterId, InodeId, Version};
@@ -89,7 +89,7 @@ pub async fn old_entries(
         return Ok(BTreeMap::new());
     };
     match blobs.entries(contents).await {
-        Err(error) if is_damage(&error) => Ok(BTreeMap::new()),
+        Err(error) if is_unreadable(&error) => Ok(BTreeMap::new()),
         entries => {
             let entries = entries?.into_iter();
             Ok(entries.map(|entry| (entry.name.clone(), entry)).collect())
@@ -110,10 +110,9 @@ pub async fn back_up(repository: &Arc<Repository>, tree: &Tree) -> Result<(Backu
 async fn make(run: &Run, tree: &Tree) -> Result<u64> {
     let repository = &run.repository;
     let previous = repository.newest(CLUSTER, TOP).await?;
-    let catalogue = Catalogue::load(repository).await?;
-    let index = Arc::new(catalogue.index(&run.garbage()));
-    let is_whole = catalogue.is_whole(&index);
-    let blobs = Blobs::new(repository.clone(), index.clone());
+    let manifest = previous.as_ref().map(|(_, manifest)| manifest);
+    let Base { blobs, is_whole } = Base::load(run, manifest).await?;
+    let index = blobs.index();
     let writer = Arc::new(Writer::new(repository.clone(), index.clone()));
     let has_all = |entry: &Entry| match &entry.node {
         Node::File {
