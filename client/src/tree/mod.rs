@@ -2,38 +2,40 @@
 
 mod copy;
 mod download;
-mod local_read;
-mod local_write;
+mod hard_links;
+pub mod local;
+mod mismatch;
 mod naming;
 mod remove;
+mod throttle;
 mod transfer;
 mod upload;
 mod xattrs;
 
-pub use copy::{Keep, copy_file, copy_tree};
+pub use copy::{CopyRules, Keep, copy_file, copy_tree};
 pub use download::{get_file, get_tree};
 pub use transfer::{Transfer, TransferEvent};
-pub use upload::{put_file, put_tree};
+pub use upload::{put_file, put_stream, put_tree};
+
+pub(crate) use copy::copy_entry;
+pub(crate) use download::download_entry;
+pub(crate) use local::LocalFile;
+pub(crate) use local::new_file::is_unfinished;
+pub(crate) use naming::{reopen_directory, set_owner, set_xattrs};
+pub(crate) use upload::upload_entry;
 
 use quarry_common::error::{Code, Error};
+use std::ffi::OsStr;
+use std::fmt::Display;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-
-/// Creates local files of every POSIX type, with their attributes.
-pub mod local {
-    pub use super::Copied;
-    pub use super::local_write::{
-        NewFile, finish, kind_of, link, local_name, make_directory, make_node, make_top,
-        permissions, symlink, tidy, write_all,
-    };
-    pub use super::xattrs::{Xattrs, is_kept, read as read_xattrs};
-}
 
 /// Options for uploading, downloading and copying files and trees.
 #[derive(Clone, Debug)]
 pub struct TreeOptions {
     /// Number of files transferred concurrently. The default is 32.
     pub jobs: usize,
-    /// Whether to preserve owners and groups, which requires a superuser. The default is false.
+    /// Whether to preserve owners, groups, ACLs and file capabilities, which requires a superuser. The default is false.
     pub owners: bool,
     /// Whether to replace existing files. Directories are always merged. The default is true.
     pub replace: bool,
@@ -76,8 +78,29 @@ pub enum Copied {
     Skipped(String),
 }
 
+/// A cluster path as it appears in reports and events.
+pub(crate) fn path_of(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// The cluster path of `name` in the directory `dir`.
+pub(crate) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    let slash: &[u8] = if dir.ends_with(b"/") { b"" } else { b"/" };
+    [dir, slash, name].concat()
+}
+
+fn same_destination(to: impl Display) -> Error {
+    let text = format!("{to}: another source has the same destination; will not overwrite it");
+    Error::new(Code::Exists, text)
+}
+
+fn into_itself(to: impl Display) -> Error {
+    let text = format!("cannot be copied into itself ({to})");
+    Error::new(Code::Invalid, text)
+}
+
 /// An error of the local file system.
-fn local_error(path: &Path, doing: &str, error: std::io::Error) -> Error {
+pub(crate) fn local_error(path: &Path, doing: &str, error: std::io::Error) -> Error {
     use std::io::ErrorKind;
     let code = match error.kind() {
         ErrorKind::NotFound => Code::NotFound,

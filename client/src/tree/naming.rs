@@ -1,15 +1,19 @@
-//! Creates names in the cluster during a transfer. A conflicting entry is removed first if the options allow it, and a
+//! Creates names in the cluster during a transfer. A conflicting entry is replaced if the options allow it, and a
 //! hard link that already exists is kept.
 
+use super::mismatch::Mismatch;
 use super::transfer::Transfer;
 use crate::client::Client;
 use crate::context::attr_of;
-use quarry_common::error::{Code, Result};
-use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, Op, XattrMode};
+use quarry_common::error::{Code, Kind, Result};
+use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr, XattrMode};
+
+/// The permissions that the owner needs to fill a directory.
+pub(super) const OWNER_ALL: u16 = 0o700;
 
 impl Transfer {
-    /// Makes a name; one that is in the way goes first if things are replaced, unless it is a directory.
+    /// Creates a name with `op`. If the options allow it, an existing non-directory is replaced atomically.
     pub(super) async fn make(
         &self,
         client: &Client,
@@ -22,11 +26,15 @@ impl Transfer {
                     parent,
                     name: name.to_vec(),
                 };
-                match client.mutate(unlink).await {
-                    Err(gone) if gone.code == Code::NotFound => {}
-                    other => drop(other?),
+                let both = Op::List {
+                    expectations: Vec::new(),
+                    ops: vec![unlink, op.clone()],
+                };
+                match client.mutate(both).await {
+                    Ok(OpReply::List(mut replies)) if replies.len() == 2 => Ok(replies.remove(1)),
+                    Err(gone) if gone.code == Code::NotFound => client.mutate(op).await,
+                    other => other,
                 }
-                client.mutate(op).await
             }
             made => made,
         };
@@ -34,7 +42,7 @@ impl Transfer {
     }
 
     /// Gives an inode one more name, which it may have already.
-    pub(super) async fn link(
+    pub(crate) async fn link(
         &self,
         client: &Client,
         inode: InodeId,
@@ -57,20 +65,69 @@ impl Transfer {
     }
 }
 
-/// Sets extended attributes of an inode, one after the other.
-pub(super) async fn set_xattrs(
+/// Sets extended attributes of an inode in order, and returns those that the metaserver rejected.
+pub(crate) async fn set_xattrs(
     client: &Client,
     inode: InodeId,
     xattrs: Vec<(Vec<u8>, Vec<u8>)>,
-) -> Result<()> {
+) -> Result<Vec<Mismatch>> {
+    let mut rejected = Vec::new();
     for (name, value) in xattrs {
-        let op = Op::SetXattr {
-            inode,
-            name,
-            value,
-            mode: XattrMode::Set,
-        };
-        client.mutate(op).await?;
+        let set = client.set_xattr_inode(inode, &name, &value, XattrMode::Set);
+        match set.await {
+            Err(error) if error.code == Code::Stale => return Err(error),
+            Err(error) if matches!(error.kind(), Kind::Posix(_)) => {
+                rejected.push(Mismatch::rejected(&name, error.text));
+            }
+            set => set?,
+        }
     }
-    Ok(())
+    Ok(rejected)
+}
+
+/// Gives `copy` the owner and group `wanted`, or only the group if the caller may do no more. Returns the new
+/// attributes and the remaining difference.
+pub(crate) async fn set_owner(
+    client: &Client,
+    copy: Attr,
+    wanted: (Uid, Gid),
+) -> Result<(Attr, Option<Mismatch>)> {
+    if (copy.uid, copy.gid) == wanted {
+        return Ok((copy, None));
+    }
+    let set = |uid| SetAttr {
+        uid,
+        gid: Some(wanted.1),
+        ..SetAttr::default()
+    };
+    match client.set_attr_inode(copy.inode, set(Some(wanted.0))).await {
+        Err(error) if error.code == Code::NotPermitted => {}
+        given => return Ok((given?, None)),
+    }
+    let mut copy = copy;
+    if copy.uid != wanted.0 && copy.gid != wanted.1 {
+        match client.set_attr_inode(copy.inode, set(None)).await {
+            Err(error) if error.code == Code::NotPermitted => {}
+            grouped => copy = grouped?,
+        }
+    }
+    let cause = "only an admin can set another user, or a group that is not one's own";
+    let mismatch = Mismatch::owner((copy.uid.0, copy.gid.0), (wanted.0.0, wanted.1.0), cause);
+    Ok((copy, Some(mismatch)))
+}
+
+/// Lets the owner fill a read-only directory, and returns whether its mode was changed. The caller sets the real mode
+/// afterwards. Another user's directory stays as it is.
+pub(crate) async fn reopen_directory(client: &Client, directory: &Attr) -> Result<bool> {
+    if directory.mode & OWNER_ALL == OWNER_ALL {
+        return Ok(false);
+    }
+    let set = SetAttr {
+        mode: Some(directory.mode | OWNER_ALL),
+        ..SetAttr::default()
+    };
+    match client.set_attr_inode(directory.inode, set).await {
+        Err(error) if error.code == Code::NotPermitted => Ok(false),
+        set => set.map(|_| true),
+    }
 }

@@ -1,15 +1,21 @@
 //! State shared by all files and trees of one transfer: options, progress, the upload memory budget, and the decision
 //! to give up early.
 
-use super::{Copied, TreeOptions, TreeReport};
+use super::hard_links::HardLinks;
+use super::local::{Names, is_out_of_space};
+use super::mismatch::{Aspect, Mismatch, refusal};
+use super::throttle::RateLimit;
+use super::upload::FileKey;
+use super::{Copied, CopyRules, TreeOptions, TreeReport, local_error, same_destination};
+use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::View;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// What uploads may hold together: bytes that no dataserver has acknowledged.
@@ -22,6 +28,9 @@ const UPLOAD_LEN_MAX: u64 = 128 << 20;
 const HELD_UNIT: u64 = 64 << 10;
 
 const _: () = assert!(UPLOAD_LEN_MAX * 4 <= HELD_LEN_MAX && HELD_LEN_MAX / HELD_UNIT <= 1 << 16);
+
+/// The number of warnings about one aspect of metadata, unless every entry is listed.
+const WARNINGS_MAX: u64 = 5;
 
 /// A problem in a tree transfer, reported as soon as it occurs. Paths refer to the source, except in warnings.
 #[derive(Debug)]
@@ -37,14 +46,37 @@ pub enum TransferEvent<'a> {
 /// A callback for transfer events.
 type Listener = Box<dyn Fn(TransferEvent<'_>) + Send + Sync>;
 
+/// A callback that receives the source and the destination of a copied entry.
+type EntryListener = Box<dyn Fn(&Path, &Path) + Send + Sync>;
+
+/// The destinations that the sources of one operation share.
+#[derive(Default)]
+pub(super) struct Destinations {
+    /// The source, as a device or snapshot and an inode number, of each name written in the cluster.
+    cluster: Mutex<HashMap<(InodeId, Vec<u8>), (u64, u64)>>,
+    /// Local directories by canonical path.
+    local: Mutex<HashMap<PathBuf, Arc<Names>>>,
+    pub(super) uploaded: Arc<HardLinks<FileKey, InodeId>>,
+    pub(super) downloaded: Arc<HardLinks<Source, PathBuf>>,
+}
+
 /// The shared state of one operation that uploads, downloads or copies any number of files and trees.
 pub struct Transfer {
-    pub(super) options: TreeOptions,
+    pub(crate) options: TreeOptions,
+    pub(super) copy_rules: CopyRules,
     pub(super) progress: Arc<Progress>,
     held: Semaphore,
-    without_xattrs: AtomicBool,
+    pub(super) rate_limit: Option<RateLimit>,
+    /// Kept only if there are several sources, because it grows with every entry.
+    pub(super) destinations: Option<Destinations>,
+    tolerates_refusals: bool,
+    warnings: Mutex<HashMap<Aspect, u64>>,
+    /// The number of entries with at least one warning.
+    inexact: AtomicU64,
     listener: Option<Listener>,
-    /// Failures in a row that say that nobody answers.
+    entry_listener: Option<EntryListener>,
+    is_disk_full: AtomicBool,
+    /// The number of consecutive failures without a reply.
     unanswered: AtomicUsize,
     is_full: AtomicBool,
     /// The error with which the cluster refused this client's certificate.
@@ -54,9 +86,13 @@ pub struct Transfer {
 }
 
 /// What a copy was made from: an inode as it was in a snapshot of that version, or as it is.
-type Source = (Option<Version>, InodeId);
+pub(super) type Source = (Option<Version>, InodeId);
 
-fn source_of(view: View, file: InodeId) -> Source {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+pub(super) fn source_of(view: View, file: InodeId) -> Source {
     match view {
         View::Live => (None, file),
         View::Snapshot { at, .. } => (Some(at), file),
@@ -70,7 +106,14 @@ impl Transfer {
             options,
             progress,
             held: Semaphore::new((HELD_LEN_MAX / HELD_UNIT) as usize),
-            without_xattrs: AtomicBool::new(false),
+            copy_rules: CopyRules::default(),
+            rate_limit: None,
+            destinations: None,
+            tolerates_refusals: false,
+            warnings: Mutex::default(),
+            inexact: AtomicU64::new(0),
+            entry_listener: None,
+            is_disk_full: AtomicBool::new(false),
             listener: None,
             unanswered: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
@@ -88,6 +131,41 @@ impl Transfer {
         self
     }
 
+    /// Sets a callback that receives the source and the destination of each entry that was copied. It also lifts the
+    /// limit of five warnings about each aspect of metadata.
+    pub fn with_entry_listener(
+        mut self,
+        listener: impl Fn(&Path, &Path) + Send + Sync + 'static,
+    ) -> Transfer {
+        self.entry_listener = Some(Box::new(listener));
+        self
+    }
+
+    /// Treats all files and trees of this transfer as the sources of one command. A source fails with `Exists` instead
+    /// of replacing what another one has written, and hard links between sources are preserved. Directories are still
+    /// merged. This keeps every written name in memory.
+    pub fn with_several_sources(mut self) -> Transfer {
+        self.destinations = Some(Destinations::default());
+        self
+    }
+
+    /// Turns an owner or extended attribute that the destination refuses from a failure into a warning.
+    pub fn with_refusals_as_warnings(mut self) -> Transfer {
+        self.tolerates_refusals = true;
+        self
+    }
+
+    /// Sets the rules for copies within the cluster.
+    pub fn with_copy_rules(mut self, rules: CopyRules) -> Transfer {
+        self.copy_rules = rules;
+        self
+    }
+
+    /// Returns the number of entries that were copied with a warning about their metadata.
+    pub fn warnings(&self) -> u64 {
+        self.inexact.load(Ordering::Relaxed)
+    }
+
     /// Returns the progress counters.
     pub fn progress(&self) -> &Arc<Progress> {
         &self.progress
@@ -102,31 +180,96 @@ impl Transfer {
 
     /// The copy of a file of several names, as a view shows it, if it was made in this command.
     pub(super) fn copy_of(&self, view: View, file: InodeId) -> Option<InodeId> {
-        let copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        let copies = lock(&self.copies);
         copies.get(&source_of(view, file)).copied()
     }
 
     /// Remembers a copy of a file of several names.
     pub(super) fn keep_copy(&self, view: View, file: InodeId, copy: InodeId) {
-        let mut copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut copies = lock(&self.copies);
         copies.insert(source_of(view, file), copy);
     }
 
-    /// Extended attributes could not be kept at a path; it is told of the first.
-    pub(super) fn handle_without_xattrs(&self, path: &Path) {
-        if !self.without_xattrs.swap(true, Ordering::Relaxed) {
-            let text = "the file system does not support extended attributes; skipping them";
-            self.notify(TransferEvent::Warning(path, text));
+    /// Reserves a name in the cluster, whose path is `to`, for one source.
+    ///
+    /// # Errors
+    /// `Exists` if another source has reserved it.
+    pub(super) fn claim(
+        &self,
+        (parent, name): (InodeId, &[u8]),
+        to: &[u8],
+        source: (u64, u64),
+    ) -> Result<()> {
+        let Some(destinations) = &self.destinations else {
+            return Ok(());
+        };
+        let mut claims = lock(&destinations.cluster);
+        match *claims.entry((parent, name.to_vec())).or_insert(source) == source {
+            true => Ok(()),
+            false => Err(same_destination(shown(to))),
         }
     }
 
-    fn notify(&self, event: TransferEvent<'_>) {
+    /// Returns the names that this transfer writes in an existing local directory.
+    pub(super) fn names_in(&self, directory: &Path) -> Result<Arc<Names>> {
+        let new = || Arc::new(Names::new(directory.to_path_buf()));
+        let Some(destinations) = &self.destinations else {
+            return Ok(new());
+        };
+        let key = directory.canonicalize();
+        let key = key.map_err(|error| local_error(directory, "resolve", error))?;
+        let mut directories = lock(&destinations.local);
+        Ok(directories.entry(key).or_insert_with(new).clone())
+    }
+
+    /// Reports that an entry was copied.
+    pub(crate) fn copied(&self, from: &Path, to: &Path) {
+        if let Some(listener) = &self.entry_listener {
+            listener(from, to);
+        }
+    }
+
+    /// Reports how the metadata at `path` differs from its source.
+    ///
+    /// # Errors
+    /// The differences that the destination refused. All others are warnings.
+    pub(crate) fn report_mismatches(&self, path: &Path, mismatches: Vec<Mismatch>) -> Result<()> {
+        let is_failure = |one: &Mismatch| one.refused && !self.tolerates_refusals;
+        let (failures, warnings): (Vec<_>, Vec<_>) = mismatches.into_iter().partition(is_failure);
+        self.warn(path, warnings);
+        refusal(path.display(), &failures).map_or(Ok(()), Err)
+    }
+
+    /// Reports all `mismatches` as warnings.
+    pub(crate) fn warn(&self, path: &Path, mismatches: Vec<Mismatch>) {
+        let any = u64::from(!mismatches.is_empty());
+        self.inexact.fetch_add(any, Ordering::Relaxed);
+        for Mismatch { aspect, text, .. } in mismatches {
+            let earlier = {
+                let mut counts = lock(&self.warnings);
+                let count = counts.entry(aspect).or_default();
+                std::mem::replace(count, *count + 1)
+            };
+            let text = match aspect {
+                // These concern the whole file system.
+                Aspect::XattrSupport | Aspect::TimePrecision if earlier > 0 => continue,
+                _ if earlier < WARNINGS_MAX || self.entry_listener.is_some() => text,
+                _ if earlier == WARNINGS_MAX => {
+                    format!("{text} (further warnings of this kind are only counted)")
+                }
+                _ => continue,
+            };
+            self.notify(TransferEvent::Warning(path, &text));
+        }
+    }
+
+    pub(crate) fn notify(&self, event: TransferEvent<'_>) {
         if let Some(listener) = &self.listener {
             listener(event);
         }
     }
 
-    /// Returns the reason to stop the transfer, if any: the client is revoked, the cluster is full, or as many
+    /// Returns the reason to stop the transfer, if any: the client is revoked, the destination is full, or as many
     /// consecutive files got no reply as there are concurrent jobs (at least two). One failure is not enough, because
     /// the session may have expired while this machine was suspended.
     pub fn given_up(&self) -> Option<Error> {
@@ -136,6 +279,10 @@ impl Transfer {
         if self.is_full.load(Ordering::Relaxed) {
             let text = "the cluster is full: the remaining files were not tried";
             return Some(Error::new(Code::ClusterFull, text));
+        }
+        if self.is_disk_full.load(Ordering::Relaxed) {
+            let text = "the local destination is full: the remaining files were not tried; free some space and try again";
+            return Some(Error::new(Code::Io, text));
         }
         let unanswered = self.unanswered.load(Ordering::Relaxed);
         (unanswered >= self.options.jobs.max(2)).then(|| {
@@ -160,12 +307,15 @@ impl Transfer {
             Err(error) if error.code == Code::WrongRole => {
                 self.revoked.get_or_init(|| error.clone());
             }
+            Err(error) if is_out_of_space(error) => {
+                self.is_disk_full.store(true, Ordering::Relaxed)
+            }
             Err(_) => {}
         }
     }
 
-    /// Notes how one thing of a tree went, and tells of it.
-    pub(super) fn handle(&self, report: &mut TreeReport, path: PathBuf, outcome: Result<Copied>) {
+    /// Records and reports the outcome of one entry of a tree.
+    pub(crate) fn handle(&self, report: &mut TreeReport, path: PathBuf, outcome: Result<Copied>) {
         if !matches!(outcome, Ok(Copied::Skipped(_))) {
             self.note(&outcome);
         }
@@ -222,6 +372,25 @@ mod tests {
         assert_eq!(transfer.given_up(), None);
         transfer.note::<()>(&Err(Error::new(Code::WrongRole, "revoked")));
         assert_eq!(transfer.given_up().unwrap().code, Code::WrongRole);
+    }
+
+    #[test]
+    fn warnings_are_limited_for_each_aspect_and_refusals_are_failures() {
+        let heard = Arc::new(AtomicUsize::new(0));
+        let counter = heard.clone();
+        let transfer = Transfer::new(TreeOptions::default(), Arc::default());
+        let transfer = transfer.with_listener(move |_| {
+            counter.fetch_add(1, Ordering::Relaxed);
+        });
+        let report = |mismatch| transfer.report_mismatches(Path::new("a"), vec![mismatch]);
+        for _ in 0..100 {
+            report(Mismatch::hard_link()).unwrap();
+        }
+        report(Mismatch::set_ids(0o755, 0o4755)).unwrap();
+        assert_eq!(heard.load(Ordering::Relaxed), 7);
+        assert_eq!(transfer.warnings(), 101);
+        let refused = report(Mismatch::owner((0, 0), (1, 1), "denied"));
+        assert_eq!(refused.unwrap_err().code, Code::NotPermitted);
     }
 
     #[test]

@@ -1,36 +1,50 @@
-//! Reads and writes the extended attributes of local files. Transfers preserve the `user.` namespace, and also access
-//! control lists when they preserve owners, because those lists name users and groups. Other attributes are meaningful
-//! only on their own machine.
+//! Decides which extended attributes a transfer preserves, and reads them from local files.
+//!
+//! The `user.` namespace is always preserved. ACLs name users and groups, and only root can set `security.` and
+//! `trusted.` attributes, so these are preserved together with owners.
 
-use crate::client::escape::escaped;
+use super::mismatch::Mismatch;
 use quarry_common::acl::{ACCESS, DEFAULT};
 use rustix::io::Errno;
-use std::ffi::OsStr;
+use std::ffi::{OsStr, OsString};
 use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use xattr::FileExt;
 
-/// How the names of those begin that users make.
-const USER: &[u8] = b"user.";
-
-fn is_list(name: &[u8]) -> bool {
-    name == ACCESS || name == DEFAULT
-}
-
-/// Whether transfers preserve the attribute `name`: always for `user.` attributes, and with `owners` for access control
-/// lists.
-pub fn is_kept(name: &[u8], owners: bool) -> bool {
-    name.starts_with(USER) || owners && is_list(name)
-}
-
-/// Access control lists, and all others. Those of a directory are set when everything in it is there, which would inherit them.
-pub fn without_lists(xattrs: Xattrs) -> (Xattrs, Xattrs) {
-    xattrs.into_iter().partition(|(name, _)| is_list(name))
-}
+/// Attributes that the kernel derives from the policy and keys of its own machine.
+const MACHINE_SPECIFIC: [&[u8]; 2] = [b"security.selinux", b"security.evm"];
 
 /// Extended attributes as pairs of name and value.
 pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
+
+/// Whether setting the attribute requires write permission for the file.
+pub fn is_user(name: &[u8]) -> bool {
+    name.starts_with(b"user.")
+}
+
+/// Whether the attribute holds an access control list.
+pub fn is_acl(name: &[u8]) -> bool {
+    name == ACCESS || name == DEFAULT
+}
+
+/// Whether only a superuser can set the attribute.
+pub fn is_privileged(name: &[u8]) -> bool {
+    name.starts_with(b"security.") || name.starts_with(b"trusted.")
+}
+
+/// Whether transfers preserve the attribute `name`: always for `user.` attributes, and with `owners` for access control
+/// lists and for `trusted.` and `security.` attributes such as file capabilities. SELinux labels are never preserved.
+pub fn is_kept(name: &[u8], owners: bool) -> bool {
+    let is_portable = is_privileged(name) && !MACHINE_SPECIFIC.contains(&name);
+    is_user(name) || owners && (is_acl(name) || is_portable)
+}
+
+/// Splits attributes into ACLs and all others. A directory gets its ACLs last, because its entries would inherit them.
+pub fn without_lists(xattrs: Xattrs) -> (Xattrs, Xattrs) {
+    xattrs.into_iter().partition(|(name, _)| is_acl(name))
+}
 
 /// Reads the preserved extended attributes of an open file or directory. Returns none if the file system does not
 /// support them.
@@ -38,39 +52,40 @@ pub type Xattrs = Vec<(Vec<u8>, Vec<u8>)>;
 /// # Errors
 /// As flistxattr(2) and fgetxattr(2).
 pub fn read(file: &File, owners: bool) -> io::Result<Xattrs> {
-    let names = match file.list_xattr() {
-        Err(error) if is_unsupported(&error) => return Ok(Vec::new()),
+    Ok(read_with_rest(file, owners)?.0)
+}
+
+/// Like [`read`], and also describes the attributes that only `owners` would have preserved.
+pub fn read_with_rest(file: &File, owners: bool) -> io::Result<(Xattrs, Vec<Mismatch>)> {
+    select(file.list_xattr(), |name| file.get_xattr(name), owners)
+}
+
+/// Like [`read_with_rest`] for a symbolic link or special file, which cannot be opened.
+pub fn read_of_node(path: &Path, owners: bool) -> io::Result<(Xattrs, Vec<Mismatch>)> {
+    select(xattr::list(path), |name| xattr::get(path, name), owners)
+}
+
+fn select(
+    names: io::Result<impl Iterator<Item = OsString>>,
+    get: impl Fn(&OsStr) -> io::Result<Option<Vec<u8>>>,
+    owners: bool,
+) -> io::Result<(Xattrs, Vec<Mismatch>)> {
+    let (mut xattrs, mut left_out) = (Vec::new(), Vec::new());
+    let names = match names {
+        Err(error) if is_unsupported(&error) => return Ok((xattrs, left_out)),
         names => names?,
     };
-    let mut xattrs = Vec::new();
-    for name in names.filter(|name| is_kept(name.as_bytes(), owners)) {
-        // One that is removed just now is none.
-        if let Some(value) = file.get_xattr(&name)? {
+    for name in names.filter(|name| is_kept(name.as_bytes(), true)) {
+        if !is_kept(name.as_bytes(), owners) {
+            left_out.push(Mismatch::left_out(name.as_bytes()));
+        } else if let Some(value) = get(&name)? {
             xattrs.push((name.as_bytes().to_vec(), value));
         }
     }
-    Ok(xattrs)
+    Ok((xattrs, left_out))
 }
 
-/// Sets those of an open file or directory; false where the file system takes none.
-///
-/// # Errors
-/// As fsetxattr(2), naming the first attribute that it did not take, as one that is too long for it. It has all others.
-pub fn write(file: &File, xattrs: &Xattrs) -> io::Result<bool> {
-    let mut refused = None;
-    for (name, value) in xattrs {
-        match file.set_xattr(OsStr::from_bytes(name), value) {
-            Err(error) if is_unsupported(&error) => return Ok(false),
-            Err(error) => {
-                let text = format!("extended attribute {}: {error}", escaped(name));
-                refused.get_or_insert(io::Error::new(error.kind(), text));
-            }
-            Ok(()) => {}
-        }
-    }
-    refused.map_or(Ok(true), Err)
-}
-
-fn is_unsupported(error: &io::Error) -> bool {
-    error.raw_os_error() == Some(Errno::OPNOTSUPP.raw_os_error())
+/// Whether the file system has no extended attributes of that kind.
+pub fn is_unsupported(error: &io::Error) -> bool {
+    Errno::from_io_error(error) == Some(Errno::OPNOTSUPP)
 }

@@ -1,15 +1,17 @@
-//! Creates the entries of a copy: directories, files that share their source's chunks, links and special files.
+//! Creates the entries of a copy: files that share their source's chunks, links and special files.
 
-use super::super::naming::set_xattrs;
-use super::super::transfer::is_silence;
-use super::super::xattrs::without_lists;
 use super::steps::{STEP_LEN, Steps};
-use super::{Context, Entry, Keep, Listed, Listing, Made, into_itself, join, owner_of};
+use super::{Context, Entry, Keep, owner_of};
 use crate::client::namespace::shown;
 use crate::context::attr_of;
+use crate::tree::mismatch::Mismatch;
+use crate::tree::naming::{set_owner, set_xattrs};
+use crate::tree::path_of;
+use crate::tree::transfer::{is_silence, source_of};
+use crate::tree::xattrs::{Xattrs, is_acl, is_privileged, is_user};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
-use quarry_common::limits::{FILE_LEN_MAX, LIST_OPS_MAX};
+use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::wire::meta::{
     Attr, CloneRange, Contents, Expectation, FileKind, NewMode, NodeKind, Op, OpReply, Publish,
     SetAttr, SetTime, View,
@@ -18,8 +20,8 @@ use quarry_common::wire::meta::{
 /// Lets a program act for its owner or group.
 const SET_IDS: u16 = 0o6000;
 
-/// What a program may do beyond others, though nobody lets it: a new owner takes that away.
-const CAPABILITIES: &[u8] = b"security.capability";
+/// The mode of a copy before it has a name.
+const UNNAMED_MODE: u16 = 0o600;
 
 /// A file that is copied in several steps is begun so often, if it is written to between them.
 const TRIES_MAX: u32 = 5;
@@ -28,7 +30,12 @@ const TRIES_MAX: u32 = 5;
 struct Planned {
     entry: Entry,
     mode: NewMode,
-    xattrs: Vec<(Vec<u8>, Vec<u8>)>,
+    /// The `user.` attributes that are set before publication, because `mode` does not allow the owner to write.
+    early: Xattrs,
+    /// The attributes that are set by publication.
+    xattrs: Xattrs,
+    /// The attributes that only an admin can set. They come last, because a change of owner removes capabilities.
+    late: Xattrs,
 }
 
 impl Planned {
@@ -46,7 +53,7 @@ impl Planned {
 }
 
 impl Context {
-    fn mode(&self, attr: &Attr) -> NewMode {
+    pub(super) fn mode(&self, attr: &Attr) -> NewMode {
         match self.keep {
             // A program acts for its owner when it has him.
             Keep::All => without_set_ids(attr).into(),
@@ -57,16 +64,7 @@ impl Context {
         }
     }
 
-    /// The mode of a directory that is to be filled: its owner must be able to, whatever it will be.
-    fn open_mode(&self, attr: &Attr) -> NewMode {
-        let NewMode { bits, umask } = self.mode(attr);
-        NewMode {
-            bits: bits | 0o700,
-            umask: umask & 0o077,
-        }
-    }
-
-    async fn xattrs(&self, attr: &Attr) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
+    pub(super) async fn xattrs(&self, attr: &Attr) -> Result<Vec<(Vec<u8>, Vec<u8>)>> {
         match self.keep {
             Keep::All => self.source.xattrs_inode(attr, |_| true).await,
             Keep::Permissions { .. } => Ok(Vec::new()),
@@ -74,136 +72,41 @@ impl Context {
     }
 
     /// Whether what is copied has that inode. What a snapshot shows is another thing, though it may have the same number.
-    fn is_itself(&self, attr: &Attr, inode: InodeId) -> bool {
+    pub(super) fn is_itself(&self, attr: &Attr, inode: InodeId) -> bool {
         self.source.view() == View::Live && attr.inode == inode
     }
 
-    /// Makes the top of a copy, or takes the directory that is there, or is behind a link.
-    pub(super) async fn top(&self, from: &[u8], attr: &Attr, to: &[u8]) -> Result<Made> {
-        let inside = to.starts_with(from)
-            && (to.len() == from.len() || from == b"/" || to[from.len()] == b'/');
-        if inside && self.source.view() == View::Live {
-            return Err(into_itself(to).context(shown(from)));
+    /// Reserves the destination of an entry, and returns whether the rules want it copied.
+    pub(super) async fn admit(&self, entry: &Entry) -> Result<bool> {
+        let (snapshot, inode) = source_of(self.source.view(), entry.attr.inode);
+        let source = (snapshot.map_or(0, |at| at.0), inode.0);
+        let place = (entry.parent, &entry.name[..]);
+        self.transfer.claim(place, &entry.to, source)?;
+        if !self.transfer.copy_rules.only_newer {
+            return Ok(true);
         }
-        let (made, is_new) = match self.client.mkdir(to, self.open_mode(attr)).await {
-            Err(error) if error.code == Code::Exists => (self.client.stat(to).await?, false),
-            made => (made?, true),
+        let is_current = |there: Attr| {
+            there.kind != FileKind::Directory
+                && there.mtime >= entry.attr.mtime
+                && !self.is_itself(&entry.attr, there.inode)
         };
-        let made = self.take(from, attr, to, (made, is_new)).await;
-        made.map_err(|error| error.context(shown(from)))
+        Ok(!self.existing(entry).await?.is_some_and(is_current))
     }
 
-    /// Takes what has the name of a directory, with the extended attributes that it is to have.
-    async fn take(
-        &self,
-        from: &[u8],
-        attr: &Attr,
-        to: &[u8],
-        (there, is_new): (Attr, bool),
-    ) -> Result<Made> {
-        if there.kind != FileKind::Directory {
-            let text = format!(
-                "{}: exists and is not a directory: remove it first",
-                shown(to)
-            );
-            return Err(Error::new(Code::NotDirectory, text));
+    /// Returns what has the name of an entry's copy.
+    async fn existing(&self, entry: &Entry) -> Result<Option<Attr>> {
+        if !entry.may_be_there {
+            return Ok(None);
         }
-        if self.is_itself(attr, there.inode) {
-            return Err(into_itself(to));
+        match self.client.lookup(entry.parent, &entry.name).await {
+            Ok(there) => Ok(Some(there)),
+            Err(error) if error.code == Code::NotFound => Ok(None),
+            Err(error) => Err(error.context(shown(&entry.to))),
         }
-        if is_new && self.keep == Keep::All {
-            // What is made in it would have them as well.
-            self.client.remove_inherited_acls(&there).await?;
-        }
-        let (lists, xattrs) = without_lists(self.xattrs(attr).await?);
-        let set = set_xattrs(&self.client, there.inode, xattrs).await;
-        set.map_err(|error| error.context(shown(to)))?;
-        Ok(Made {
-            from: from.to_vec(),
-            to: to.to_vec(),
-            attr: attr.clone(),
-            inode: there.inode,
-            owner: owner_of(&there),
-            is_new,
-            lists,
-        })
-    }
-
-    /// Lists some entries of a directory, and makes those that are directories.
-    pub(super) async fn list(&self, listing: &mut Listing, top: InodeId) -> Listed {
-        let mut listed = Listed::default();
-        let mut below = Vec::new();
-        while listed.entries.len() + below.len() < LIST_OPS_MAX {
-            let entry = match listing.dir.next().await {
-                Ok(Some(entry)) => entry,
-                Ok(None) => break,
-                Err(error) => {
-                    listed.failed.push((listing.from.clone(), error));
-                    break;
-                }
-            };
-            let from = join(&listing.from, &entry.name);
-            let to = join(&listing.to, &entry.name);
-            let attr = match entry.attr {
-                Some(attr) => Ok(attr),
-                None => self.source.lookup(listing.dir.inode(), &entry.name).await,
-            };
-            match attr {
-                Ok(attr) if self.is_itself(&attr, top) => {
-                    listed.failed.push((from, into_itself(&to)))
-                }
-                Ok(attr) => {
-                    let entry = Entry {
-                        from,
-                        to,
-                        attr,
-                        parent: listing.into,
-                        name: entry.name,
-                        may_be_there: !listing.is_new,
-                    };
-                    match entry.attr.kind {
-                        FileKind::Directory => below.push(entry),
-                        _ => listed.entries.push(entry),
-                    }
-                }
-                Err(error) => listed.failed.push((from, error)),
-            }
-        }
-        listed.has_more = listed.entries.len() + below.len() == LIST_OPS_MAX;
-        let mkdir = |entry: &Entry| Op::Mkdir {
-            parent: entry.parent,
-            name: entry.name.clone(),
-            mode: self.open_mode(&entry.attr),
-        };
-        let made = self.each(below.iter().map(mkdir).collect()).await;
-        for (entry, made) in below.into_iter().zip(made) {
-            let failed = listed.failed.last();
-            if let Some((_, silence)) = failed.filter(|(_, error)| is_silence(error.code)) {
-                let silence = silence.clone();
-                listed.failed.push((entry.from, silence));
-                continue;
-            }
-            let there = match made.and_then(attr_of) {
-                Err(error) if error.code == Code::Exists => {
-                    let there = self.client.lookup(entry.parent, &entry.name).await;
-                    there.map(|there| (there, false))
-                }
-                made => made.map(|made| (made, true)),
-            };
-            let made = match there {
-                Ok(there) => self.take(&entry.from, &entry.attr, &entry.to, there).await,
-                Err(error) => Err(error.context(shown(&entry.to))),
-            };
-            match made {
-                Ok(made) => listed.directories.push(made),
-                Err(error) => listed.failed.push((entry.from, error)),
-            }
-        }
-        listed
     }
 
     /// Does several things in one step; where that is refused each by itself, as long as somebody answers.
-    async fn each(&self, ops: Vec<Op>) -> Vec<Result<OpReply>> {
+    pub(super) async fn each(&self, ops: Vec<Op>) -> Vec<Result<OpReply>> {
         if ops.len() > 1 {
             let list = Op::List {
                 expectations: Vec::new(),
@@ -261,12 +164,16 @@ impl Context {
         for (file, copy) in planned.into_iter().zip(copies) {
             let copied = match (copy, silence_of(&done)) {
                 (Ok(copy), None) => self
-                    .keep(&copy, &file.entry, &file.xattrs)
+                    .keep(&copy, &file.entry, file.late)
                     .await
                     .map(|()| Some(copy.inode)),
                 (Err(error), _) | (Ok(_), Some(error)) => Err(error),
             };
             done.push((file.entry, copied));
+        }
+        for (entry, _) in done.iter().filter(|(_, copied)| copied.is_ok()) {
+            let (from, to) = (path_of(&entry.from), path_of(&entry.to));
+            self.transfer.copied(from, to);
         }
         done
     }
@@ -274,6 +181,11 @@ impl Context {
     /// What has no data: a symbolic link, a pipe, a device.
     async fn node(&self, entry: &Entry) -> Result<Option<InodeId>> {
         let attr = &entry.attr;
+        let there = self.existing(entry).await?;
+        if there.is_some_and(|there| self.is_itself(attr, there.inode)) {
+            return Err(same_file(entry));
+        }
+        let xattrs = self.xattrs(attr).await?;
         let (parent, name) = (entry.parent, entry.name.clone());
         let kind = match attr.kind {
             FileKind::Fifo => NodeKind::Fifo,
@@ -298,7 +210,7 @@ impl Context {
         let place = (entry.parent, &entry.name[..]);
         let made = self.transfer.make(&self.client, place, op).await;
         let made = made.map_err(|error| error.context(shown(&entry.to)))?;
-        self.keep(&made, entry, &[]).await?;
+        self.keep(&made, entry, xattrs).await?;
         Ok(Some(made.inode))
     }
 
@@ -311,23 +223,13 @@ impl Context {
 
     /// Looks at what has the name of a file that is to be made.
     async fn plan(&self, entry: Entry) -> std::result::Result<Planned, (Box<Entry>, Error)> {
-        let there = match entry.may_be_there {
-            true => match self.client.lookup(entry.parent, &entry.name).await {
-                Ok(there) => Some(there),
-                Err(error) if error.code == Code::NotFound => None,
-                Err(error) => {
-                    let error = error.context(shown(&entry.to));
-                    return Err((Box::new(entry), error));
-                }
-            },
-            false => None,
+        let there = match self.existing(&entry).await {
+            Ok(there) => there,
+            Err(error) => return Err((Box::new(entry), error)),
         };
         let (attr, to) = (&entry.attr, shown(&entry.to));
         let refused = match &there {
-            Some(there) if self.is_itself(attr, there.inode) => {
-                let text = format!("is the same file as {to}");
-                Some(Error::new(Code::Invalid, text))
-            }
+            Some(there) if self.is_itself(attr, there.inode) => Some(same_file(&entry)),
             Some(there) if there.kind == FileKind::Directory => {
                 let text = "cannot replace a directory with a file";
                 Some(Error::new(Code::IsDirectory, text).context(to))
@@ -349,14 +251,23 @@ impl Context {
             Some(error) => Err(error),
             None => self.xattrs(attr).await,
         };
-        match xattrs {
-            Ok(xattrs) => Ok(Planned {
-                entry,
-                mode,
-                xattrs,
-            }),
-            Err(error) => Err((Box::new(entry), error)),
-        }
+        let xattrs = match xattrs {
+            Ok(xattrs) => xattrs,
+            Err(error) => return Err((Box::new(entry), error)),
+        };
+        let is_read_only = mode.masked() & 0o200 == 0;
+        let (late, rest): (Xattrs, Xattrs) =
+            (xattrs.into_iter()).partition(|(name, _)| is_privileged(name));
+        let (early, mut xattrs): (Xattrs, Xattrs) =
+            (rest.into_iter()).partition(|(name, _)| is_read_only && is_user(name));
+        xattrs.sort_by_key(|(name, _)| is_acl(name));
+        Ok(Planned {
+            entry,
+            mode,
+            early,
+            xattrs,
+            late,
+        })
     }
 
     /// Assembles copies in files without names, and gives each its name in one step.
@@ -366,7 +277,7 @@ impl Context {
         }
         let unnamed = files.iter().map(|file| Op::CreateUnnamed {
             parent: file.entry.parent,
-            mode: file.mode,
+            mode: UNNAMED_MODE.into(),
         });
         let made = self.each(unnamed.collect()).await.into_iter();
         let made = files.iter().zip(made.map(|made| made.and_then(attr_of)));
@@ -379,9 +290,10 @@ impl Context {
             let size = file.entry.attr.size;
             if let Ok(copy) = copy
                 && size <= STEP_LEN
+                && file.early.is_empty()
             {
                 ops.push(file.share(view, copy.inode, (0, size)));
-                ops.push(self.publish(file, copy.inode, &file.xattrs));
+                ops.push(self.publish(file, copy.inode));
             }
         }
         // What is wrong, and with which of them, is told when each is done by itself.
@@ -411,14 +323,16 @@ impl Context {
         let mut silence = None;
         for (file, copy) in files.iter_mut().zip(&mut copies) {
             let Ok(unnamed) = copy else { continue };
+            let inode = unnamed.inode;
             *copy = match &silence {
                 Some(error) => Err(Error::clone(error)),
-                None => self.assemble_one(file, unnamed.inode).await,
+                None => self.assemble_one(file, inode).await,
             };
-            if let Err(error) = copy
-                && is_silence(error.code)
-            {
-                silence = Some(error.clone());
+            match copy {
+                Err(error) if is_silence(error.code) => silence = Some(error.clone()),
+                // If this fails too, the end of the session releases the inode.
+                Err(_) => drop(self.client.release_unnamed(file.entry.parent, inode).await),
+                Ok(_) => {}
             }
         }
         copies
@@ -443,18 +357,9 @@ impl Context {
             };
             self.client.mutate(Op::SetAttr { inode: copy, set }).await?;
         }
-        let publish = self.publish(file, copy, &file.xattrs);
-        let mut published = self.client.mutate(publish).await;
-        if let Err(error) = &published
-            && error.code == Code::NotPermitted
-        {
-            // Who is no admin has all others back.
-            let own = file.xattrs.iter().filter(|(name, _)| !is_an_admins(name));
-            let own: Vec<_> = own.cloned().collect();
-            if own.len() < file.xattrs.len() {
-                published = self.client.mutate(self.publish(file, copy, &own)).await;
-            }
-        }
+        let rejected = set_xattrs(&self.client, copy, file.early.clone()).await?;
+        self.transfer.warn(path_of(&file.entry.from), rejected);
+        let published = self.client.mutate(self.publish(file, copy)).await;
         attr_of(published.map_err(|error| error.context(shown(&file.entry.to)))?)
     }
 
@@ -496,88 +401,57 @@ impl Context {
         Ok(())
     }
 
-    fn publish(&self, file: &Planned, copy: InodeId, xattrs: &[(Vec<u8>, Vec<u8>)]) -> Op {
+    fn publish(&self, file: &Planned, copy: InodeId) -> Op {
         Op::Publish(Publish {
             parent: file.entry.parent,
             name: file.entry.name.clone(),
             mode: file.mode,
             mtime: (self.keep == Keep::All).then_some(file.entry.attr.mtime),
             replace: self.transfer.options.replace,
-            xattrs: xattrs.to_vec(),
+            xattrs: file.xattrs.clone(),
             contents: Contents::Unnamed(copy),
         })
     }
 
-    /// Sets what a copy is to keep and does not have yet. `xattrs` are those of the original.
-    async fn keep(&self, copy: &Attr, entry: &Entry, xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
+    /// Sets the attributes that a copy preserves and does not have yet, ending with `xattrs`. Whatever the caller may
+    /// not set is a warning.
+    async fn keep(&self, copy: &Attr, entry: &Entry, xattrs: Xattrs) -> Result<()> {
         if self.keep != Keep::All {
             return Ok(());
         }
         let kept = self.keep_as(copy, &entry.attr, xattrs).await;
-        kept.map_err(|error| error.context(shown(&entry.to)))
+        let mismatches = kept.map_err(|error| error.context(shown(&entry.to)))?;
+        self.transfer.warn(path_of(&entry.from), mismatches);
+        Ok(())
     }
 
-    async fn keep_as(&self, copy: &Attr, attr: &Attr, xattrs: &[(Vec<u8>, Vec<u8>)]) -> Result<()> {
-        let inherits = copy.has_acl && !attr.has_acl;
-        if inherits {
+    async fn keep_as(&self, copy: &Attr, attr: &Attr, xattrs: Xattrs) -> Result<Vec<Mismatch>> {
+        if copy.has_acl && !attr.has_acl {
             self.client.remove_inherited_acls(copy).await?;
         }
-        let is_other = owner_of(copy) != owner_of(attr);
-        let is_given =
-            is_other && is_permitted(self.client.mutate(owners(copy.inode, attr)).await)?;
-        let mode = match is_other && !is_given {
-            // It would act for somebody else.
-            true => without_set_ids(attr),
-            false => attr.mode,
+        let (copy, refused) = set_owner(&self.client, copy.clone(), owner_of(attr)).await?;
+        let mode = match refused {
+            // It would run as another user or group.
+            Some(_) => without_set_ids(attr),
+            None => attr.mode,
         };
+        let mut mismatches: Vec<Mismatch> = refused.into_iter().collect();
+        if mode != attr.mode {
+            mismatches.push(Mismatch::set_ids(mode.into(), attr.mode.into()));
+        }
         let is_same = copy.mode == mode || attr.kind == FileKind::Symlink;
-        if inherits || is_given || !is_same || copy.mtime != attr.mtime {
-            let set = self.client.mutate(attributes(copy.inode, attr, mode)).await;
-            set?;
+        if !is_same || copy.mtime != attr.mtime {
+            let set = attributes(copy.inode, attr, mode);
+            self.client.mutate(set).await?;
         }
-        let lost = xattrs
-            .iter()
-            .filter(|(name, _)| is_given && name == CAPABILITIES);
-        set_xattrs(&self.client, copy.inode, lost.cloned().collect()).await
-    }
-
-    /// The same for directories that were filled.
-    pub(super) async fn keep_all(&self, made: &[Made]) -> Vec<Result<()>> {
-        if self.keep != Keep::All {
-            return made.iter().map(|_| Ok(())).collect();
-        }
-        let given = made
-            .iter()
-            .filter(|made| made.owner != owner_of(&made.attr));
-        let given = given.map(|made| owners(made.inode, &made.attr)).collect();
-        let given = self.each(given).await.into_iter();
-        let mut given = given.map(|set| is_permitted(set).map(drop));
-        let set = made
-            .iter()
-            .map(|made| attributes(made.inode, &made.attr, made.attr.mode));
-        let set = self.each(set.collect()).await;
-        let both = made.iter().zip(set).map(|(made, set)| {
-            let given = match made.owner == owner_of(&made.attr) {
-                true => Ok(()),
-                false => given.next().unwrap_or(Ok(())),
-            };
-            given.and(set.map(drop))
-        });
-        let both: Vec<Result<()>> = both.collect();
-        let mut kept = Vec::with_capacity(made.len());
-        for (made, done) in made.iter().zip(both) {
-            kept.push(match done {
-                Ok(()) => set_xattrs(&self.client, made.inode, made.lists.clone()).await,
-                failed => failed,
-            });
-        }
-        kept
+        mismatches.extend(set_xattrs(&self.client, copy.inode, xattrs).await?);
+        Ok(mismatches)
     }
 }
 
-/// Whether only an admin sets an extended attribute.
-fn is_an_admins(name: &[u8]) -> bool {
-    name.starts_with(b"security.") || name.starts_with(b"trusted.")
+fn same_file(entry: &Entry) -> Error {
+    let text = format!("is the same file as {}", shown(&entry.to));
+    Error::new(Code::Invalid, text)
 }
 
 /// That nobody answered the last request.
@@ -587,31 +461,14 @@ fn silence_of<T>(done: &[(Entry, Result<T>)]) -> Option<Error> {
     is_silence(error.code).then(|| error.clone())
 }
 
-fn owners(copy: InodeId, attr: &Attr) -> Op {
-    let set = SetAttr {
-        uid: Some(attr.uid),
-        gid: Some(attr.gid),
-        ..SetAttr::default()
-    };
-    Op::SetAttr { inode: copy, set }
-}
-
-/// What is set after the owner: giving a file away takes its set-id bits.
-fn attributes(copy: InodeId, attr: &Attr, mode: u16) -> Op {
+/// Sets the mode and time. This follows a change of owner, which clears the set-ID bits.
+pub(super) fn attributes(copy: InodeId, attr: &Attr, mode: u16) -> Op {
     let set = SetAttr {
         mode: (attr.kind != FileKind::Symlink).then_some(mode),
         mtime: Some(SetTime::To(attr.mtime)),
         ..SetAttr::default()
     };
     Op::SetAttr { inode: copy, set }
-}
-
-/// Whether a file was given away; who may not do that keeps it.
-fn is_permitted(set: Result<OpReply>) -> Result<bool> {
-    match set {
-        Err(error) if error.code == Code::NotPermitted => Ok(false),
-        set => set.map(|_| true),
-    }
 }
 
 /// The mode of a directory, or of a file that acts for nobody.

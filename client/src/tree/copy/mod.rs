@@ -1,29 +1,39 @@
 //! Copies files and trees within the cluster. A copy shares the chunks of its source, so no data moves.
 
+mod directories;
 mod making;
 mod steps;
 
 use super::transfer::is_silence;
 use super::xattrs::Xattrs;
-use super::{Copied, Transfer, TreeReport};
+use super::{Copied, Transfer, TreeReport, path_of};
 use crate::client::Client;
 use crate::client::dir::Dir;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
-use quarry_common::error::{Code, Error, Result};
+use quarry_common::error::{Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
-use quarry_common::limits::LIST_OPS_MAX;
+use quarry_common::limits::{LIST_OPS_MAX, UNNAMED_FILES_MAX};
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
-use std::ffi::OsStr;
-use std::os::unix::ffi::OsStrExt;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 
 /// Entries of a tree that are copied together: files in two requests.
 const ENTRIES_AT_ONCE: usize = 16;
+
+/// The most concurrent jobs. Each holds unnamed files, of which a session may have only a limited number.
+const JOBS_MAX: usize = UNNAMED_FILES_MAX / ENTRIES_AT_ONCE / 2;
+
+/// Which entries a copy within the cluster takes. Set with [`Transfer::with_copy_rules`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CopyRules {
+    /// Leave an existing destination alone unless it is older than its source, as `cp -u` does.
+    pub only_newer: bool,
+    /// Inside a tree, copy what a symbolic link leads to instead of the link, as `cp -L` does.
+    pub follow_links: bool,
+}
 
 /// The attributes that a copy preserves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,6 +91,9 @@ pub async fn copy_file(
             transfer: transfer.clone(),
             keep,
         };
+        if !context.admit(&entry).await? {
+            return Ok(());
+        }
         for (entry, copied) in context.copy_all(vec![(entry, first)]).await {
             let copied = copied.map_err(|error| error.context(shown(from)))?;
             if let Some(copy) = copied
@@ -96,6 +109,34 @@ pub async fn copy_file(
     let copied = copied.await;
     transfer.note(&copied);
     copied
+}
+
+/// Copies one entry that is not a directory, with all its attributes, to `name` in the directory `parent`.
+pub(crate) async fn copy_entry(
+    source: &Client,
+    from: &[u8],
+    attr: &Attr,
+    to: &[u8],
+    parent: InodeId,
+    name: &[u8],
+    transfer: &Arc<Transfer>,
+) -> Result<()> {
+    let context = Context {
+        client: source.live(),
+        source: source.clone(),
+        transfer: transfer.clone(),
+        keep: Keep::All,
+    };
+    let entry = Entry {
+        from: from.to_vec(),
+        to: to.to_vec(),
+        attr: attr.clone(),
+        parent,
+        name: name.to_vec(),
+        may_be_there: true,
+    };
+    let copied = context.copy_all(vec![(entry, None)]).await;
+    copied.into_iter().try_for_each(|(_, one)| one.map(drop))
 }
 
 /// Recursively copies the directory at `from`, whose attributes are `attr`, to `to`. Directories are created or merged,
@@ -124,7 +165,7 @@ pub async fn copy_tree(
     let mut copy = Copy {
         context,
         report: TreeReport::default(),
-        top: top.inode,
+        top: top.copy.inode,
         running: JoinSet::new(),
         listings: Vec::new(),
         entries: Vec::new(),
@@ -132,11 +173,10 @@ pub async fn copy_tree(
         unlisted: 0,
         made: Vec::new(),
     };
-    copy.enter(top);
+    copy.enter(top, &[]);
     let given_up = copy.work().await;
     let unfinished = copy.finish().await;
-    let path = path_of(from);
-    transfer.end(&mut copy.report, &path, given_up.or(unfinished));
+    transfer.end(&mut copy.report, path_of(from), given_up.or(unfinished));
     Ok(copy.report)
 }
 
@@ -153,26 +193,9 @@ fn note_copied(progress: &Progress, attr: &Attr) {
     }
 }
 
-/// Whether it is a file of several names, of which one is copied and the others become names of the copy.
+/// Whether the entry has several names. One is copied, and the others become hard links to the copy.
 fn has_names(attr: &Attr) -> bool {
-    attr.kind == FileKind::File && attr.links > 1
-}
-
-fn path_of(bytes: &[u8]) -> PathBuf {
-    OsStr::from_bytes(bytes).into()
-}
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let end = match dir.ends_with(b"/") {
-        true => &b""[..],
-        false => b"/",
-    };
-    [dir, end, name].concat()
-}
-
-fn into_itself(to: &[u8]) -> Error {
-    let text = format!("cannot be copied into itself ({})", shown(to));
-    Error::new(Code::Invalid, text)
+    attr.kind != FileKind::Directory && attr.links > 1
 }
 
 /// Anything but a directory that is to be copied.
@@ -186,18 +209,19 @@ struct Entry {
     may_be_there: bool,
 }
 
-/// A directory that is there to be filled.
+/// A destination directory that is ready to be filled.
 struct Made {
     from: Vec<u8>,
     to: Vec<u8>,
-    /// What it is a copy of.
+    /// The attributes of the source.
     attr: Attr,
-    inode: InodeId,
-    /// Of the copy.
-    owner: Owner,
+    /// The attributes of the destination before it was filled.
+    copy: Attr,
     is_new: bool,
-    /// Its access control lists.
+    /// The source's access control lists, which are set last.
     lists: Xattrs,
+    /// The read-only mode that it gets last, if the source's attributes are not preserved.
+    closed_mode: Option<u16>,
 }
 
 type Owner = (Uid, Gid);
@@ -213,6 +237,8 @@ struct Listing {
     to: Vec<u8>,
     into: InodeId,
     is_new: bool,
+    /// This source directory and those above it, if symbolic links are followed.
+    ancestors: Vec<InodeId>,
 }
 
 /// Some entries of a directory.
@@ -260,7 +286,7 @@ impl Copy {
     async fn work(&mut self) -> Option<Error> {
         loop {
             let given_up = self.context.transfer.given_up();
-            let jobs = self.context.transfer.options.jobs.max(1);
+            let jobs = self.context.transfer.options.jobs.clamp(1, JOBS_MAX);
             while given_up.is_none() && self.running.len() < jobs && self.begin() {}
             match self.running.join_next().await {
                 None => return given_up,
@@ -335,12 +361,13 @@ impl Copy {
             note_found(&progress, &entry.attr);
         }
         self.entries.extend(listed.entries.into_iter().rev());
+        let ancestors = listing.ancestors.clone();
         match listed.has_more {
             true => self.listings.push(listing),
             false => self.unlisted -= 1,
         }
         for made in listed.directories.into_iter().rev() {
-            self.enter(made);
+            self.enter(made, &ancestors);
         }
         let is_all = self.unlisted == 0;
         progress.walk_done.store(is_all, Ordering::Relaxed);
@@ -374,7 +401,7 @@ impl Copy {
             note_copied(&transfer.progress, &entry.attr);
         }
         let outcome = outcome.map(|_| copied);
-        transfer.handle(&mut self.report, path_of(&entry.from), outcome);
+        transfer.handle(&mut self.report, path_of(&entry.from).into(), outcome);
     }
 
     fn go_on(&mut self, waiting: Option<FirstName>) {
@@ -385,16 +412,21 @@ impl Copy {
 
     fn fail(&mut self, from: &[u8], error: Error) {
         let transfer = &self.context.transfer;
-        transfer.fail(&mut self.report, path_of(from), error);
+        transfer.fail(&mut self.report, path_of(from).into(), error);
     }
 
-    fn enter(&mut self, made: Made) {
+    fn enter(&mut self, made: Made, above: &[InodeId]) {
+        let ancestors = match self.context.transfer.copy_rules.follow_links {
+            true => [above, &[made.attr.inode]].concat(),
+            false => Vec::new(),
+        };
         self.unlisted += 1;
         self.listings.push(Listing {
             dir: self.context.source.list(made.attr.inode, true),
             from: made.from.clone(),
             to: made.to.clone(),
-            into: made.inode,
+            into: made.copy.inode,
+            ancestors,
             is_new: made.is_new,
         });
         self.made.push(made);

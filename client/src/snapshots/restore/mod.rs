@@ -1,16 +1,19 @@
 //! Restores from a snapshot. The client builds copies that share the snapshot's chunks under a temporary name, then
 //! swaps them into place atomically.
 
+mod reopened;
+
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::tree::{Keep, Transfer, copy_file, copy_tree};
+use crate::tree::{Keep, Transfer, copy_file, copy_tree, join, path_of, set_owner, set_xattrs};
 use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LIST_NAMES_MAX, MUTATION_LEN_MAX};
 use quarry_common::wire::meta::{
-    Attr, DirEntry, Expectation, FileKind, Op, RenameMode, SetAttr, SetTime, XattrMode,
+    Attr, DirEntry, Expectation, FileKind, Op, RenameMode, SetAttr, SetTime,
 };
+use reopened::{Reopened, remove_own_tree};
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
@@ -22,6 +25,8 @@ const OWNERS: u16 = 0o600;
 
 /// A directory that stays, since another one in its place would not have its settings.
 struct Staying {
+    /// Its path, for messages.
+    path: Vec<u8>,
     /// What it was.
     was: Attr,
     /// The copy of what it was.
@@ -41,6 +46,8 @@ struct Swap {
     there: Option<(FileKind, bool)>,
     /// What the place has to lead to still, or nothing is changed; `None`: whatever is there is replaced.
     expected: Option<Expectation>,
+    /// Directories that may move to another parent, which requires write permission for them.
+    moved: Vec<Attr>,
 }
 
 impl Swap {
@@ -132,11 +139,6 @@ fn undone(error: Error, to: &[u8]) -> Error {
     }
 }
 
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let slash: &[u8] = if dir.ends_with(b"/") { b"" } else { b"/" };
-    [dir, slash, name].concat()
-}
-
 fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let name = format!("{ASIDE}{:08x}", rand::random::<u32>()).into_bytes();
     (join(dir, &name), name)
@@ -184,17 +186,25 @@ impl Client {
             None => b"/",
         };
         let (aside, aside_name) = aside(above);
-        self.copy_aside(path, attr, &aside, transfer).await?;
         let parent = place.parent.inode;
         let swap = Swap {
             copy: (parent, aside_name),
-            place: (parent, place.name),
+            place: (parent, place.name.clone()),
             comes: true,
             there: there.map(|there| (there.kind, false)),
             expected: None,
+            moved: Vec::new(),
         };
-        let are_aside = present.swap_all(to, &aside, &[swap]).await?;
-        present.remove_replaced(aside, are_aside).await
+        let mut reopened = Reopened::default();
+        let restored = async {
+            reopened.open(&present, &place.parent).await?;
+            self.copy_aside(path, attr, &aside, transfer).await?;
+            let are_aside = present.swap_all(to, &aside, &[swap]).await?;
+            present.remove_replaced(aside.clone(), are_aside).await
+        };
+        let restored = Box::pin(restored).await;
+        let closed = reopened.close(&present).await;
+        restored.and_then(|replaced| closed.map(|()| replaced))
     }
 
     async fn copy_aside(
@@ -215,7 +225,7 @@ impl Client {
         if failed == 0 {
             return copied.map(drop);
         }
-        self.live().remove_tree(aside).await?;
+        remove_own_tree(&self.live(), aside).await?;
         let text = format!(
             "{}: {failed} of its entries could not be copied, so nothing was changed",
             shown(path)
@@ -225,8 +235,8 @@ impl Client {
 
     /// Removes what is aside, if anything is. What has snapshots stays. `are_aside` says whether directories that were replaced are there.
     async fn remove_replaced(&self, aside: Vec<u8>, are_aside: bool) -> Result<Option<Replaced>> {
-        match self.remove_tree(&aside).await {
-            Ok(_) => Ok(are_aside.then_some(Replaced::Removed(aside))),
+        match remove_own_tree(self, &aside).await {
+            Ok(()) => Ok(are_aside.then_some(Replaced::Removed(aside))),
             Err(error) if error.code == Code::NotFound => Ok(None),
             Err(error) if error.code == Code::NotEmpty => Ok(Some(Replaced::Kept(aside))),
             Err(error) => Err(error),
@@ -243,31 +253,40 @@ impl Client {
     ) -> Result<Option<Replaced>> {
         let present = self.live();
         let (aside, aside_name) = aside(to);
-        self.copy_aside(path, attr.clone(), &aside, transfer)
-            .await?;
-        let copy = present.lookup(there.inode, &aside_name).await?.inode;
-        let top = Staying {
-            was: attr,
-            copy,
-            dir: there.inode,
+        let mut reopened = Reopened::default();
+        let swapped = async {
+            reopened.open(&present, there).await?;
+            self.copy_aside(path, attr.clone(), &aside, transfer)
+                .await?;
+            let top = Staying {
+                path: to.to_vec(),
+                was: attr,
+                copy: present.lookup(there.inode, &aside_name).await?.inode,
+                dir: there.inode,
+            };
+            let planned = self.plan(&present, top, &aside_name, settled, &mut reopened);
+            let plan = match planned.await {
+                Ok(plan) => plan,
+                Err(error) => {
+                    remove_own_tree(&present, &aside).await?;
+                    return Err(undone(error, to));
+                }
+            };
+            let are_aside = present.swap_all(to, &aside, &plan.swaps).await?;
+            Ok((plan, are_aside))
         };
-        let planned = self.plan(&present, top, &aside_name, settled).await;
-        let Plan {
-            swaps,
-            staying,
-            spare,
-        } = match planned {
-            Ok(planned) => planned,
+        let (Plan { staying, spare, .. }, are_aside) = match Box::pin(swapped).await {
+            Ok(swapped) => swapped,
             Err(error) => {
-                present.remove_tree(&aside).await?;
-                return Err(undone(error, to));
+                // The first error is the one that matters.
+                let _ = reopened.close(&present).await;
+                return Err(error);
             }
         };
-        let are_aside = present.swap_all(to, &aside, &swaps).await?;
         let replaced = present.remove_replaced(aside, are_aside).await;
-        // Last: removing changes them, and may need a right that they did not give then.
-        for Staying { was, dir, .. } in staying {
-            self.restore_attributes(&was, dir).await?;
+        // Last, because the removal changes the directories and needs the permissions that they have now.
+        for staying in staying {
+            self.restore_attributes(&staying, transfer).await?;
         }
         if let Ok(Some(Replaced::Kept(_))) = &replaced {
             present.unlink_spare(spare).await?;
@@ -278,6 +297,19 @@ impl Client {
     /// Lets copies take their places, in one step if they are few. They were made `aside`, which goes if nothing was changed.
     /// Returns whether directories went there that are to be removed.
     async fn swap_all(&self, to: &[u8], aside: &[u8], swaps: &[Swap]) -> Result<bool> {
+        let mut reopened = Reopened::default();
+        let swapped = self.swap_with(to, aside, swaps, &mut reopened).await;
+        let closed = reopened.close(self).await;
+        swapped.and_then(|are_aside| closed.map(|()| are_aside))
+    }
+
+    async fn swap_with(
+        &self,
+        to: &[u8],
+        aside: &[u8],
+        swaps: &[Swap],
+        reopened: &mut Reopened,
+    ) -> Result<bool> {
         let (mut done, mut removes_trees, mut most) = (0, true, AT_ONCE);
         while done < swaps.len() {
             let some = &swaps[done..done + next(&swaps[done..], most)];
@@ -303,13 +335,16 @@ impl Client {
                 most = some.len() / 2;
                 continue;
             }
-            // Trees as a whole are for superusers.
+            // Only a superuser removes a whole tree or moves a read-only directory.
             let may_not = matches!(error.code, Code::NotPermitted | Code::AccessDenied);
             if may_not && std::mem::take(&mut removes_trees) {
+                for attr in swaps[done..].iter().flat_map(|swap| &swap.moved) {
+                    reopened.open(self, attr).await?;
+                }
                 continue;
             }
             if done == 0 && error.code != Code::UnknownOutcome {
-                self.remove_tree(aside).await?;
+                remove_own_tree(self, aside).await?;
                 return Err(undone(error, to));
             }
             // Something of what was there may be in it by now.
@@ -332,22 +367,34 @@ impl Client {
         top: Staying,
         aside_name: &[u8],
         settled: &HashSet<InodeId>,
+        reopened: &mut Reopened,
     ) -> Result<Plan> {
         let (mut plan, mut waiting) = (Plan::default(), vec![top]);
-        while let Some(Staying { was, copy, dir }) = waiting.pop() {
+        while let Some(Staying {
+            path,
+            was,
+            copy,
+            dir,
+        }) = waiting.pop()
+        {
             let open = SetAttr {
                 mode: Some(0o700),
                 ..SetAttr::default()
             };
             // Its owner takes everything out of it, also if nobody could then.
             present.set_attr_inode(copy, open).await?;
+            let current = present.stat_inode(dir).await?;
+            reopened.open(present, &current).await?;
             let mut is = present.entries(dir).await?;
             let mut then = self.entries(was.inode).await?;
             if plan.staying.is_empty() {
                 is.remove(aside_name);
             }
-            let mut swap = |name: Vec<u8>, comes, there: Option<DirEntry>| {
+            let mut swap = |name: Vec<u8>, copied: Option<DirEntry>, there: Option<DirEntry>| {
+                let both = copied.iter().chain(&there);
+                let directories = both.filter(|entry| entry.kind == FileKind::Directory);
                 plan.swaps.push(Swap {
+                    moved: directories.filter_map(|entry| entry.attr.clone()).collect(),
                     expected: Some(Expectation::Dentry {
                         parent: dir,
                         name: name.clone(),
@@ -355,7 +402,7 @@ impl Client {
                     }),
                     copy: (copy, name.clone()),
                     place: (dir, name),
-                    comes,
+                    comes: copied.is_some(),
                     there: there.map(|there| (there.kind, settled.contains(&there.inode))),
                 });
             };
@@ -371,18 +418,24 @@ impl Client {
                         }),
                     ) if settled.contains(&there.inode) && copied.kind == FileKind::Directory => {
                         waiting.push(Staying {
+                            path: join(&path, &name),
                             was,
                             copy: copied.inode,
                             dir: there.inode,
                         });
                     }
-                    (there, _) => swap(name, true, there),
+                    (there, _) => swap(name, Some(copied), there),
                 }
             }
             for (name, there) in is {
-                swap(name, false, Some(there));
+                swap(name, None, Some(there));
             }
-            plan.staying.push(Staying { was, copy, dir });
+            plan.staying.push(Staying {
+                path,
+                was,
+                copy,
+                dir,
+            });
         }
         Ok(plan)
     }
@@ -411,20 +464,10 @@ impl Client {
     }
 
     /// Gives a directory the owner, mode, extended attributes and time that it had.
-    async fn restore_attributes(&self, was: &Attr, dir: InodeId) -> Result<()> {
-        let present = self.live();
-        let owners = SetAttr {
-            uid: Some(was.uid),
-            gid: Some(was.gid),
-            ..SetAttr::default()
-        };
-        let given = present.set_attr_inode(dir, owners).await;
-        // Who may not give it away keeps it.
-        if let Err(error) = given
-            && error.code != Code::NotPermitted
-        {
-            return Err(error);
-        }
+    async fn restore_attributes(&self, staying: &Staying, transfer: &Transfer) -> Result<()> {
+        let (present, was, dir) = (self.live(), &staying.was, staying.dir);
+        let current = present.stat_inode(dir).await?;
+        let (_, refused) = set_owner(&present, current, (was.uid, was.gid)).await?;
         // Its owner has to read and write it for its extended attributes, also if nobody could then.
         let open = SetAttr {
             mode: Some(was.mode | OWNERS),
@@ -439,10 +482,9 @@ impl Client {
                 present.remove_xattr_inode(dir, &name).await?;
             }
         }
-        for (name, value) in xattrs {
-            let set = present.set_xattr_inode(dir, &name, &value, XattrMode::Set);
-            set.await?;
-        }
+        let rejected = set_xattrs(&present, dir, xattrs).await?;
+        let mismatches = refused.into_iter().chain(rejected).collect();
+        transfer.warn(path_of(&staying.path), mismatches);
         let last = SetAttr {
             mode: Some(was.mode),
             mtime: Some(SetTime::To(was.mtime)),

@@ -1,9 +1,10 @@
 //! Reads local files for upload, skipping holes.
 
-use super::local_error;
-use super::xattrs::{self, Xattrs};
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, Source, cut_zeros};
+use crate::tree::local_error;
+use crate::tree::mismatch::Mismatch;
+use crate::tree::xattrs::{self, Xattrs};
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::BLOCK_LEN;
@@ -20,7 +21,7 @@ use tokio::task::JoinHandle;
 /// Bytes read at a time.
 const READ_LEN: u64 = 1 << 20;
 
-/// A local file that is read block by block, one block ahead.
+/// A local file that is read block by block, one block ahead. Holes are skipped. `&mut LocalFile` is a [`Source`].
 pub struct LocalFile {
     path: PathBuf,
     pieces: VecDeque<Piece>,
@@ -32,14 +33,16 @@ pub struct LocalFile {
     changed: bool,
 }
 
-/// A file that was opened, and what goes with its bytes.
+/// An opened file with its metadata.
 pub struct Opened {
-    /// Its bytes.
+    /// The contents.
     pub file: LocalFile,
     /// Mode, owner, times.
     pub meta: Metadata,
-    /// Extended attributes of users.
+    /// The extended attributes that are preserved.
     pub xattrs: Xattrs,
+    /// The extended attributes that are not.
+    pub left_out: Vec<Mismatch>,
 }
 
 /// Where reading is.
@@ -70,13 +73,20 @@ impl Cursor {
         let step = self.read()?;
         self.ended = match &step {
             Step::End => true,
-            Step::Data(bytes) => (bytes.len() as u64) < READ_LEN && !self.sparse,
-            Step::Zeros(_) => false,
+            Step::Data(bytes) if (bytes.len() as u64) < READ_LEN && !self.sparse => true,
+            Step::Data(_) | Step::Zeros(_) => self.has_outgrown()?,
         };
         if self.ended {
             self.changed = self.has_changed()?;
         }
         Ok(step)
+    }
+
+    /// Whether the original length has been read and the file has grown. Following a fast writer would never end.
+    /// Files in /proc have more contents than their length says, but that length stays the same.
+    fn has_outgrown(&self) -> io::Result<bool> {
+        let was = self.meta.len();
+        Ok(self.at >= was && self.file.metadata()?.len() > was)
     }
 
     /// Whether the file was written to since it was opened. (Some of the kernel's files are shorter than they say.)
@@ -98,10 +108,12 @@ impl Cursor {
     fn read(&mut self) -> io::Result<Step> {
         if self.sparse && self.at >= self.data_until {
             let size = self.file.metadata()?.len();
-            if self.at >= size {
-                return Ok(Step::End);
-            }
             let data = match rustix::fs::seek(&self.file, SeekFrom::Data(self.at)) {
+                // The length may be too small, so only a read can find the end.
+                _ if self.at >= size => {
+                    self.sparse = false;
+                    self.at
+                }
                 Ok(data) => data,
                 // No data up to the end.
                 Err(rustix::io::Errno::NXIO) => size,
@@ -167,36 +179,51 @@ impl LocalFile {
         owners: bool,
         progress: Option<Arc<Progress>>,
     ) -> Result<Opened> {
-        let path = path.to_path_buf();
-        let opened = {
-            let path = path.clone();
-            tokio::task::spawn_blocking(move || {
-                // A pipe that took the file's place must not hold us up.
-                use std::os::unix::fs::OpenOptionsExt;
-                let file = File::options()
-                    .read(true)
-                    .custom_flags(rustix::fs::OFlags::NONBLOCK.bits() as i32)
-                    .open(&path)?;
-                let meta = file.metadata()?;
-                if !meta.is_file() {
-                    return Err(io::Error::other("not a regular file"));
-                }
-                let xattrs = xattrs::read(&file, owners)?;
-                let mut cursor = Cursor {
-                    sparse: meta.blocks() * 512 < meta.len(),
-                    file,
-                    meta: meta.clone(),
-                    at: 0,
-                    data_until: 0,
-                    ended: false,
-                    changed: false,
-                };
-                let first = cursor.step()?;
-                Ok((cursor, first, meta, xattrs))
-            })
-            .await
+        let name = path.to_path_buf();
+        let open = move || {
+            // A pipe that took the file's place must not block the open.
+            use std::os::unix::fs::OpenOptionsExt;
+            File::options()
+                .read(true)
+                .custom_flags(rustix::fs::OFlags::NONBLOCK.bits() as i32)
+                .open(name)
         };
-        let (cursor, first, meta, xattrs) = opened
+        LocalFile::start(path, open, owners, progress).await
+    }
+
+    /// Like [`LocalFile::open`] for a file that `open` returns. `path` is used in messages.
+    ///
+    /// # Errors
+    /// As [`LocalFile::open`].
+    pub async fn start(
+        path: &Path,
+        open: impl FnOnce() -> io::Result<File> + Send + 'static,
+        owners: bool,
+        progress: Option<Arc<Progress>>,
+    ) -> Result<Opened> {
+        let path = path.to_path_buf();
+        let opened = tokio::task::spawn_blocking(move || {
+            let file = open()?;
+            let meta = file.metadata()?;
+            if !meta.is_file() {
+                return Err(io::Error::other("not a regular file"));
+            }
+            let xattrs = xattrs::read_with_rest(&file, owners)?;
+            let mut cursor = Cursor {
+                // Preallocated space counts as blocks, but can be skipped like a hole.
+                sparse: meta.len() > READ_LEN || meta.blocks() * 512 < meta.len(),
+                file,
+                meta: meta.clone(),
+                at: 0,
+                data_until: 0,
+                ended: false,
+                changed: false,
+            };
+            let first = cursor.step()?;
+            Ok((cursor, first, meta, xattrs))
+        });
+        let (cursor, first, meta, (xattrs, left_out)) = opened
+            .await
             .map_err(|error| Error::bug("a file read task failed").with_source(error))?
             .map_err(|error| local_error(&path, "read", error))?;
         let mut file = LocalFile {
@@ -210,7 +237,12 @@ impl LocalFile {
         };
         // A short first block is nearly always all there is; only a read can tell.
         file.handle(cursor, first);
-        Ok(Opened { file, meta, xattrs })
+        Ok(Opened {
+            file,
+            meta,
+            xattrs,
+            left_out,
+        })
     }
 
     fn handle(&mut self, mut cursor: Cursor, step: Step) {
@@ -229,10 +261,10 @@ impl LocalFile {
         }));
     }
 
-    /// The transfer has come to its end: what was counted stays counted.
+    /// Ends a completed transfer, so that its bytes stay counted.
     ///
     /// # Errors
-    /// `Busy`: the file was written to meanwhile, so that what was read may be what it never was.
+    /// `Busy` if the file was modified meanwhile, so that the data read may mix several versions.
     pub fn finish(&mut self) -> Result<()> {
         self.finished = true;
         if !self.changed {
@@ -383,6 +415,38 @@ mod tests {
                 "{error}"
             );
         }
+    }
+
+    #[tokio::test]
+    async fn kernel_files_are_read_whole_whatever_their_length_says() {
+        for path in [
+            "/proc/version",
+            "/proc/filesystems",
+            "/sys/devices/system/cpu/possible",
+        ] {
+            let expected = std::fs::read(path).unwrap();
+            assert_ne!(
+                std::fs::metadata(path).unwrap().len(),
+                expected.len() as u64
+            );
+            assert_eq!(content(&pieces(Path::new(path)).await), expected, "{path}");
+        }
+    }
+
+    #[tokio::test]
+    async fn reading_ends_although_the_file_grows_faster() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("log");
+        std::fs::write(&path, vec![1; 4 << 20]).unwrap();
+        let mut log = File::options().append(true).open(&path).unwrap();
+        let mut file = LocalFile::open(&path, false, None).await.unwrap().file;
+        let (mut source, mut count) = (&mut file, 0);
+        while source.next().await.unwrap().is_some() {
+            log.write_all(&vec![2; 2 << 20]).unwrap();
+            count += 1;
+            assert!(count < 10, "it follows the writer");
+        }
+        assert_eq!(file.finish().unwrap_err().code, Code::Busy);
     }
 
     #[tokio::test]

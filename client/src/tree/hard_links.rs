@@ -1,0 +1,41 @@
+//! Remembers the copies of files with several names, so that further names become hard links to them.
+
+use std::collections::HashMap;
+use std::hash::Hash;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::OwnedMutexGuard;
+
+type Slot<V> = Arc<tokio::sync::Mutex<Option<V>>>;
+
+/// The copy `V` of each source file `K`.
+pub(super) struct HardLinks<K, V>(Mutex<HashMap<K, Slot<V>>>);
+
+impl<K, V> Default for HardLinks<K, V> {
+    fn default() -> Self {
+        HardLinks(Mutex::default())
+    }
+}
+
+/// What to do with one name of a file.
+pub(super) enum Turn<V> {
+    /// Link to this copy.
+    Link(V),
+    /// Copy the file and store the copy in the guard. Other names wait until it is dropped; if it is still empty, the
+    /// next one copies.
+    Copy(OwnedMutexGuard<Option<V>>),
+}
+
+impl<K: Hash + Eq, V: Clone> HardLinks<K, V> {
+    /// Waits until no other name of the file is being copied.
+    pub(super) async fn turn(&self, key: K) -> Turn<V> {
+        let slot = {
+            let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            slots.entry(key).or_default().clone()
+        };
+        let guard = slot.lock_owned().await;
+        match guard.as_ref().cloned() {
+            Some(copy) => Turn::Link(copy),
+            None => Turn::Copy(guard),
+        }
+    }
+}

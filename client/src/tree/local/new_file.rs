@@ -1,0 +1,347 @@
+//! Writes a file to the local file system. It has a temporary name until it is complete.
+
+use super::create::{parent_of, rename_no_replace};
+use super::metadata::{Saved, Selection, apply_to_file};
+use crate::file::source::Piece;
+use crate::tree::local_error;
+use crate::tree::mismatch::Mismatch;
+use bytes::Bytes;
+use quarry_common::error::{Error, Result};
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+use std::fs::File;
+use std::io::{self, IoSlice};
+use std::os::fd::IntoRawFd;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+
+/// Bytes gathered for one write.
+const WRITE_LEN: usize = 1 << 20;
+
+/// A file of at most this many bytes may be written by the caller's thread, because handing it to another takes longer.
+/// (Measured: 48,786 files restored in 5.7 s instead of 8.5.)
+const SHORT_LEN_MAX: usize = 256 << 10;
+
+/// The prefix of temporary names.
+const UNFINISHED: &str = ".quarry-";
+
+/// Returns a new temporary name in the directory of `target`. Its length does not depend on the target's name.
+pub(super) fn temporary_beside(target: &Path) -> PathBuf {
+    target.with_file_name(format!("{UNFINISHED}{:08x}.part", rand::random::<u32>()))
+}
+
+/// Whether `name` is a temporary name: of a file that is being written, or that a killed process left.
+pub fn is_unfinished(name: &[u8]) -> bool {
+    let rest = name.strip_prefix(UNFINISHED.as_bytes());
+    let number = rest.and_then(|rest| rest.strip_suffix(b".part"));
+    number.is_some_and(|number| number.len() == 8 && number.iter().all(u8::is_ascii_hexdigit))
+}
+
+/// Removes the temporary files that killed processes left in `folder`. Files that are still being written are locked
+/// and are skipped.
+///
+/// # Errors
+/// As readdir(3) and unlink(2).
+pub fn tidy(folder: &Path) -> io::Result<()> {
+    for entry in std::fs::read_dir(folder)? {
+        let entry = entry?;
+        if !is_unfinished(entry.file_name().as_bytes()) {
+            continue;
+        }
+        // The entry may be of any kind.
+        let flags = OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let Ok(file) = rustix::fs::open(entry.path(), flags, Mode::empty()) else {
+            continue;
+        };
+        if flock(&file, FlockOperation::NonBlockingLockExclusive).is_ok() {
+            match std::fs::remove_file(entry.path()) {
+                // It has its own name by now.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                removed => removed?,
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Creates a private file, and locks it for as long as it is open.
+fn create_locked(path: &Path) -> io::Result<File> {
+    loop {
+        let file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
+        // Where there are no locks [`tidy`] removes nothing.
+        let _ = flock(&file, FlockOperation::LockExclusive);
+        // Else it was removed before it was locked.
+        if path.symlink_metadata().is_ok() {
+            return Ok(file);
+        }
+    }
+}
+
+/// Closes a duplicate of a file's descriptor. Network file systems flush on close and report a lack of space only then.
+/// On a local disk this costs nothing, unlike an fsync(2) for each small file.
+///
+/// # Errors
+/// As close(2).
+fn close_twin(file: &File) -> io::Result<()> {
+    loop {
+        let twin = file.try_clone()?.into_raw_fd();
+        // SAFETY: it is ours alone, and not used afterwards, whatever comes of it. (The standard library and rustix keep the result.)
+        if unsafe { libc::close(twin) } == 0 {
+            return Ok(());
+        }
+        let error = io::Error::last_os_error();
+        if error.kind() != io::ErrorKind::Interrupted {
+            return Err(error);
+        }
+    }
+}
+
+/// A local file that is being written under a temporary name. Dropping it before [`NewFile::commit`] removes the
+/// temporary file.
+pub struct NewFile {
+    target: PathBuf,
+    temporary: PathBuf,
+    file: Option<File>,
+    gathered: Vec<Bytes>,
+    gathered_len: usize,
+    gathered_at: u64,
+    at: u64,
+    /// Where the last bytes end that were written: holes are not.
+    written: u64,
+    /// The caller's thread writes it if it is short.
+    by_caller: bool,
+    named: bool,
+    mismatches: Vec<Mismatch>,
+    /// [`close_twin`], but for tests.
+    close_twin: fn(&File) -> io::Result<()>,
+}
+
+/// The result of [`NewFile::commit`].
+#[derive(Debug)]
+pub struct Committed {
+    /// The file's length in bytes.
+    pub len: u64,
+    /// How the file's metadata differs from what was saved.
+    pub mismatches: Vec<Mismatch>,
+}
+
+impl Drop for NewFile {
+    fn drop(&mut self) {
+        if !self.named && self.file.is_some() {
+            // Nothing more can be done about a file that cannot be removed either.
+            let _ = std::fs::remove_file(&self.temporary);
+        }
+    }
+}
+
+impl NewFile {
+    /// Prepares a file that will be named `target`. Nothing is created until the first write.
+    pub fn new(target: &Path) -> NewFile {
+        NewFile {
+            temporary: temporary_beside(target),
+            target: target.to_path_buf(),
+            file: None,
+            gathered: Vec::new(),
+            gathered_len: 0,
+            gathered_at: 0,
+            at: 0,
+            written: 0,
+            by_caller: false,
+            named: false,
+            mismatches: Vec::new(),
+            close_twin,
+        }
+    }
+
+    /// Writes a small file on the caller's thread instead of the blocking pool. Use this only if the caller has no
+    /// connections to keep alive in the meantime.
+    pub fn by_caller(mut self) -> NewFile {
+        self.by_caller = true;
+        self
+    }
+
+    /// Appends data or a hole.
+    ///
+    /// # Errors
+    /// As write(2), naming the file.
+    pub async fn write(self, piece: Piece) -> Result<NewFile> {
+        let mut new = self;
+        match piece {
+            Piece::Data(bytes) => {
+                new.at += bytes.len() as u64;
+                new.gathered_len += bytes.len();
+                new.gathered.push(bytes);
+                if new.gathered_len >= WRITE_LEN {
+                    return new.blocking(NewFile::flush).await;
+                }
+            }
+            Piece::Zeros(len) => {
+                if new.gathered_len > 0 {
+                    new = new.blocking(NewFile::flush).await?;
+                }
+                new.at += len;
+                new.gathered_at = new.at;
+            }
+        }
+        Ok(new)
+    }
+
+    /// Flushes buffered data, sets the metadata as [`apply`](super::apply) does, and renames the file to its target.
+    /// The file gets its name even if some metadata cannot be set.
+    ///
+    /// # Errors
+    /// System call errors, which name the file. `Exists` if the target exists and `replace` is false. After an error,
+    /// the target is unchanged.
+    pub async fn commit(self, saved: Saved, replace: bool) -> Result<Committed> {
+        self.commit_with(saved, Selection::Preserved, replace).await
+    }
+
+    pub(super) async fn commit_with(
+        self,
+        saved: Saved,
+        selection: Selection,
+        replace: bool,
+    ) -> Result<Committed> {
+        let done = self.blocking(move |new| {
+            new.flush()?;
+            new.name(&saved, selection, replace)
+        });
+        let mut done = done.await?;
+        Ok(Committed {
+            len: done.at,
+            mismatches: std::mem::take(&mut done.mismatches),
+        })
+    }
+
+    pub(super) fn target(&self) -> &Path {
+        &self.target
+    }
+
+    async fn blocking(
+        self,
+        work: impl FnOnce(&mut NewFile) -> io::Result<()> + Send + 'static,
+    ) -> Result<NewFile> {
+        let is_short = self.file.is_none() && self.gathered_len <= SHORT_LEN_MAX;
+        let by_caller = self.by_caller && is_short;
+        let work = move || {
+            let mut new = self;
+            match work(&mut new) {
+                Ok(()) => Ok(new),
+                Err(error) => Err(local_error(&new.target, "write", error)),
+            }
+        };
+        if by_caller {
+            return work();
+        }
+        let done = tokio::task::spawn_blocking(work);
+        done.await
+            .map_err(|error| Error::bug("a file write task failed").with_source(error))?
+    }
+
+    fn open(&mut self) -> io::Result<&mut File> {
+        if self.file.is_none() {
+            let created = create_locked(&self.temporary).map_err(|error| match error.kind() {
+                io::ErrorKind::PermissionDenied => {
+                    let text = format!(
+                        "{error}: the directory {} must be writable, because the file is written under a temporary name",
+                        parent_of(&self.target).display()
+                    );
+                    io::Error::new(error.kind(), text)
+                }
+                _ => error,
+            });
+            self.file = Some(created?);
+        }
+        self.file
+            .as_mut()
+            .ok_or_else(|| io::Error::other("the file is not open"))
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        let gathered = std::mem::take(&mut self.gathered);
+        let is_after_hole = self.gathered_at != self.written;
+        let at = self.gathered_at;
+        let file = self.open()?;
+        if is_after_hole {
+            rustix::fs::seek(&*file, rustix::fs::SeekFrom::Start(at))?;
+        }
+        write_all(file, &gathered)?;
+        if self.gathered_len > 0 {
+            self.written = self.at;
+        }
+        self.gathered_at = self.at;
+        self.gathered_len = 0;
+        Ok(())
+    }
+
+    fn name(&mut self, saved: &Saved, selection: Selection, replace: bool) -> io::Result<()> {
+        let (len, written, close_twin) = (self.at, self.written, self.close_twin);
+        let file = self.open()?;
+        if written < len {
+            // A hole at the end.
+            file.set_len(len)?;
+        }
+        // Write errors must show while the old file still exists, and a late flush would change the times.
+        close_twin(file)?;
+        self.mismatches = apply_to_file(file, saved, selection)?;
+        match replace {
+            true => std::fs::rename(&self.temporary, &self.target)?,
+            false => rename_no_replace(&self.temporary, &self.target)?,
+        }
+        self.named = true;
+        Ok(())
+    }
+}
+
+/// Writes all `pieces` in order, using vectored writes.
+///
+/// # Errors
+/// As writev(2).
+pub fn write_all(file: &mut File, pieces: &[Bytes]) -> io::Result<()> {
+    use std::io::Write;
+    let mut slices: Vec<IoSlice> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let batch = rest.len().min(512);
+        match file.write_vectored(&rest[..batch]) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(written) => IoSlice::advance_slices(&mut rest, written),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::wire::meta::Attr;
+
+    #[tokio::test]
+    async fn a_file_that_runs_out_of_space_on_close_replaces_nothing() {
+        let folder = tempfile::tempdir().unwrap();
+        let target = folder.path().join("file");
+        std::fs::write(&target, "old").unwrap();
+        for (has_space, there) in [(false, "old"), (true, "new")] {
+            let mut new = NewFile::new(&target);
+            if !has_space {
+                new.close_twin = |_| Err(rustix::io::Errno::NOSPC.into());
+            }
+            let new = new.write(Piece::Data("new".into())).await.unwrap();
+            let attr = Attr {
+                mode: 0o600,
+                ..Attr::default()
+            };
+            let finished = new.finish(attr, Vec::new(), false, true);
+            assert_eq!(finished.await.is_ok(), has_space);
+            assert_eq!(std::fs::read_to_string(&target).unwrap(), there);
+            let names = std::fs::read_dir(folder.path()).unwrap();
+            assert_eq!(names.count(), 1, "nothing unfinished is left");
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Uploads one entry that is not a directory.
+
+use super::attributes::{self, initial_mode, mtime_of};
+use crate::client::Client;
+use crate::client::publish::{PublishOptions, is_upload_retryable};
+use crate::context::commit::RETRIES_MAX;
+use crate::tree::hard_links::{HardLinks, Turn};
+use crate::tree::local::{LocalFile, Mismatch, Opened};
+use crate::tree::throttle::Throttled;
+use crate::tree::xattrs::{self, is_acl, is_user};
+use crate::tree::{Copied, Transfer, local_error, path_of};
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::InodeId;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::{Attr, NodeKind, Op};
+use std::fs::Metadata;
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::PathBuf;
+
+/// Identifies a local file by device, inode number, length and modification time. The number alone is soon reused where
+/// files come and go.
+pub type FileKey = (u64, u64, u64, Nanos);
+
+fn key_of(meta: &Metadata) -> FileKey {
+    (meta.dev(), meta.ino(), meta.len(), mtime_of(meta))
+}
+
+/// An entry as it was when its directory was listed.
+pub(super) struct Entry {
+    pub path: PathBuf,
+    pub meta: Metadata,
+    pub parent: InodeId,
+    pub name: Vec<u8>,
+    /// The destination's path, for messages.
+    pub remote: Vec<u8>,
+}
+
+/// The state that the entries of one upload share.
+pub(super) struct Uploader<'a> {
+    pub client: &'a Client,
+    pub transfer: &'a Transfer,
+    pub links: Option<&'a HardLinks<FileKey, InodeId>>,
+}
+
+/// The outcome of an upload.
+pub(super) enum Stored {
+    New(Attr),
+    /// The entry is another name of this inode.
+    Linked(InodeId),
+    Skipped(String),
+}
+
+impl Stored {
+    pub(super) fn copied(self, entry: &Entry) -> Copied {
+        match self {
+            Stored::New(attr) if entry.meta.is_file() => Copied::File(attr.size),
+            Stored::New(_) if !entry.meta.is_symlink() => Copied::File(0),
+            Stored::New(_) | Stored::Linked(_) => Copied::Link,
+            Stored::Skipped(why) => Copied::Skipped(why),
+        }
+    }
+}
+
+/// A new inode, the local file that it was made from, and their differences.
+type Made = (Attr, FileKey, Vec<Mismatch>);
+
+impl Uploader<'_> {
+    /// Uploads an entry, or links it to an earlier copy of the same file.
+    pub(super) async fn upload(&self, entry: &Entry) -> Result<Stored> {
+        let Uploader {
+            client, transfer, ..
+        } = *self;
+        let (meta, place) = (&entry.meta, (entry.parent, &entry.name[..]));
+        let to = path_of(&entry.remote);
+        transfer.claim(place, &entry.remote, (meta.dev(), meta.ino()))?;
+        let mut slot = None;
+        if let Some(links) = self.links.filter(|_| meta.nlink() > 1) {
+            match links.turn(key_of(meta)).await {
+                Turn::Copy(guard) => slot = Some(guard),
+                Turn::Link(inode) => {
+                    transfer.link(client, inode, place).await?;
+                    transfer.copied(&entry.path, to);
+                    return Ok(Stored::Linked(inode));
+                }
+            }
+        }
+        let made = match meta.is_file() {
+            true => Some(self.file(entry).await?),
+            false => self.node(entry).await?,
+        };
+        let Some((attr, key, mismatches)) = made else {
+            let why = "only a superuser can upload a device";
+            return Ok(Stored::Skipped(why.to_owned()));
+        };
+        // Another file may have taken the local name since the listing.
+        if let Some(slot) = slot.as_mut().filter(|_| key == key_of(meta)) {
+            **slot = Some(attr.inode);
+        }
+        transfer.copied(&entry.path, to);
+        transfer.report_mismatches(to, mismatches)?;
+        Ok(Stored::New(attr))
+    }
+
+    async fn file(&self, entry: &Entry) -> Result<Made> {
+        let Uploader {
+            client, transfer, ..
+        } = *self;
+        let options = &transfer.options;
+        let _held = transfer.hold(entry.meta.len()).await?;
+        let mut retries = 0;
+        loop {
+            let progress = Some(transfer.progress.clone());
+            let Opened {
+                mut file,
+                meta,
+                xattrs,
+                left_out,
+            } = LocalFile::open(&entry.path, options.owners, progress).await?;
+            let (mut first, late): (Vec<_>, Vec<_>) =
+                xattrs.into_iter().partition(|(name, _)| is_user(name));
+            // Without its ACL, the mode would give the owning group the rights of the mask.
+            first.extend(late.iter().filter(|(name, _)| is_acl(name)).cloned());
+            let publish = PublishOptions {
+                mode: initial_mode(&meta).into(),
+                mtime: Some(mtime_of(&meta)),
+                replace: options.replace,
+                xattrs: first,
+                progress: None,
+            };
+            let source = Throttled::new(&mut file, transfer);
+            let published = client.publish_at(entry.parent, &entry.name, source, &publish);
+            match published.await {
+                Ok(attr) => {
+                    let finished = file.finish();
+                    let applied = attributes::apply(client, attr, &meta, late, options.owners);
+                    let (attr, mut mismatches) = applied.await?;
+                    mismatches.extend(left_out);
+                    return finished.map(|()| (attr, key_of(&meta), mismatches));
+                }
+                Err(error) if is_upload_retryable(&error) && retries < RETRIES_MAX => {
+                    tracing::info!(path = %entry.path.display(), %error, "retrying the upload");
+                    retries += 1;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    /// Creates a symbolic link or special file. Returns `None` for a device that the user may not create.
+    async fn node(&self, entry: &Entry) -> Result<Option<Made>> {
+        let Entry { path, meta, .. } = entry;
+        let (kind, owners) = (meta.file_type(), self.transfer.options.owners);
+        let unreadable = |error| local_error(path, "read", error);
+        let (xattrs, left_out) = xattrs::read_of_node(path, owners).map_err(unreadable)?;
+        let (parent, name) = (entry.parent, entry.name.clone());
+        let op = if kind.is_symlink() {
+            let target = std::fs::read_link(path).map_err(unreadable)?;
+            Op::Symlink {
+                parent,
+                name,
+                target: target.as_os_str().as_bytes().to_vec(),
+                mtime: Some(mtime_of(meta)),
+            }
+        } else {
+            Op::MakeNode {
+                parent,
+                name,
+                mode: initial_mode(meta).into(),
+                kind: match kind {
+                    _ if kind.is_fifo() => NodeKind::Fifo,
+                    _ if kind.is_socket() => NodeKind::Socket,
+                    _ if kind.is_char_device() => NodeKind::CharDevice(meta.rdev()),
+                    _ => NodeKind::BlockDevice(meta.rdev()),
+                },
+            }
+        };
+        let is_device = kind.is_char_device() || kind.is_block_device();
+        let place = (parent, &entry.name[..]);
+        let attr = match self.transfer.make(self.client, place, op).await {
+            Err(error) if is_device && error.code == Code::NotPermitted => return Ok(None),
+            made => made?,
+        };
+        let applied = attributes::apply(self.client, attr, meta, xattrs, owners);
+        let (attr, mut mismatches) = applied.await?;
+        mismatches.extend(left_out);
+        Ok(Some((attr, key_of(meta), mismatches)))
+    }
+}
