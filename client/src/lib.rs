@@ -99,6 +99,6 @@ pub use meta::cache::{
 pub use meta::quorum_probe::{Diagnosis, ProbeResult, QuorumProbe, Role};
 pub use snapshots::{Change, Difference, Replaced};
 pub use tree::{
-    Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree, get_file,
-    get_tree, local, put_file, put_tree,
+    CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
+    get_file, get_tree, local, put_file, put_stream, put_tree,
 };

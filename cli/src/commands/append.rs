@@ -1,14 +1,18 @@
 //! `quarry append`: appends a stream to a file in atomic pieces.
 
 use crate::context::Context;
-use crate::os::stdin::standard_input;
+use crate::os::stdin::{is_sparse, named_input, regular_input};
 use crate::os::umask::new_mode;
-use crate::parse::path::{RemotePath, escaped, local};
-use anyhow::{Context as _, Result};
+use crate::parse::local::destination;
+use crate::parse::path::{RemotePath, escaped};
+use anyhow::{Context as _, Result, bail};
 use bytes::{Bytes, BytesMut};
-use quarry_client::{File, OpenOptions};
+use quarry_client::local::{LocalFile, origin_of_file};
+use quarry_client::{Client, File, OpenOptions, Piece, Source};
+use quarry_common::wire::meta::Op;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -24,7 +28,7 @@ const PIECE_LEN: usize = 16 << 20;
 pub struct Append {
     /// File in the cluster to append to
     file: OsString,
-    /// Local file to read, or '-' for standard input
+    /// Local file, pipe or device to read, or '-' for standard input
     #[arg(default_value = "-", value_name = "LOCAL")]
     local: OsString,
 }
@@ -36,16 +40,22 @@ impl Append {
     /// The local file cannot be read, or a request fails.
     pub async fn run(self, context: &Context) -> Result<()> {
         let path = RemotePath::parse(&self.file)?;
-        let (mut input, name): (Box<dyn AsyncRead + Unpin>, String) = match self.local.as_bytes() {
-            b"-" => (Box::new(standard_input()), "standard input".to_owned()),
+        let local = Path::new(&self.local);
+        let name = match self.local.as_bytes() {
+            b"-" => "standard input".to_owned(),
             name => {
-                let file = tokio::fs::File::open(local(&self.local)?).await;
-                (Box::new(file.context(escaped(name))?), escaped(name))
+                let found = destination(&self.local)?.metadata();
+                found.with_context(|| escaped(name))?;
+                escaped(name)
             }
         };
+        let regular = regular_input(local);
         let appended = AtomicU64::new(0);
         let done = context
             .with_client(async |client| {
+                if let Some(input) = &regular {
+                    check_is_other(client, input, &name, &path).await?;
+                }
                 let options = OpenOptions {
                     write: true,
                     append: true,
@@ -53,6 +63,16 @@ impl Append {
                     mode: new_mode(0o666),
                     ..OpenOptions::default()
                 };
+                if let Some(input) = regular.filter(is_sparse) {
+                    let mut input = LocalFile::start(local, || Ok(input), false, None)
+                        .await?
+                        .file;
+                    let mut file = client.open(path.bytes(), options).await?;
+                    append_sparse(client, &mut file, &mut input, &appended).await?;
+                    file.close().await?;
+                    return Ok(input.finish()?);
+                }
+                let mut input = named_input(local.to_path_buf());
                 // Read first, so that unreadable input does not leave an empty file behind.
                 let mut begun = BytesMut::new();
                 input
@@ -72,6 +92,60 @@ impl Append {
                 "stopped after appending {appended} bytes, which remain in the file"
             )),
         })
+    }
+}
+
+/// Refuses to append a file to itself by way of a mount, which would never reach the end of the input.
+async fn check_is_other(
+    client: &Client,
+    input: &std::fs::File,
+    name: &str,
+    path: &RemotePath,
+) -> Result<()> {
+    if let Some((cluster, inode)) = origin_of_file(input)
+        && cluster == client.file().cluster
+        && (client.stat(path.bytes()).await).is_ok_and(|there| there.inode == inode)
+    {
+        bail!(
+            "{name}: is the same file as {}: cannot append a file to itself; append a copy of it",
+            path.shown()
+        );
+    }
+    Ok(())
+}
+
+/// Appends a sparse file, whose holes stay holes, adding each piece's length to `appended`.
+async fn append_sparse(
+    client: &Client,
+    file: &mut File,
+    mut input: &mut LocalFile,
+    appended: &AtomicU64,
+) -> Result<()> {
+    let inode = file.stat().await?.inode;
+    let mut data = BytesMut::new();
+    loop {
+        let piece = input.next().await?;
+        let fits =
+            matches!(&piece, Some(Piece::Data(more)) if data.len() + more.len() <= PIECE_LEN);
+        if !fits && !data.is_empty() {
+            let len = data.len() as u64;
+            file.append(data.split().freeze()).await?;
+            appended.fetch_add(len, Ordering::Relaxed);
+        }
+        match piece {
+            None => return Ok(()),
+            Some(Piece::Data(more)) => data.extend_from_slice(&more),
+            Some(Piece::Zeros(len)) => {
+                let hole = Op::Append {
+                    inode,
+                    extents: Vec::new(),
+                    receipts: Vec::new(),
+                    len,
+                };
+                client.mutate(hole).await?;
+                appended.fetch_add(len, Ordering::Relaxed);
+            }
+        }
     }
 }
 

@@ -2,17 +2,20 @@
 
 use crate::context::Context;
 use crate::error::UsageError;
-use crate::files::transfer::{self, TransferReporter};
+use crate::files::glob::expand_at;
+use crate::files::transfer::{self, TransferFlags, TransferReporter};
 use crate::parse::at::At;
-use crate::parse::path::{RemotePath, escaped, local};
-use anyhow::{Result, anyhow, bail};
-use quarry_client::{Client, TreeOptions};
+use crate::parse::local::destination;
+use crate::parse::path::{RemotePath, escaped};
+use anyhow::{Result, bail};
+use quarry_client::{Client, get_file, get_tree};
+use quarry_common::Code;
 use quarry_common::wire::meta::FileKind;
+use std::collections::{HashMap, HashSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use tokio::io::AsyncWriteExt;
-use tokio::task::JoinSet;
 
 /// Download files or directories from the cluster
 ///
@@ -22,27 +25,20 @@ use tokio::task::JoinSet;
 /// A file that changes during the download is read again. If it keeps changing, the
 /// command reports an error and keeps the data that it read.
 ///
-/// If the destination is a symbolic link, it is followed. If it is a device or a
-/// pipe, the data is written to it. Inside a tree, such existing entries are left
-/// untouched and reported as errors.
+/// If the destination is a symbolic link, it is followed. If it is a device, a pipe
+/// or /dev/stdout, the data is written to it. Inside a tree, such existing entries
+/// are left untouched and reported as errors.
+///
+/// Metadata that the local file system cannot store is reported as a warning. Of two
+/// names that it treats as equal, such as README and readme on exFAT, one fails.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Get {
-    /// Download directories recursively
-    #[arg(short, long, visible_short_alias = 'R')]
-    recursive: bool,
-    /// Number of files to transfer concurrently
-    #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    jobs: u16,
-    /// Preserve the owner, group and ACLs (requires root)
-    #[arg(long)]
-    owners: bool,
-    /// Fail instead of overwriting an existing local file
-    #[arg(short, long)]
-    no_clobber: bool,
+    #[command(flatten)]
+    flags: TransferFlags,
     #[command(flatten)]
     at: At,
-    /// Source paths in the cluster
+    /// Source paths or quoted patterns in the cluster
     #[arg(required = true, value_name = "REMOTE")]
     remote: Vec<OsString>,
     /// Local destination, or '-' for standard output
@@ -55,7 +51,8 @@ struct Job {
     client: Client,
     remote: RemotePath,
     local: PathBuf,
-    is_directory: bool,
+    /// False for a regular file.
+    is_tree: bool,
 }
 
 impl Get {
@@ -65,20 +62,16 @@ impl Get {
     /// A request fails, or a local file cannot be written.
     pub async fn run(self, context: &Context) -> Result<()> {
         let remote = RemotePath::parse_all(&self.remote)?;
-        local(&self.local)?;
+        destination(&self.local)?;
         let mut started = None;
         let done = context
             .with_transfer_client(async |client| {
+                let remote = expand_at(client, &self.at, &remote).await?;
                 if self.local == "-" {
                     return self.standard_output(client, &remote).await;
                 }
                 let jobs = self.plan(client, remote).await?;
-                let options = TreeOptions {
-                    jobs: usize::from(self.jobs),
-                    owners: self.owners,
-                    replace: !self.no_clobber,
-                };
-                let reporter = started.insert(TransferReporter::start(context, options));
+                let reporter = started.insert(self.flags.start(context, jobs.len()));
                 self.transfer(jobs, reporter).await;
                 Ok(())
             })
@@ -107,11 +100,22 @@ impl Get {
             .into());
         }
         let mut jobs: Vec<Job> = Vec::new();
+        let (mut sources, mut targets) = (HashSet::new(), HashMap::new());
+        let recursive = self.flags.is_recursive();
         for path in remote {
+            // Patterns may overlap.
+            if !sources.insert(path.trimmed().to_vec()) {
+                continue;
+            }
             let client = self.at.client(client, &path).await?;
-            let attr = client.stat(path.bytes()).await?;
+            let attr = match client.stat(path.bytes()).await {
+                Err(error) if recursive && error.code == Code::NotFound => {
+                    client.lstat(path.bytes()).await?
+                }
+                found => found?,
+            };
             let is_directory = attr.kind == FileKind::Directory;
-            if is_directory && !self.recursive {
+            if is_directory && !recursive {
                 let text = format!(
                     "{}: is a directory: use -r to download it recursively",
                     path.shown()
@@ -126,7 +130,9 @@ impl Get {
                 _ => local.to_path_buf(),
             };
             check_kinds(&to, is_directory, &path)?;
-            if !is_directory && jobs.iter().any(|job| job.local == to) {
+            // Two trees may be merged into one directory, but two files cannot share a name.
+            let earlier = targets.insert(to.clone(), is_directory);
+            if earlier.is_some_and(|was_directory| !(was_directory && is_directory)) {
                 return Err(UsageError::new(format!(
                     "{}: two source files have this same destination",
                     to.display()
@@ -137,27 +143,31 @@ impl Get {
                 client,
                 remote: path,
                 local: to,
-                is_directory,
+                is_tree: recursive && attr.kind != FileKind::File,
             });
         }
         Ok(jobs)
     }
 
     async fn transfer(&self, jobs: Vec<Job>, reporter: &TransferReporter) {
-        let (trees, files): (Vec<Job>, Vec<Job>) =
-            jobs.into_iter().partition(|job| job.is_directory);
-        if !get_files(files, usize::from(self.jobs), reporter).await {
-            return;
-        }
-        for job in trees {
-            if !reporter.should_continue() {
-                return;
+        let start = |job: Job| {
+            let transfer = reporter.transfer.clone();
+            async move {
+                let (client, from, to) = (&job.client, job.remote.bytes(), &job.local);
+                let done = match job.is_tree {
+                    true => Box::pin(get_tree(client, from, to, &transfer))
+                        .await
+                        .map(drop),
+                    false => get_file(client, from, to, &transfer).await.map(drop),
+                };
+                (from.to_vec(), to.as_os_str().as_bytes().to_vec(), done)
             }
-            let transfer = &reporter.transfer;
-            let done =
-                quarry_client::get_tree(&job.client, job.remote.bytes(), &job.local, transfer)
-                    .await;
-            reporter.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
+        };
+        // A tree is concurrent in itself.
+        let (trees, files): (Vec<Job>, Vec<Job>) = jobs.into_iter().partition(|job| job.is_tree);
+        let files = files.into_iter().map(start);
+        if reporter.run_all(files, self.flags.jobs()).await {
+            reporter.run_all(trees.into_iter().map(start), 1).await;
         }
     }
 }
@@ -178,35 +188,5 @@ fn check_kinds(local: &Path, is_directory: bool, remote: &RemotePath) -> Result<
             remote.shown()
         ),
         _ => Ok(()),
-    }
-}
-
-/// Transfers files concurrently. Returns false if it gave up before trying all of them.
-async fn get_files(files: Vec<Job>, jobs: usize, reporter: &TransferReporter) -> bool {
-    let mut waiting = files.into_iter().peekable();
-    let mut running = JoinSet::new();
-    let mut should_continue = true;
-    loop {
-        while should_continue && running.len() < jobs && waiting.peek().is_some() {
-            should_continue = reporter.should_continue();
-            if should_continue && let Some(job) = waiting.next() {
-                let transfer = reporter.transfer.clone();
-                running.spawn(async move {
-                    let from = job.remote.bytes();
-                    let done =
-                        quarry_client::get_file(&job.client, from, &job.local, &transfer).await;
-                    (job, done)
-                });
-            }
-        }
-        match running.join_next().await {
-            None => return should_continue,
-            Some(Ok((job, done))) => {
-                reporter.handle(job.remote.bytes(), job.local.as_os_str().as_bytes(), done);
-            }
-            Some(Err(failed)) => {
-                reporter.fail(&anyhow!("a transfer task failed: {failed}"));
-            }
-        }
     }
 }

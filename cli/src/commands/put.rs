@@ -3,18 +3,19 @@
 use crate::context::Context;
 use crate::error::UsageError;
 use crate::files::target::{Target, lstat_if_exists, stat_if_exists};
-use crate::files::transfer::{self, TransferReporter};
-use crate::os::stdin::standard_input;
+use crate::files::transfer::{self, TransferFlags, TransferReporter};
+use crate::os::stdin::{is_sparse, named_input, regular_input};
 use crate::os::umask::new_mode;
+use crate::parse::local::destination;
 use crate::parse::path::{RemotePath, escaped, local as local_path};
 use anyhow::{Context as _, Result, anyhow, bail};
-use quarry_client::{Client, PublishOptions, TreeOptions};
+use quarry_client::local::{LocalFile, ReaderSource};
+use quarry_client::{Client, Transfer, put_file, put_stream, put_tree};
 use quarry_common::wire::meta::FileKind;
+use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::Ordering;
-use tokio::task::JoinSet;
 
 /// Upload local files or directories to the cluster
 ///
@@ -25,23 +26,16 @@ use tokio::task::JoinSet;
 /// A file that changes during the upload is reported as an error. It is still
 /// stored as it was read, unless it shrank.
 ///
+/// A pipe or device that is named as a source, such as <(COMMAND) or /dev/sda, is
+/// read to its end. With -r, special files are stored as such instead.
+///
 /// As with cp, if REMOTE is an existing directory, the sources are placed inside
 /// it. When you upload a single file onto a symbolic link, the link is followed.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Put {
-    /// Upload directories recursively
-    #[arg(short, long, visible_short_alias = 'R')]
-    recursive: bool,
-    /// Number of files to transfer concurrently
-    #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
-    jobs: u16,
-    /// Preserve the owner, group and ACLs (requires an admin)
-    #[arg(long)]
-    owners: bool,
-    /// Fail instead of overwriting an existing file
-    #[arg(short, long)]
-    no_clobber: bool,
+    #[command(flatten)]
+    flags: TransferFlags,
     /// Local source paths, or '-' for standard input
     #[arg(required = true, value_name = "LOCAL")]
     local: Vec<OsString>,
@@ -49,11 +43,22 @@ pub struct Put {
     remote: OsString,
 }
 
+/// How a source is uploaded.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    File,
+    Directory,
+    /// Standard input, a pipe or a device, whose contents are stored.
+    Stream,
+    /// A special file or dangling link that is stored as such.
+    Node,
+}
+
 /// One source and its destination.
 struct Job {
     local: PathBuf,
     remote: RemotePath,
-    is_directory: bool,
+    kind: Kind,
 }
 
 impl Put {
@@ -70,110 +75,115 @@ impl Put {
             .into());
         }
         // Check the local sources before sending anything.
-        let mut local = Vec::new();
-        for name in self.local.iter().filter(|name| *name != "-") {
-            let path = local_path(name)?.to_path_buf();
-            let found = std::fs::metadata(&path).or_else(|_| std::fs::symlink_metadata(&path));
-            let is_directory = found.with_context(|| escaped(name.as_bytes()))?.is_dir();
-            if is_directory && !self.recursive {
-                let shown = escaped(name.as_bytes());
-                return Err(UsageError::new(format!(
-                    "{shown}: is a directory: use -r to upload it recursively"
-                ))
-                .into());
-            }
-            local.push((path, is_directory));
-        }
+        let local = self.local.iter().map(|name| self.examine(name));
+        let local = local.collect::<Result<Vec<_>>>()?;
         let mut started = None;
         let done = context
-            .with_transfer_client(async |client| match local.is_empty() {
-                true => {
-                    self.standard_input(context, client, &remote, &mut started)
-                        .await
-                }
-                false => {
-                    let jobs = plan(client, local, &remote).await?;
-                    let reporter = started.insert(TransferReporter::start(context, self.options()));
-                    self.transfer(client, jobs, reporter).await;
-                    Ok(())
-                }
+            .with_transfer_client(async |client| {
+                let jobs = plan(client, local, &remote).await?;
+                let reporter = started.insert(self.flags.start(context, jobs.len()));
+                self.transfer(client, jobs, reporter).await;
+                Ok(())
             })
             .await;
         transfer::finish(context, started, done, "stored")
     }
 
-    fn options(&self) -> TreeOptions {
-        TreeOptions {
-            jobs: usize::from(self.jobs),
-            owners: self.owners,
-            replace: !self.no_clobber,
+    fn examine(&self, name: &OsStr) -> Result<(PathBuf, Kind)> {
+        let path = local_path(name)?.to_path_buf();
+        if name == "-" {
+            return Ok((path, Kind::Stream));
         }
-    }
-
-    async fn standard_input(
-        &self,
-        context: &Context,
-        client: &Client,
-        remote: &RemotePath,
-        started: &mut Option<TransferReporter>,
-    ) -> Result<()> {
-        if let Target::Into(dir) = Target::find(client, remote, false).await? {
-            bail!(
-                "{}: is a directory: standard input needs a file name as its destination",
-                dir.shown()
-            );
+        let shown = escaped(name.as_bytes());
+        let found = path.symlink_metadata();
+        if found.is_err() {
+            // Explains a name that looks remote or unexpanded.
+            destination(name)?;
         }
-        let reporter = started.insert(TransferReporter::start(context, self.options()));
-        let progress = reporter.transfer.progress();
-        let options = PublishOptions {
-            mode: new_mode(0o666),
-            replace: !self.no_clobber,
-            progress: Some(progress.clone()),
-            ..PublishOptions::default()
+        let is_link = found.with_context(|| shown.clone())?.is_symlink();
+        let kind = match (path.metadata(), self.flags.is_recursive()) {
+            (Ok(meta), true) if meta.is_dir() => Kind::Directory,
+            (Ok(meta), false) if meta.is_dir() => {
+                let text = format!("{shown}: is a directory: use -r to upload it recursively");
+                return Err(UsageError::new(text).into());
+            }
+            (Ok(meta), _) if meta.is_file() => Kind::File,
+            (Ok(_), recursive) if is_link || !recursive => Kind::Stream,
+            (_, true) => Kind::Node,
+            // The upload reports the dangling link.
+            (_, false) => Kind::File,
         };
-        let published = client
-            .publish(remote.bytes(), standard_input(), options)
-            .await;
-        if published.is_ok() {
-            progress.files.fetch_add(1, Ordering::Relaxed);
-        }
-        reporter.handle(b"-", remote.bytes(), published);
-        Ok(())
+        Ok((path, kind))
     }
 
     async fn transfer(&self, client: &Client, jobs: Vec<Job>, reporter: &TransferReporter) {
-        let (trees, files): (Vec<Job>, Vec<Job>) =
-            jobs.into_iter().partition(|job| job.is_directory);
-        if !put_files(client, files, usize::from(self.jobs), reporter).await {
-            return;
-        }
-        for job in trees {
-            if !reporter.should_continue() {
-                return;
+        let start = |job: Job| {
+            let (client, transfer) = (client.clone(), reporter.transfer.clone());
+            async move {
+                let (from, to) = (&job.local, job.remote.bytes());
+                let done = match job.kind {
+                    Kind::File => put_file(&client, from, to, &transfer).await.map(drop),
+                    Kind::Stream => Box::pin(stream(&client, from, to, &transfer)).await,
+                    Kind::Directory | Kind::Node => {
+                        Box::pin(put_tree(&client, from, to, &transfer))
+                            .await
+                            .map(drop)
+                    }
+                };
+                (from.as_os_str().as_bytes().to_vec(), to.to_vec(), done)
             }
-            let transfer = &reporter.transfer;
-            let done =
-                quarry_client::put_tree(client, &job.local, job.remote.bytes(), transfer).await;
-            reporter.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
+        };
+        // A tree is concurrent in itself, and a stream's memory is outside the upload budget.
+        let (files, others): (Vec<Job>, Vec<Job>) =
+            jobs.into_iter().partition(|job| job.kind == Kind::File);
+        let files = files.into_iter().map(start);
+        if reporter.run_all(files, self.flags.jobs()).await {
+            reporter.run_all(others.into_iter().map(start), 1).await;
         }
     }
+}
+
+/// Stores the contents of standard input, a pipe or a device as a new file.
+async fn stream(
+    client: &Client,
+    from: &Path,
+    to: &[u8],
+    transfer: &Transfer,
+) -> quarry_common::Result<()> {
+    let mode = new_mode(0o666);
+    let Some(file) = regular_input(from).filter(is_sparse) else {
+        let source = ReaderSource::new(named_input(from.to_path_buf()));
+        let stored = put_stream(client, source, from, to, mode, transfer);
+        return stored.await.map(drop);
+    };
+    let mut file = LocalFile::start(from, || Ok(file), false, None).await?.file;
+    put_stream(client, &mut file, from, to, mode, transfer).await?;
+    file.finish()
 }
 
 /// Determines the destination of each source.
 async fn plan(
     client: &Client,
-    local: Vec<(PathBuf, bool)>,
+    local: Vec<(PathBuf, Kind)>,
     remote: &RemotePath,
 ) -> Result<Vec<Job>> {
     // A tree may be uploaded to a new directory, with or without a trailing slash.
-    let one_tree = matches!(local.as_slice(), [(_, true)]);
+    let one_tree = matches!(local.as_slice(), [(_, Kind::Directory)]);
     let missing = one_tree && lstat_if_exists(client, remote).await?.is_none();
     let target = match missing {
         true => Target::As(remote.clone()),
         false => Target::find(client, remote, local.len() > 1).await?,
     };
-    let mut jobs = Vec::new();
-    for (path, is_directory) in local {
+    let mut jobs: Vec<Job> = Vec::new();
+    let mut taken: HashMap<Vec<u8>, Vec<usize>> = HashMap::new();
+    for (path, kind) in local {
+        if let (Target::Into(dir), true) = (&target, path.as_os_str() == "-") {
+            bail!(
+                "{}: is a directory: standard input needs a file name as its destination",
+                dir.shown()
+            );
+        }
+        let is_directory = kind == Kind::Directory;
         let remote = match (name_of(&path), &target) {
             (None, Target::Into(dir)) => dir.clone(),
             (None, Target::As(path)) => path.clone(),
@@ -186,31 +196,26 @@ async fn plan(
                 .with_context(|| escaped(path.as_os_str().as_bytes()))?,
             false => path,
         };
+        let earlier = taken.entry(remote.bytes().to_vec()).or_default();
+        if earlier.iter().any(|at| jobs[*at].local == local) {
+            continue;
+        }
+        // Two trees may be merged into one directory, but two files cannot share a name.
+        if (earlier.first()).is_some_and(|at| !is_directory || jobs[*at].kind != Kind::Directory) {
+            let text = format!(
+                "{}: two source files have this same destination",
+                remote.shown()
+            );
+            return Err(UsageError::new(text).into());
+        }
+        earlier.push(jobs.len());
         jobs.push(Job {
             local,
             remote,
-            is_directory,
+            kind,
         });
     }
-    let mut names: Vec<&[u8]> = jobs.iter().map(|job| job.remote.bytes()).collect();
-    names.sort_unstable();
-    if let Some(twice) = names
-        .windows(2)
-        .find(|pair| pair[0] == pair[1] && target_is_one(&jobs, pair[0]))
-    {
-        return Err(UsageError::new(format!(
-            "{}: two source files have this same destination",
-            escaped(twice[0])
-        ))
-        .into());
-    }
     Ok(jobs)
-}
-
-/// Two trees may be merged into one directory, but two files cannot share a name.
-fn target_is_one(jobs: &[Job], path: &[u8]) -> bool {
-    jobs.iter()
-        .any(|job| job.remote.bytes() == path && !job.is_directory)
 }
 
 /// Returns the name that a local path gets inside a destination directory. Returns `None` for a
@@ -250,40 +255,6 @@ async fn check_kinds(
             escaped(local.as_os_str().as_bytes())
         )),
         _ => Ok(()),
-    }
-}
-
-/// Transfers files concurrently. Returns false if it gave up before trying all of them.
-async fn put_files(
-    client: &Client,
-    files: Vec<Job>,
-    jobs: usize,
-    reporter: &TransferReporter,
-) -> bool {
-    let mut waiting = files.into_iter().peekable();
-    let mut running = JoinSet::new();
-    let mut should_continue = true;
-    loop {
-        while should_continue && running.len() < jobs && waiting.peek().is_some() {
-            should_continue = reporter.should_continue();
-            if should_continue && let Some(job) = waiting.next() {
-                let (client, transfer) = (client.clone(), reporter.transfer.clone());
-                running.spawn(async move {
-                    let to = job.remote.bytes();
-                    let done = quarry_client::put_file(&client, &job.local, to, &transfer).await;
-                    (job, done)
-                });
-            }
-        }
-        match running.join_next().await {
-            None => return should_continue,
-            Some(Ok((job, done))) => {
-                reporter.handle(job.local.as_os_str().as_bytes(), job.remote.bytes(), done);
-            }
-            Some(Err(failed)) => {
-                reporter.fail(&anyhow!("a transfer task failed: {failed}"));
-            }
-        }
     }
 }
 

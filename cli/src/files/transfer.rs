@@ -5,12 +5,87 @@ use crate::context::Context;
 use crate::error::{Interrupted, Reported, report_one};
 use crate::output::progress::ProgressDisplay;
 use crate::parse::path::escaped;
-use anyhow::Result;
-use quarry_client::{Progress, Transfer, TransferEvent, TreeOptions};
+use anyhow::{Result, anyhow};
+use quarry_client::{CopyRules, Progress, Transfer, TransferEvent, TreeOptions};
+use std::io::Write;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::task::JoinSet;
+
+/// The flags that `put` and `get` share.
+#[derive(Debug, clap::Args)]
+pub struct TransferFlags {
+    /// Copy directories recursively
+    #[arg(short, long, visible_short_alias = 'R')]
+    recursive: bool,
+    /// Same as -r -p
+    #[arg(short, long)]
+    archive: bool,
+    /// Like --owners, but what is not permitted is only a warning
+    #[arg(short, long)]
+    preserve: bool,
+    /// Also preserve the owner, group, ACLs and file capabilities (put requires an admin, get requires root)
+    #[arg(long)]
+    owners: bool,
+    /// Number of files to transfer concurrently
+    #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
+    jobs: u16,
+    /// Fail instead of overwriting an existing file
+    #[arg(short, long)]
+    no_clobber: bool,
+    /// Overwrite existing files; this is the default, and -n takes precedence
+    #[arg(short, long)]
+    force: bool,
+    /// Print each entry that is copied, and every warning
+    #[arg(short, long)]
+    verbose: bool,
+}
+
+impl TransferFlags {
+    /// Whether directories are copied.
+    pub fn is_recursive(&self) -> bool {
+        self.recursive || self.archive
+    }
+
+    /// The number of concurrent files.
+    pub fn jobs(&self) -> usize {
+        usize::from(self.jobs)
+    }
+
+    /// Starts a transfer of this many operands.
+    pub fn start(&self, context: &Context, operands: usize) -> TransferReporter {
+        let preserve = self.preserve || self.archive;
+        let options = TreeOptions {
+            jobs: self.jobs(),
+            owners: self.owners || preserve,
+            replace: !self.no_clobber,
+        };
+        let extras = Extras {
+            verbose: self.verbose,
+            several_sources: operands > 1,
+            refusals_as_warnings: preserve && !self.owners,
+            ..Extras::default()
+        };
+        TransferReporter::start_with(context, options, extras)
+    }
+}
+
+/// Optional behaviour of a transfer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Extras {
+    /// Print `'from' -> 'to'` for each entry: to standard output, or to standard error with `--json`.
+    pub verbose: bool,
+    /// See [`Transfer::with_several_sources`].
+    pub several_sources: bool,
+    /// See [`Transfer::with_refusals_as_warnings`].
+    pub refusals_as_warnings: bool,
+    /// See [`Transfer::with_copy_rules`].
+    pub copy_rules: CopyRules,
+    /// Bytes per second; 0 means no limit.
+    pub rate_limit: u64,
+}
 
 /// A running transfer and its user-facing output.
 pub struct TransferReporter {
@@ -27,6 +102,10 @@ struct Events {
     skipped: AtomicUsize,
 }
 
+fn escape(path: &Path) -> String {
+    escaped(path.as_os_str().as_bytes())
+}
+
 impl Events {
     fn fail(&self, error: &anyhow::Error) {
         self.failed.fetch_add(1, Ordering::Relaxed);
@@ -39,8 +118,18 @@ impl Events {
             .above(|| eprintln!("quarry: {command}: {text}"));
     }
 
+    fn list(&self, from: &Path, to: &Path, is_json: bool) {
+        let line = format!("'{}' -> '{}'\n", escape(from), escape(to));
+        // The transfer goes on if nobody reads the list.
+        self.display.above(|| {
+            let _ = match is_json {
+                true => std::io::stderr().write_all(line.as_bytes()),
+                false => std::io::stdout().write_all(line.as_bytes()),
+            };
+        });
+    }
+
     fn handle(&self, event: TransferEvent<'_>) {
-        let escape = |path: &Path| escaped(path.as_os_str().as_bytes());
         match event {
             TransferEvent::Failed(path, error) => {
                 self.fail(&anyhow::Error::new(error.clone()).context(escape(path)));
@@ -57,6 +146,11 @@ impl Events {
 impl TransferReporter {
     /// Creates the transfer and starts the progress bar.
     pub fn start(context: &Context, options: TreeOptions) -> TransferReporter {
+        TransferReporter::start_with(context, options, Extras::default())
+    }
+
+    /// Like [`TransferReporter::start`], with optional behaviour.
+    pub fn start_with(context: &Context, options: TreeOptions, extras: Extras) -> TransferReporter {
         let progress = Arc::new(Progress::default());
         let events = Arc::new(Events {
             command: context.command,
@@ -65,8 +159,20 @@ impl TransferReporter {
             skipped: AtomicUsize::new(0),
         });
         let listener = events.clone();
-        let transfer =
-            Transfer::new(options, progress).with_listener(move |event| listener.handle(event));
+        let mut transfer = Transfer::new(options, progress)
+            .with_listener(move |event| listener.handle(event))
+            .with_copy_rules(extras.copy_rules)
+            .with_rate_limit(extras.rate_limit);
+        if extras.verbose {
+            let (events, is_json) = (events.clone(), context.json);
+            transfer = transfer.with_entry_listener(move |from, to| events.list(from, to, is_json));
+        }
+        if extras.several_sources {
+            transfer = transfer.with_several_sources();
+        }
+        if extras.refusals_as_warnings {
+            transfer = transfer.with_refusals_as_warnings();
+        }
         TransferReporter {
             transfer: Arc::new(transfer),
             events,
@@ -96,6 +202,30 @@ impl TransferReporter {
             }
         }
     }
+
+    /// Runs transfers, up to `jobs` at a time, and reports their failures. Each yields its source, its destination and
+    /// its result. Returns false if it gave up before starting all of them.
+    pub async fn run_all<F>(&self, transfers: impl Iterator<Item = F>, jobs: usize) -> bool
+    where
+        F: Future<Output = (Vec<u8>, Vec<u8>, quarry_common::Result<()>)> + Send + 'static,
+    {
+        let mut waiting = transfers.peekable();
+        let mut running = JoinSet::new();
+        let mut should_continue = true;
+        loop {
+            while should_continue && running.len() < jobs && waiting.peek().is_some() {
+                should_continue = self.should_continue();
+                if should_continue && let Some(transfer) = waiting.next() {
+                    running.spawn(transfer);
+                }
+            }
+            match running.join_next().await {
+                None => return should_continue,
+                Some(Ok((from, to, done))) => self.handle(&from, &to, done),
+                Some(Err(failed)) => self.fail(&anyhow!("a transfer task failed: {failed}")),
+            }
+        }
+    }
 }
 
 /// Finishes a command that may have started a transfer. The summary is always printed with
@@ -103,7 +233,7 @@ impl TransferReporter {
 /// terminal. `verb` describes the transfer, as in "stored".
 ///
 /// # Errors
-/// Returns the error in `done`, or [`Reported`] if any file failed.
+/// Returns the error in `done`, or [`Reported`] if any file failed or was skipped.
 pub fn finish(
     context: &Context,
     reporter: Option<TransferReporter>,
@@ -123,10 +253,13 @@ pub fn finish(
         .files_total
         .load(Ordering::Relaxed)
         > 1;
-    let is_partial = failed + skipped > 0 && several;
+    let warnings = reporter.transfer.warnings();
+    let is_partial = (failed + skipped > 0 || warnings > 1) && several;
     let interrupted = done.as_ref().is_err_and(|error| error.is::<Interrupted>());
     if context.json {
-        context.print_json(&events.display.json(failed, skipped))?;
+        let mut summary = events.display.json(failed, skipped);
+        summary["warnings"] = warnings.into();
+        context.print_json(&summary)?;
     } else if interrupted || is_partial || (context.terminal && failed == 0) {
         let mut line = events.display.summary(verb);
         if failed > 0 {
@@ -135,13 +268,16 @@ pub fn finish(
         if skipped > 0 {
             line.push_str(&format!(", {skipped} skipped"));
         }
+        if warnings > 0 {
+            line.push_str(&format!(", {warnings} with different metadata"));
+        }
         if interrupted {
             line.push_str("; no partial files are visible");
         }
         eprintln!("{line}");
     }
     done?;
-    match failed {
+    match failed + skipped {
         0 => Ok(()),
         _ => Err(Reported.into()),
     }

@@ -1,7 +1,11 @@
-//! Async access to standard input through a dedicated reader thread.
+//! Async access to standard input, pipes and devices through a dedicated reader thread.
 
 use bytes::Bytes;
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, Read, Seek};
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
@@ -13,7 +17,10 @@ const PIECE_LEN: usize = 256 << 10;
 /// The number of pieces to read ahead.
 const AHEAD: usize = 4;
 
-/// Standard input. A blocked read only blocks a detached thread, so Ctrl-C ends the command
+/// Holes of up to this many bytes in total are read like data.
+const SPARSE_LEN: u64 = 16 << 20;
+
+/// A stream of input. A blocked read only blocks a detached thread, so Ctrl-C ends the command
 /// immediately and the runtime still shuts down cleanly.
 pub struct Input {
     pieces: mpsc::Receiver<io::Result<Bytes>>,
@@ -28,6 +35,46 @@ pub fn standard_input() -> Input {
         pieces,
         held: Bytes::new(),
     }
+}
+
+/// Starts reading the file, pipe or device at `path`. A failure to open it is the first read error.
+pub fn named_input(path: PathBuf) -> Input {
+    if is_standard_input(&path) {
+        return standard_input();
+    }
+    let (sender, pieces) = mpsc::channel(AHEAD);
+    // Opening a pipe blocks until it has a writer.
+    std::thread::spawn(move || match File::open(path) {
+        Ok(file) => read_all(file, &sender),
+        Err(error) => drop(sender.blocking_send(Err(error))),
+    });
+    Input {
+        pieces,
+        held: Bytes::new(),
+    }
+}
+
+/// Whether `path` names standard input. It cannot be opened by that name if it is a socket or another user's pipe.
+pub fn is_standard_input(path: &Path) -> bool {
+    let names = ["-", "/dev/stdin", "/dev/fd/0", "/proc/self/fd/0"];
+    names.iter().any(|name| path.as_os_str() == *name)
+}
+
+/// Opens `path`, or duplicates standard input, if it is a regular file.
+pub fn regular_input(path: &Path) -> Option<File> {
+    let file = match is_standard_input(path) {
+        true => File::from(io::stdin().as_fd().try_clone_to_owned().ok()?),
+        false if path.is_file() => File::open(path).ok()?,
+        false => return None,
+    };
+    file.metadata().ok()?.is_file().then_some(file)
+}
+
+/// Whether `file` is positioned at its start and has long holes, so that it is better not read as a stream.
+pub fn is_sparse(mut file: &File) -> bool {
+    let holes = |meta: std::fs::Metadata| meta.len().saturating_sub(meta.blocks() * 512);
+    file.metadata().is_ok_and(|meta| holes(meta) > SPARSE_LEN)
+        && file.stream_position().is_ok_and(|at| at == 0)
 }
 
 /// Reads until end of input, the first error, or the receiver is dropped.
