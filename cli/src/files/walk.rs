@@ -2,9 +2,8 @@
 
 use crate::context::Context;
 use crate::error::Failures;
-use crate::parse::path::{escaped, join};
 use anyhow::Result;
-use quarry_client::Client;
+use quarry_client::{Client, Step, Walk, WalkDir, WalkEntry};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 
@@ -21,44 +20,25 @@ pub async fn walk(
     dir: InodeId,
     each: &impl AsyncFn(&[u8], &Attr) -> Result<()>,
 ) -> Result<()> {
-    let mut waiting = vec![(path.to_vec(), dir)];
+    let attr = Attr {
+        inode: dir,
+        ..Attr::default()
+    };
+    let mut walk = Walk::new(WalkDir::new(client, WalkEntry::top(path, attr)));
     let mut failures = Failures::new(context.command);
-    while let Some(dir) = waiting.pop() {
-        let walked = one_directory(client, &dir, each, &mut waiting, &mut failures);
-        if let Err(error) = walked.await {
-            failures.report(&error);
+    while let Some(step) = walk.next().await {
+        match step {
+            Step::Entry(Ok(entry)) => {
+                if let Err(error) = each(&entry.path, &entry.attr).await {
+                    failures.report(&error);
+                }
+                if entry.attr.kind == FileKind::Directory {
+                    walk.enter(WalkDir::new(client, entry));
+                }
+            }
+            Step::Entry(Err(error)) | Step::Leave(_, Err(error)) => failures.report(&error.into()),
+            Step::Leave(_, Ok(())) => {}
         }
     }
     failures.end()
-}
-
-async fn one_directory(
-    client: &Client,
-    (dir, inode): &(Vec<u8>, InodeId),
-    each: &impl AsyncFn(&[u8], &Attr) -> Result<()>,
-    waiting: &mut Vec<(Vec<u8>, InodeId)>,
-    failures: &mut Failures,
-) -> Result<()> {
-    let mut entries = client.list(*inode, true);
-    let listed = |error: quarry_common::Error| error.context(escaped(dir));
-    while let Some(entry) = entries.next().await.map_err(listed)? {
-        let path = join(dir, &entry.name);
-        let attr = match entry.attr {
-            Some(attr) => attr,
-            None => match client.lookup(*inode, &entry.name).await {
-                Ok(attr) => attr,
-                Err(error) => {
-                    failures.report(&error.into());
-                    continue;
-                }
-            },
-        };
-        if let Err(error) = each(&path, &attr).await {
-            failures.report(&error);
-        }
-        if attr.kind == FileKind::Directory {
-            waiting.push((path, attr.inode));
-        }
-    }
-    Ok(())
 }

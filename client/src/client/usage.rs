@@ -2,9 +2,9 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
+use crate::client::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
-use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};
 use std::collections::HashSet;
 
@@ -28,12 +28,11 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`.
     pub async fn usage(&self, path: &[u8]) -> Result<Usage> {
-        let dir = self.stat(path).await?.inode;
-        let view = self.view();
+        let attr = self.stat(path).await?;
+        let (view, dir) = (self.view(), attr.inode);
         match self.read(Read::Usage { view, dir }).await {
             Err(error) if error.code == Code::NotSupported => {
-                let sum = self.add_up(dir).await;
-                sum.map_err(|error| error.context(shown(path)))
+                Box::pin(self.add_up(WalkEntry::top(path, attr))).await
             }
             Ok(ReadReply::Usage {
                 bytes,
@@ -51,24 +50,27 @@ impl Client {
         }
     }
 
-    async fn add_up(&self, top: InodeId) -> Result<Usage> {
-        let (mut usage, mut stack, mut seen) = (Usage::default(), vec![top], HashSet::new());
-        while let Some(dir) = stack.pop() {
-            let mut entries = self.list(dir, true);
-            while let Some(entry) = entries.next().await? {
-                if entry.kind == FileKind::Directory {
-                    usage.directories += 1;
-                    stack.push(entry.inode);
+    async fn add_up(&self, top: WalkEntry) -> Result<Usage> {
+        let (mut usage, mut seen) = (Usage::default(), HashSet::new());
+        let mut walk = Walk::new(WalkDir::new(self, top));
+        while let Some(step) = walk.next().await {
+            let entry = match step {
+                Step::Entry(entry) => entry?,
+                Step::Leave(_, listed) => {
+                    listed?;
                     continue;
                 }
-                let Some(attr) = entry.attr else { continue };
-                if attr.links == 1 || seen.insert(attr.inode) {
-                    usage.files += 1;
-                    usage.bytes += match attr.kind {
-                        FileKind::File => attr.size,
-                        _ => 0,
-                    };
-                }
+            };
+            let attr = &entry.attr;
+            if attr.kind == FileKind::Directory {
+                usage.directories += 1;
+                walk.enter(WalkDir::new(self, entry));
+            } else if attr.links == 1 || seen.insert(attr.inode) {
+                usage.files += 1;
+                usage.bytes += match attr.kind {
+                    FileKind::File => attr.size,
+                    _ => 0,
+                };
             }
         }
         Ok(usage)
