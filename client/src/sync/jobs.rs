@@ -1,0 +1,383 @@
+//! Brings one entry of the target up to date. Jobs run concurrently, and in a dry run they only read.
+
+use super::contents::{LongFiles, are_equal};
+use super::pairs::{Pair, Trees};
+use super::plan::{self, Plan, Rules};
+use super::side::{Node, Place, Side};
+use super::{SyncAction, SyncOptions};
+use crate::client::namespace::shown;
+use crate::file::progress::Progress;
+use crate::tree::{
+    Copied, Transfer, TransferEvent, copy_entry, download_entry, local, local_error, upload_entry,
+};
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
+use std::sync::Arc;
+
+/// Work on one pair.
+pub enum Job {
+    /// Updates an entry that is not a directory.
+    Update(Plan),
+    /// Makes the entry a hard link to the target's entry at `first`.
+    Link {
+        first: Place,
+        first_was_copied: bool,
+    },
+    /// Deletes a file or an emptied directory.
+    Delete,
+    /// Sets the attributes of a directory whose contents are complete. `is_stale` is set if they may have changed since
+    /// it was listed.
+    FinishDirectory { is_stale: bool },
+}
+
+/// The result of a job.
+pub enum Outcome {
+    Unchanged,
+    /// With the number of bytes copied.
+    Changed(SyncAction, u64),
+    Skipped(String),
+}
+
+/// What all jobs of a sync share.
+pub struct Jobs {
+    pub trees: Trees,
+    pub options: SyncOptions,
+    pub transfer: Arc<Transfer>,
+    pub rules: Rules,
+    long_files: LongFiles,
+}
+
+impl Jobs {
+    /// Creates the shared state.
+    pub fn new(trees: Trees, options: SyncOptions, transfer: Arc<Transfer>) -> Jobs {
+        Jobs {
+            rules: Rules {
+                checksum: options.checksum,
+                owners: transfer.options.owners,
+                copies_are_free: !trees.source.is_local() && !trees.target.is_local(),
+            },
+            long_files: LongFiles::new(transfer.rate_limit()),
+            trees,
+            options,
+            transfer,
+        }
+    }
+
+    /// Runs one job.
+    pub async fn run(&self, job: Job, pair: &Pair) -> Result<Outcome> {
+        match (job, &pair.source, &pair.target) {
+            (Job::Update(plan), Some(source), _) => self.update(source, pair, plan).await,
+            (
+                Job::Link {
+                    first,
+                    first_was_copied,
+                },
+                Some(source),
+                _,
+            ) => self.link(source, pair, &first, first_was_copied).await,
+            (Job::Delete, None, Some(target)) => {
+                if !self.options.dry_run {
+                    self.trees.target.remove(target).await?;
+                }
+                Ok(Outcome::Changed(SyncAction::Delete, 0))
+            }
+            (Job::FinishDirectory { is_stale }, _, Some(target)) => {
+                self.finish_directory(pair, target, is_stale).await
+            }
+            _ => Err(Error::bug("a sync job does not fit its entry")),
+        }
+    }
+
+    async fn update(&self, source: &Node, pair: &Pair, plan: Plan) -> Result<Outcome> {
+        let Some(target) = pair.target.as_ref().filter(|_| plan != Plan::Copy) else {
+            return self.copy(source, pair).await;
+        };
+        if plan == Plan::CompareContents {
+            let slot = self.long_files.admit(source.attr.size).await;
+            let compared =
+                Box::pin(are_equal(&self.trees, source, target, Some(&self.transfer))).await;
+            drop(slot);
+            // An unreadable target is replaced. If the source is unreadable, the copy reports it.
+            if !compared.unwrap_or(false) {
+                return self.copy(source, pair).await;
+            }
+        }
+        let Ok(xattrs) = self.xattr_changes(source, target).await else {
+            return self.copy(source, pair).await;
+        };
+        if xattrs.is_empty() && !plan::differs(&source.attr, &target.attr, self.rules) {
+            return Ok(Outcome::Unchanged);
+        }
+        // Changing the file in place would also change names that are not links to it in the source.
+        if target.attr.links > source.attr.links.max(1) {
+            return self.copy(source, pair).await;
+        }
+        match self
+            .set_attributes(source, target, &target.attr, xattrs)
+            .await
+        {
+            // The file belongs to another user, but its directory may allow replacing it.
+            Err(error) if self.is_denied(&error) => self.copy(source, pair).await,
+            outcome => outcome,
+        }
+    }
+
+    async fn copy(&self, source: &Node, pair: &Pair) -> Result<Outcome> {
+        let action = match pair.target {
+            Some(_) => SyncAction::Replace,
+            None => SyncAction::Create,
+        };
+        let (attr, place, transfer) = (&source.attr, &pair.place, &self.transfer);
+        let len = if attr.kind == FileKind::File {
+            attr.size
+        } else {
+            0
+        };
+        if self.options.dry_run {
+            return Ok(Outcome::Changed(action, len));
+        }
+        Progress::add(&transfer.progress().files_total, 1);
+        Progress::add(&transfer.progress().bytes_total, len);
+        let _slot = self.long_files.admit(len).await;
+        if let Some(target) = &pair.target {
+            // A file is replaced atomically. A download does not replace entries of other types.
+            let is_in_the_way = self.trees.target.is_local()
+                && ![FileKind::File, attr.kind].contains(&target.attr.kind);
+            if is_in_the_way || target.is_directory() {
+                self.trees.target.remove(target).await?;
+            }
+        }
+        let from = &source.place;
+        let copied = match (&self.trees.source, &self.trees.target) {
+            (Side::Local, _) => {
+                let meta = from.local().symlink_metadata();
+                let meta = meta.map_err(|error| local_error(from.local(), "read", error))?;
+                if local::kind_of(&meta).0 != attr.kind {
+                    return Err(Error::new(
+                        Code::Busy,
+                        "changed its type during the sync: run it again",
+                    ));
+                }
+                let client = &self.trees.client;
+                Box::pin(upload_entry(
+                    client,
+                    from.local(),
+                    &meta,
+                    place.parent,
+                    &place.name,
+                    transfer,
+                ))
+                .await?
+            }
+            (Side::Cluster(client), Side::Local) => {
+                Box::pin(download_entry(
+                    client,
+                    &from.path,
+                    from.parent,
+                    attr,
+                    place.local(),
+                    transfer,
+                ))
+                .await?
+            }
+            (Side::Cluster(client), Side::Cluster(_)) => {
+                Box::pin(copy_entry(
+                    client,
+                    &from.path,
+                    attr,
+                    &place.path,
+                    place.parent,
+                    &place.name,
+                    transfer,
+                ))
+                .await?;
+                Copied::File(len)
+            }
+        };
+        Ok(match copied {
+            Copied::File(len) => Outcome::Changed(action, len),
+            Copied::Link => Outcome::Changed(action, 0),
+            Copied::Skipped(why) => Outcome::Skipped(why),
+        })
+    }
+
+    async fn link(
+        &self,
+        source: &Node,
+        pair: &Pair,
+        first: &Place,
+        first_was_copied: bool,
+    ) -> Result<Outcome> {
+        let linked = Ok(Outcome::Changed(SyncAction::Link, 0));
+        if self.options.dry_run && first_was_copied {
+            return linked;
+        }
+        let (side, target) = (&self.trees.target, pair.target.as_ref());
+        let first = side.stat(first).await?;
+        if target.is_some_and(|target| target.id() == first.id()) {
+            return Ok(Outcome::Unchanged);
+        }
+        if self.options.dry_run {
+            return linked;
+        }
+        if let Some(directory) = target.filter(|target| target.is_directory()) {
+            side.remove(directory).await?;
+        }
+        if side.link(&first, &pair.place, &self.transfer).await? {
+            return linked;
+        }
+        self.transfer
+            .warn(pair.place.local(), vec![local::Mismatch::hard_link()]);
+        let plan = target.map_or(Plan::Copy, |target| {
+            plan::plan(&source.attr, &target.attr, self.rules)
+        });
+        self.update(source, pair, plan).await
+    }
+
+    async fn finish_directory(
+        &self,
+        pair: &Pair,
+        listed: &Node,
+        is_stale: bool,
+    ) -> Result<Outcome> {
+        let side = &self.trees.target;
+        // The root of the cluster is shared by all users, so it keeps its attributes.
+        let is_root = !side.is_local() && listed.attr.inode == InodeId::ROOT;
+        let target = match is_stale {
+            true => side.refresh(listed).await?,
+            false => listed.clone(),
+        };
+        let Some(source) = pair.source.as_ref().filter(|_| !is_root) else {
+            if target.attr.mode != listed.attr.mode {
+                side.set_mode(&target, listed.attr.mode).await?;
+            }
+            return Ok(Outcome::Unchanged);
+        };
+        let xattrs = self.xattr_changes(source, &target).await?;
+        if xattrs.is_empty() && !plan::differs(&source.attr, &target.attr, self.rules) {
+            return Ok(Outcome::Unchanged);
+        }
+        match self
+            .set_attributes(source, &target, &listed.attr, xattrs)
+            .await
+        {
+            Err(error) if self.is_denied(&error) && !pair.is_new => {
+                let text = "belongs to another user, so it keeps its mode and modification time";
+                self.transfer
+                    .notify(TransferEvent::Warning(pair.place.local(), text));
+                Ok(Outcome::Unchanged)
+            }
+            Ok(_) if pair.is_new => Ok(Outcome::Unchanged),
+            outcome => outcome,
+        }
+    }
+
+    /// Reads the extended attributes of both entries, and returns their differences.
+    async fn xattr_changes(&self, source: &Node, target: &Node) -> Result<XattrChanges> {
+        let wanted = self.trees.source.xattrs(source, self.rules.owners).await?;
+        let present = self.trees.target.xattrs(target, self.rules.owners).await?;
+        let names = present.iter().map(|(name, _)| name);
+        let remove = names.filter(|name| wanted.iter().all(|(other, _)| other != *name));
+        Ok(XattrChanges {
+            remove: remove.cloned().collect(),
+            set: wanted
+                .iter()
+                .filter(|xattr| !present.contains(xattr))
+                .cloned()
+                .collect(),
+            wanted,
+        })
+    }
+
+    /// Gives the target the attributes of the source. It counts as changed if it then differs from `before`, so
+    /// attributes that its file system cannot store are not listed on every run. Neither is the time of a directory.
+    async fn set_attributes(
+        &self,
+        source: &Node,
+        target: &Node,
+        before: &Attr,
+        xattrs: XattrChanges,
+    ) -> Result<Outcome> {
+        let (side, rules) = (&self.trees.target, self.rules);
+        let outcome = |after: &Attr, has_new_xattrs: bool| {
+            let has_new_time = after.mtime != before.mtime && !target.is_directory();
+            match has_new_xattrs || has_new_time || plan::access_differs(after, before, rules) {
+                true => Ok(Outcome::Changed(SyncAction::Attributes, 0)),
+                false => Ok(Outcome::Unchanged),
+            }
+        };
+        if self.options.dry_run {
+            let mut after = source.attr.clone();
+            if side.is_local() && plan::is_rounded(&after, before) {
+                after.mtime = before.mtime;
+            }
+            return outcome(&after, !xattrs.is_empty());
+        }
+        let is_writable = target.attr.mode & 0o200 != 0;
+        if !is_writable && (!xattrs.remove.is_empty() || !xattrs.set.is_empty() && !side.is_local())
+        {
+            side.set_mode(target, target.attr.mode | 0o200).await?;
+        }
+        for name in &xattrs.remove {
+            side.remove_xattr(target, name).await?;
+        }
+        if let Side::Cluster(client) = side {
+            let (inode, named) = (target.attr.inode, target.place.named());
+            for (name, value) in &xattrs.set {
+                client
+                    .set_xattr_inode(inode, name, value, XattrMode::Set)
+                    .await
+                    .map_err(&named)?;
+            }
+            let set = plan::attributes(&source.attr, &target.attr, rules);
+            let after = client.set_attr_inode(inode, set).await.map_err(&named)?;
+            return outcome(&after, !xattrs.is_empty());
+        }
+        let saved = local::Saved {
+            attr: source.attr.clone(),
+            xattrs: xattrs.wanted.clone(),
+            owners: rules.owners,
+            acls: rules.owners,
+        };
+        let path = target.place.local();
+        self.transfer
+            .report_mismatches(path, local::apply(path, &saved)?)?;
+        let after = side.refresh(target).await?;
+        let has_new_xattrs =
+            !xattrs.is_empty() && self.xattr_changes(source, &after).await? != xattrs;
+        outcome(&after.attr, has_new_xattrs)
+    }
+
+    /// Fails unless the directory that a file is to replace is empty.
+    pub async fn require_empty(&self, directory: &Node) -> Result<()> {
+        if self.trees.target.list(directory).await?.is_empty() {
+            return Ok(());
+        }
+        let text = format!(
+            "{}: is a directory that is not empty: use --delete to replace it and its contents",
+            shown(&directory.place.path)
+        );
+        Err(Error::new(Code::NotEmpty, text))
+    }
+
+    /// Whether the cluster refused a change. A local target reports such refusals as mismatches instead.
+    fn is_denied(&self, error: &Error) -> bool {
+        !self.trees.target.is_local()
+            && matches!(error.code, Code::AccessDenied | Code::NotPermitted)
+    }
+}
+
+/// How the extended attributes of a target differ from those of its source.
+#[derive(PartialEq)]
+struct XattrChanges {
+    wanted: local::Xattrs,
+    set: local::Xattrs,
+    remove: Vec<Vec<u8>>,
+}
+
+impl XattrChanges {
+    fn is_empty(&self) -> bool {
+        self.set.is_empty() && self.remove.is_empty()
+    }
+}

@@ -1,0 +1,190 @@
+//! Resolves the two paths of a sync or check to the pair at which the walk starts.
+
+use super::overlap;
+use super::pairs::{Pair, Trees};
+use super::side::{Node, Place, Side};
+use crate::client::namespace::shown;
+use crate::client::walk::join;
+use crate::tree::{local, local_error};
+use quarry_common::error::{Code, Error, Result};
+use std::ffi::OsStr;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
+use std::path::Path;
+
+/// Resolves both paths. Symbolic links at the top are followed. The target may be missing.
+pub async fn resolve(trees: &Trees) -> Result<Pair> {
+    let source = find(&trees.source, &trees.source_path).await?;
+    let mut path = trees.target_path.clone();
+    let mut target = find_if_exists(&trees.target, &path).await?;
+    let mut name = Vec::new();
+    if !source.is_directory() {
+        name = split(&trees.source_path).1.to_vec();
+        if path.ends_with(b"/") || target.as_ref().is_some_and(Node::is_directory) {
+            path = join(&path, &name);
+            target = find_if_exists(&trees.target, &path).await?;
+        }
+    }
+    if let Some(target) = &target
+        && target.is_directory() != source.is_directory()
+    {
+        let (code, is, other) = match target.is_directory() {
+            true => (Code::IsDirectory, "is a directory", "is not"),
+            false => (Code::NotDirectory, "is not a directory", "is"),
+        };
+        let text = format!(
+            "{}: {is}, but {} {other}",
+            shown(&path),
+            shown(&trees.source_path)
+        );
+        return Err(Error::new(code, text));
+    }
+    let place = match &target {
+        Some(target) => target.place.clone(),
+        None => {
+            let (parent, name) = split(&path);
+            let parent = find_if_exists(&trees.target, parent).await?;
+            Place {
+                parent: parent.map(|node| node.attr.inode).unwrap_or_default(),
+                name: name.to_vec(),
+                path: trimmed(&path).to_vec(),
+            }
+        }
+    };
+    Ok(Pair {
+        path: name,
+        place,
+        source: Some(source),
+        target,
+        is_protected: false,
+        is_new: false,
+    })
+}
+
+/// Resolves both paths for a sync: refuses trees that overlap, and creates the missing parents of the target.
+pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
+    if trees.target_is_snapshot() {
+        let text = format!("{}: snapshots are read-only", shown(&trees.target_path));
+        return Err(Error::new(Code::ReadOnly, text));
+    }
+    let mut top = resolve(trees).await?;
+    refuse_overlap(trees, &top).await?;
+    if dry_run {
+        return Ok(top);
+    }
+    let parent = split(&top.place.path).0.to_vec();
+    if top.target.is_none() && find_if_exists(&trees.target, &parent).await?.is_none() {
+        match &trees.target {
+            Side::Local => std::fs::create_dir_all(as_path(&parent))
+                .map_err(|error| local_error(as_path(&parent), "create", error))?,
+            Side::Cluster(client) => drop(client.mkdir_all(&parent, 0o755).await?),
+        }
+        // A path with `..` may lead somewhere else now.
+        top = resolve(trees).await?;
+        refuse_overlap(trees, &top).await?;
+    }
+    if trees.target.is_local() && !top.source_is_directory() {
+        // The directory is not listed by the walk, and need not be readable.
+        let _ = local::tidy(as_path(&parent));
+    }
+    Ok(top)
+}
+
+async fn refuse_overlap(trees: &Trees, top: &Pair) -> Result<()> {
+    let Some(source) = top.source.as_ref().filter(|node| node.is_directory()) else {
+        return Ok(());
+    };
+    if let Some(target) = &top.target {
+        return overlap::refuse(trees, source, target).await;
+    }
+    let mut path = &top.place.path[..];
+    loop {
+        let parent = split(path).0;
+        if let Some(ancestor) = find_if_exists(&trees.target, parent).await? {
+            return overlap::refuse_below(trees, source, &ancestor).await;
+        }
+        if parent == path {
+            return Ok(());
+        }
+        path = parent;
+    }
+}
+
+async fn find(side: &Side, typed: &[u8]) -> Result<Node> {
+    if let Side::Cluster(client) = side {
+        let found = client.resolve(typed, true).await?;
+        let place = Place {
+            path: trimmed(typed).to_vec(),
+            parent: found.parent.inode,
+            name: found.name,
+        };
+        let attr = found
+            .attr
+            .ok_or_else(|| crate::client::namespace::not_found(typed))?;
+        return Ok(Node::in_cluster(place, attr));
+    }
+    let failed = |error| local_error(as_path(typed), "stat", error);
+    let meta = as_path(typed).metadata().map_err(failed)?;
+    let mut path = trimmed(typed).to_vec();
+    if as_path(&path).is_symlink() {
+        let real = as_path(&path).canonicalize().map_err(failed)?;
+        path = real.into_os_string().into_vec();
+    }
+    let place = Place {
+        name: split(&path).1.to_vec(),
+        path,
+        ..Place::default()
+    };
+    Ok(Node::on_disk(place, &meta))
+}
+
+async fn find_if_exists(side: &Side, path: &[u8]) -> Result<Option<Node>> {
+    match find(side, path).await {
+        Err(error) if error.code == Code::NotFound => Ok(None),
+        found => found.map(Some),
+    }
+}
+
+fn as_path(bytes: &[u8]) -> &Path {
+    Path::new(OsStr::from_bytes(bytes))
+}
+
+/// Removes trailing slashes, and the trailing `/.` that people add to mean the contents. `/` stays.
+fn trimmed(mut path: &[u8]) -> &[u8] {
+    while path.len() > 1 && (path.ends_with(b"/") || path.ends_with(b"/.")) {
+        path = &path[..path.len() - 1];
+    }
+    path
+}
+
+/// Splits a path into its directory and its last name.
+fn split(path: &[u8]) -> (&[u8], &[u8]) {
+    let path = trimmed(path);
+    match path.iter().rposition(|byte| *byte == b'/') {
+        Some(slash) => (&path[..slash.max(1)], &path[slash + 1..]),
+        None => (b".", path),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn paths_are_split_at_their_last_name() {
+        for (path, parent, name) in [
+            ("/a/b", "/a", "b"),
+            ("/a/b//", "/a", "b"),
+            ("/a/b/.", "/a", "b"),
+            ("/a", "/", "a"),
+            ("/", "/", ""),
+            ("a/", ".", "a"),
+            (".", ".", "."),
+        ] {
+            assert_eq!(
+                split(path.as_bytes()),
+                (parent.as_bytes(), name.as_bytes()),
+                "{path}"
+            );
+        }
+    }
+}
