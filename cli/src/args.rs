@@ -69,7 +69,11 @@ macro_rules! subcommands {
 subcommands! {
     put::Put => run_client,
     get::Get => run_client,
+    sync::Sync => run_client,
+    check::Check => run_client,
     ls::Ls => run_client,
+    tree::Tree => run_client,
+    find::Find => run_client,
     stat::Stat => run_client,
     cat::Cat => run_client,
     head::Head => run_client,

@@ -30,6 +30,7 @@
 //! | Read, write and append at any offset | [`Client::open`], [`File`] |
 //! | Work with names and attributes | [`Client::stat`], [`Client::open_dir`], [`Client::mkdir`], [`Client::rename`] |
 //! | Copy directory trees | [`put_tree`], [`get_tree`], [`copy_tree`] |
+//! | Synchronize, compare or walk trees | [`sync()`], [`check`], [`Walk`] |
 //! | Use snapshots and undelete | [`Client::take_snapshot`], [`Client::at`], [`Client::restore`], [`Client::undelete`] |
 //! | Build a mount or a gateway | [`Client::lookup`], [`Client::open_shared`], [`Client::act_as`], [`InvalidationHandler`] |
 //! | Administer a cluster | [`Client::status`], [`Client::add_user`], [`QuorumProbe`] |
@@ -50,6 +51,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
+//! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
 //! | `tree` | Upload, download, copy and removal of directory trees |
 //! | `client` | [`Client`]: connecting, the namespace, opening and publishing files, snapshot views, administration |
@@ -73,6 +75,7 @@ mod deprecated;
 mod file;
 mod meta;
 mod snapshots;
+mod sync;
 pub mod transport;
 mod tree;
 
@@ -86,6 +89,7 @@ pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::usage::Usage;
+pub use client::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;
@@ -98,6 +102,10 @@ pub use meta::cache::{
 };
 pub use meta::quorum_probe::{Diagnosis, ProbeResult, QuorumProbe, Role};
 pub use snapshots::{Change, Difference, Replaced};
+pub use sync::{
+    CheckEvent, CheckMismatch, CheckOptions, CheckReport, Exclude, Location, SyncAction,
+    SyncChange, SyncOptions, SyncReport, check, sync,
+};
 pub use tree::{
     CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
     get_file, get_tree, local, put_file, put_stream, put_tree,

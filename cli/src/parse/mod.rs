@@ -3,7 +3,9 @@
 #[cfg(feature = "servers")]
 pub mod address;
 pub mod at;
+pub mod exclude;
 pub mod local;
+pub mod location;
 pub mod mode;
 pub mod path;
 pub mod pattern;

@@ -23,6 +23,7 @@ pub mod undelete;
 mod unnamed;
 mod upgrade;
 pub mod usage;
+pub mod walk;
 
 use self::connect::learn;
 use crate::config::client_file::ClientFile;

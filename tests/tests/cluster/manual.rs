@@ -74,6 +74,11 @@ fn certificates_runs() -> Result<()> {
 }
 
 #[test]
+fn sync_runs() -> Result<()> {
+    run_examples("docs/sync.md")
+}
+
+#[test]
 fn users_runs() -> Result<()> {
     run_examples("docs/users.md")
 }

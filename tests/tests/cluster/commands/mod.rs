@@ -1,8 +1,10 @@
 //! The file commands behave like the Unix commands of the same names.
 
 mod copies;
+mod find;
 mod paths;
 mod status;
+mod sync;
 mod users;
 
 use anyhow::{Context, Result, ensure};
