@@ -11,6 +11,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::limits::{LINKS_MAX, LIST_NAMES_MAX, LIST_OPS_MAX};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Expectation, Op, OpReply};
+use quarry_common::{Code, Error};
 
 /// The limit on the records that a list changes, not counting its last operation. Applying that many takes a few
 /// milliseconds. Creating a thousand files needs a third of it, but a small request could otherwise change a million
@@ -55,6 +56,10 @@ pub fn list(
     }
     for expectation in expectations {
         check(txn, actor, expectation)?;
+    }
+    if ops.iter().any(|op| matches!(op, Op::Transact(_))) {
+        let text = "a list cannot contain a transaction: send it on its own";
+        return Err(Error::new(Code::Invalid, text).into());
     }
     let stands_alone = |op: &Op| {
         use Op::{AddSchedule, ChangeSnapshot, GrantRange, TakeSnapshot};
@@ -157,7 +162,6 @@ fn readable(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> OpResult<Option
 mod tests {
     use super::*;
     use crate::state::testing::{World, on_both, refusal, root, user};
-    use quarry_common::Code;
     use quarry_common::ids::{FileOffset, Version};
     use quarry_common::wire::meta::{CloneRange, NewExtent, SetAttr, Source, View};
 

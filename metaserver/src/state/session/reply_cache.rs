@@ -242,3 +242,26 @@ pub fn record(
     kept.changed = true;
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::command::Reply;
+    use quarry_common::wire::meta::{OpReply, Outcome, Position};
+
+    #[test]
+    fn the_wording_of_an_abort_does_not_count_in_the_reply_cache() {
+        let of = |text: &str| {
+            let outcome = Outcome::Aborted {
+                at: Position::Step(0),
+                error: Error::new(Code::Exists, text),
+            };
+            let answer: Answer = Ok(Reply::Op(OpReply::Transacted(outcome)));
+            weight(&codec::encode(&answer), FeatureLevel::V2)
+        };
+        assert_eq!(
+            (of("short"), of("a longer wording")),
+            (REFUSAL_WEIGHT, REFUSAL_WEIGHT)
+        );
+    }
+}
