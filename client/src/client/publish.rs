@@ -11,7 +11,9 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::EXTENTS_PER_COMMAND_MAX;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::{Attr, Contents, NewMode, Op, OpReply, Publish};
+use quarry_common::wire::meta::{
+    Attr, Contents, NewMode, Op, OpReply, Publish, SetAttr, XattrMode,
+};
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::io::AsyncRead;
@@ -46,6 +48,12 @@ impl Default for PublishOptions {
             progress: None,
         }
     }
+}
+
+/// Whether an attribute must be set before publication. Setting a `user.` attribute needs write permission, which the
+/// file's final mode may not give.
+fn is_set_early(options: &PublishOptions, name: &[u8]) -> bool {
+    options.mode.masked() & 0o200 == 0 && name.starts_with(b"user.")
 }
 
 impl Client {
@@ -90,7 +98,27 @@ impl Client {
         source: impl Source,
         options: &PublishOptions,
     ) -> Result<Attr> {
-        let (contents, written) = self.upload(parent, source, options).await?;
+        let mut unnamed = None;
+        let published = self.upload_and_publish(parent, name, &mut unnamed, source, options);
+        let published = published.await;
+        if let (Some(inode), Err(error)) = (unnamed, &published)
+            && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
+        {
+            // If this fails too, the file ends with the session.
+            self.release_unnamed(parent, inode).await.ok();
+        }
+        published
+    }
+
+    async fn upload_and_publish(
+        &self,
+        parent: InodeId,
+        name: &[u8],
+        unnamed: &mut Option<InodeId>,
+        source: impl Source,
+        options: &PublishOptions,
+    ) -> Result<Attr> {
+        let (contents, written) = self.upload(parent, unnamed, source, options).await?;
         let published = self
             .publish_contents(parent, name, options, &contents)
             .await;
@@ -110,16 +138,30 @@ impl Client {
         }
     }
 
-    /// Writes the contents of `source` durably, without making them visible.
+    /// Writes the contents of `source` durably to `inode`, an empty unnamed file that was created in `parent`.
+    pub(crate) async fn fill_unnamed(
+        &self,
+        parent: InodeId,
+        inode: InodeId,
+        source: impl Source,
+        options: &PublishOptions,
+    ) -> Result<()> {
+        let mut unnamed = Some(inode);
+        let uploaded = self.upload(parent, &mut unnamed, source, options).await;
+        uploaded.map(drop)
+    }
+
+    /// Writes the contents of `source` durably, without making them visible. `unnamed` is the inode that holds
+    /// them, if one is given or becomes necessary.
     async fn upload(
         &self,
         parent: InodeId,
+        unnamed: &mut Option<InodeId>,
         mut source: impl Source,
         options: &PublishOptions,
     ) -> Result<(Contents, Vec<Written>)> {
         let mut assembler = Assembler::new(self.context.shared.data.clone());
         let mut size = 0;
-        let mut unnamed = None;
         while let Some(piece) = source.next().await? {
             let len = match piece {
                 Piece::Data(bytes) => {
@@ -138,12 +180,16 @@ impl Client {
             }
             if assembler.done_count() >= EXTENTS_AT_ONCE {
                 let written = assembler.take_done();
-                self.commit_unnamed(parent, options, &mut unnamed, written)
+                self.commit_unnamed(parent, options, unnamed, written)
                     .await?;
             }
         }
         let rest = assembler.take().await?;
-        if unnamed.is_none() && rest.len() <= EXTENTS_AT_ONCE {
+        let early = options.xattrs.iter();
+        let early: Vec<_> = early
+            .filter(|(name, _)| is_set_early(options, name))
+            .collect();
+        if unnamed.is_none() && rest.len() <= EXTENTS_AT_ONCE && early.is_empty() {
             let Batch { extents, receipts } = Batch::of(&rest);
             let contents = Contents::Extents {
                 size,
@@ -152,12 +198,26 @@ impl Client {
             };
             return Ok((contents, rest));
         }
-        self.commit_unnamed(parent, options, &mut unnamed, rest)
-            .await?;
+        self.commit_unnamed(parent, options, unnamed, rest).await?;
         let inode = unnamed.ok_or_else(|| Error::bug("no inode to publish"))?;
         let begun = Instant::now();
         let sized = self.commit_extents(inode, &[], Some(size), None).await;
         sized.map_err(|error| self.unseen(error, begun))?;
+        if !early.is_empty() {
+            // `Publish` sets the final mode.
+            let writable = SetAttr {
+                mode: Some(0o600),
+                ..SetAttr::default()
+            };
+            let set = self.set_attr_inode(inode, writable).await;
+            set.map_err(|error| self.unseen(error, begun))?;
+        }
+        for (name, value) in early {
+            let set = self
+                .set_xattr_inode(inode, name, value, XattrMode::Set)
+                .await;
+            set.map_err(|error| self.unseen(error, begun))?;
+        }
         Ok((Contents::Unnamed(inode), Vec::new()))
     }
 
@@ -168,13 +228,15 @@ impl Client {
         options: &PublishOptions,
         contents: &Contents,
     ) -> Result<Attr> {
+        let xattrs = options.xattrs.iter();
+        let xattrs = xattrs.filter(|(name, _)| !is_set_early(options, name));
         let op = Op::Publish(Publish {
             parent,
             name: name.to_vec(),
             mode: options.mode,
             mtime: options.mtime,
             replace: options.replace,
-            xattrs: options.xattrs.clone(),
+            xattrs: xattrs.cloned().collect(),
             contents: contents.clone(),
         });
         match self.context.commit(op).await? {
