@@ -1,0 +1,61 @@
+//! Sends a transaction whose files are already staged. [`Transaction`](crate::Transaction) builds on this.
+
+use crate::client::Client;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Result};
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Step, Transaction};
+
+impl Client {
+    /// Deletes staged files in the background. If that fails, they end with the session.
+    pub(crate) fn release_unnamed_later(&self, inodes: Vec<InodeId>) {
+        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
+            return;
+        };
+        let context = self.context.clone();
+        runtime.spawn(async move {
+            let Some(session) = context.shared.sessions.current() else {
+                return;
+            };
+            let ops = inodes.into_iter().map(|inode| Op::ReleaseUnnamed { inode });
+            let list = Op::List {
+                expectations: Vec::new(),
+                ops: ops.collect(),
+            };
+            if let Err(error) = context.mutate_in(Some(session), list).await {
+                tracing::debug!(%error, "cannot delete the files of a failed transaction");
+            }
+        });
+    }
+
+    /// Applies a transaction exactly once, and only in session `only` if that is given.
+    pub(crate) async fn transact(
+        &self,
+        only: Option<SessionId>,
+        transaction: &Transaction,
+    ) -> Result<Outcome> {
+        // Each counter needs at most one repair, unless another client replaces it in between.
+        let mut repairs_left = transaction.steps.len() + 2;
+        loop {
+            let op = Op::Transact(transaction.clone());
+            let OpReply::Transacted(outcome) = self.context.mutate_in(only, op).await? else {
+                return Err(unexpected("the outcome of a transaction"));
+            };
+            match &outcome {
+                Outcome::Aborted {
+                    at: at @ Position::Step(step),
+                    error,
+                } if error.code == Code::NotSupported && repairs_left > 0 => {
+                    let Some(Step::Add { path, .. }) = transaction.steps.get(*step as usize) else {
+                        return Ok(outcome);
+                    };
+                    if let Err(error) = self.store_counter_inline(path).await {
+                        return Ok(Outcome::Aborted { at: *at, error });
+                    }
+                    repairs_left -= 1;
+                }
+                _ => return Ok(outcome),
+            }
+        }
+    }
+}
