@@ -21,6 +21,8 @@ use std::process::ExitCode;
 ///   1  failure
 ///   2  usage error
 ///   3  a backup was created, but some files could not be read
+///   4  a precondition of a transaction is false
+///   5  a transaction or an addition to a counter may or may not have been applied
 #[derive(Debug, Parser)]
 #[command(
     name = "quarry",
@@ -96,6 +98,9 @@ subcommands! {
     locate::Locate => run_client,
     du::Du => run_client,
     df::Df => run_client,
+    txn::Txn => run_client,
+    counter::Counter => run_client,
+    lock::Lock => std::convert::identity,
     snapshot::Snapshot => run_client,
     schedule::Schedule => run_client,
     undelete::Undelete => run_client,

@@ -47,6 +47,18 @@ impl fmt::Display for Incomplete {
 
 impl std::error::Error for Incomplete {}
 
+/// The command has printed all that it has to say, and ends with this exit code.
+#[derive(Debug)]
+pub struct Exit(pub u8);
+
+impl fmt::Display for Exit {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "exit code {}", self.0)
+    }
+}
+
+impl std::error::Error for Exit {}
+
 /// Ctrl-C or SIGTERM: exit code 130, as shells report for SIGINT.
 #[derive(Debug)]
 pub struct Interrupted;
@@ -65,6 +77,9 @@ impl std::error::Error for Interrupted {}
 pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
     if is_broken_pipe(error) {
         return ExitCode::SUCCESS;
+    }
+    if let Some(Exit(code)) = error.downcast_ref() {
+        return ExitCode::from(*code);
     }
     if error.is::<Reported>() {
         return ExitCode::from(1);

@@ -31,6 +31,7 @@
 //! | Work with names and attributes | [`Client::stat`], [`Client::open_dir`], [`Client::mkdir`], [`Client::rename`] |
 //! | Copy directory trees | [`put_tree`], [`get_tree`], [`copy_tree`] |
 //! | Synchronize, compare or walk trees | [`sync()`], [`check`], [`Walk`] |
+//! | Coordinate with other clients | [`Client::transaction`], [`Client::counter_add`], [`Client::lock`] |
 //! | Use snapshots and undelete | [`Client::take_snapshot`], [`Client::at`], [`Client::restore`], [`Client::undelete`] |
 //! | Build a mount or a gateway | [`Client::lookup`], [`Client::open_shared`], [`Client::act_as`], [`InvalidationHandler`] |
 //! | Administer a cluster | [`Client::status`], [`Client::add_user`], [`QuorumProbe`] |
@@ -53,6 +54,7 @@
 //! | --- | --- |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
+//! | `transaction` | [`Transaction`]: staging files, and committing them with other changes |
 //! | `tree` | Upload, download, copy and removal of directory trees |
 //! | `client` | [`Client`]: connecting, the namespace, opening and publishing files, snapshot views, administration |
 //! | `file` | Open files: read-ahead, prefetch, write-back and locks |
@@ -76,6 +78,7 @@ mod file;
 mod meta;
 mod snapshots;
 mod sync;
+mod transaction;
 pub mod transport;
 mod tree;
 
@@ -84,6 +87,7 @@ pub use client::acls::{AclChange, AclEntry, Acls};
 pub use client::dir::Dir;
 pub use client::escape::escaped;
 pub use client::locate::{Located, Place, ReplicaAt};
+pub use client::lock::{LockLease, LockOptions, PathLock};
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;
@@ -101,11 +105,13 @@ pub use meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
 pub use meta::quorum_probe::{Diagnosis, ProbeResult, QuorumProbe, Role};
+pub use quarry_common::wire::meta::{FileVersion, Removal};
 pub use snapshots::{Change, Difference, Replaced};
 pub use sync::{
     CheckEvent, CheckMismatch, CheckOptions, CheckReport, Exclude, Location, SyncAction,
     SyncChange, SyncOptions, SyncReport, check, sync,
 };
+pub use transaction::{Committed, Transaction, TransactionError, Upload};
 pub use tree::{
     CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
     get_file, get_tree, local, put_file, put_stream, put_tree,

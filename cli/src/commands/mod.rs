@@ -14,6 +14,7 @@ pub mod chown;
 pub mod cluster;
 #[cfg(feature = "servers")]
 pub mod config;
+pub mod counter;
 pub mod cp;
 #[cfg(feature = "servers")]
 pub mod dataserver;
@@ -31,6 +32,7 @@ pub mod join_token;
 pub mod keys;
 pub mod ln;
 pub mod locate;
+pub mod lock;
 pub mod ls;
 #[cfg(feature = "servers")]
 pub mod metaserver;
@@ -54,6 +56,7 @@ pub mod tail;
 pub mod touch;
 pub mod tree;
 pub mod truncate;
+pub mod txn;
 #[cfg(feature = "mount")]
 pub mod umount;
 pub mod undelete;

@@ -9,5 +9,7 @@ pub mod location;
 pub mod mode;
 pub mod path;
 pub mod pattern;
+pub mod script;
 pub mod value;
+pub mod words;
 pub mod zone;

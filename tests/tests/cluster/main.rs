@@ -7,6 +7,7 @@ mod bad_input;
 mod certificates;
 mod clocks;
 mod commands;
+mod coordination;
 mod decoders;
 mod dev_processes;
 mod drills;

@@ -79,6 +79,11 @@ fn sync_runs() -> Result<()> {
 }
 
 #[test]
+fn coordination_runs() -> Result<()> {
+    run_examples("docs/coordination.md")
+}
+
+#[test]
 fn users_runs() -> Result<()> {
     run_examples("docs/users.md")
 }

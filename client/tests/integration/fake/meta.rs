@@ -491,8 +491,8 @@ impl Meta {
                 let node = self.node(inode)?;
                 node.attr.mode = publish.mode.masked();
                 node.attr.mtime = publish.mtime.unwrap_or_default();
-                node.attr.has_xattrs = !publish.xattrs.is_empty();
-                node.xattrs = publish.xattrs.into_iter().collect();
+                node.xattrs.extend(publish.xattrs);
+                node.attr.has_xattrs = !node.xattrs.is_empty();
                 OpReply::Attr(node.attr.clone())
             }
             Op::CreateUnnamed { parent, mode } => {

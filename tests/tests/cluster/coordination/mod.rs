@@ -1,0 +1,8 @@
+//! Transactions, counters and locks: as commands, in the library, and under faults.
+
+mod cluster;
+mod commands;
+mod failovers;
+mod history;
+mod library;
+mod linearizability;
