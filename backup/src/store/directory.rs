@@ -1,26 +1,32 @@
 //! A store in a local directory, which may be on any mounted file system.
 
+mod access;
+mod reserve;
+
 use super::{Object, Pending, Store};
+use crate::repository::{DAMAGED, GARBAGE, RUNNING};
+use access::Access;
 use bytes::Bytes;
-use quarry_client::local::write_all;
+use quarry_client::local::{rename_no_replace, write_all};
 use quarry_common::durable;
 use quarry_common::error::{Code, Error};
 use quarry_common::time::Nanos;
-use rustix::fs::{CWD, RenameFlags};
-use rustix::io::Errno;
-use std::fs::{self, File, OpenOptions};
+use std::fs::{self, File};
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-/// Where objects are until they are whole.
+/// The folder of objects that are still being written.
 const UNFINISHED: &str = "unfinished";
 
 /// Temporary files older than this are considered abandoned.
 const UNFINISHED_FOR: Duration = Duration::from_secs(24 * 3_600);
+
+/// The folders of the small objects without which no space can be freed. Only they may use the [`reserve`].
+const ESSENTIAL: [&str; 3] = [RUNNING, GARBAGE, DAMAGED];
 
 /// A repository in a local directory.
 #[derive(Clone)]
@@ -53,7 +59,15 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
     let (code, remedy) = match error.kind() {
         io::ErrorKind::NotFound => (Code::NotFound, ""),
         io::ErrorKind::AlreadyExists => (Code::Exists, ""),
+        io::ErrorKind::PermissionDenied if error.raw_os_error().is_some() => (
+            Code::AccessDenied,
+            ": check the owner and permissions of the repository's files",
+        ),
         io::ErrorKind::PermissionDenied => (Code::AccessDenied, ""),
+        io::ErrorKind::ReadOnlyFilesystem => (
+            Code::ReadOnly,
+            ": mount it read-write; only list, show, verify, restore and drill work without writing",
+        ),
         io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => (
             Code::DiskFull,
             ": free up space there, or run 'quarry backup prune --now'",
@@ -64,9 +78,29 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
     Error::new(code, text).with_source(error)
 }
 
+fn is_full(error: &io::Error) -> bool {
+    use io::ErrorKind::{QuotaExceeded, StorageFull};
+    matches!(error.kind(), StorageFull | QuotaExceeded)
+}
+
+/// Whether `path` is an object in one of `folders`.
+fn is_in(root: &Path, path: &Path, folders: &[&str]) -> bool {
+    let mut folders = folders.iter();
+    folders.any(|folder| path.parent() == Some(&*root.join(folder)))
+}
+
+/// Makes the names in a directory durable. File systems that reject the call, such as SMB, do so without it.
+fn sync_directory(path: &Path) -> io::Result<()> {
+    use io::ErrorKind::{InvalidInput, Unsupported};
+    match durable::sync_directory(path) {
+        Err(error) if matches!(error.kind(), InvalidInput | Unsupported) => Ok(()),
+        synced => synced,
+    }
+}
+
 /// Creates a missing folder. Fails if the root holds no object: its file system has then been unmounted, and nothing
 /// must be written to the bare mount point.
-fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
+fn make_folder(root: &Path, folder: &Path, access: &Access) -> io::Result<()> {
     if folder.is_dir() {
         return Ok(());
     }
@@ -76,7 +110,20 @@ fn make_folder(root: &Path, folder: &Path) -> io::Result<()> {
         let text = "the repository has disappeared: is its file system mounted?";
         return Err(io::Error::new(io::ErrorKind::NotFound, text));
     }
-    durable::create_directory(folder)
+    access.create_folder(root, folder)?;
+    sync_directory(root)
+}
+
+/// Completes the reserve. Fails only if there is no space for it.
+fn fill_reserve(root: &Path) -> io::Result<()> {
+    let Some(access) = Access::of(root) else {
+        return Ok(());
+    };
+    let folder = make_folder(root, &root.join(reserve::FOLDER), &access);
+    match folder.and_then(|()| reserve::fill(root, &access)) {
+        Err(error) if is_full(&error) => Err(error),
+        _ => Ok(()),
+    }
 }
 
 /// A random name for a temporary file.
@@ -103,49 +150,53 @@ fn tidy(unfinished: &Path) -> io::Result<()> {
     Ok(())
 }
 
+/// Stores an object. Essential objects use the reserve if they must; packs, indexes and manifests leave it complete.
 fn store(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Result<()> {
+    let is_essential = is_in(root, path, &ESSENTIAL);
+    if path.parent() == Some(root) {
+        // The configuration, which is the first object of all.
+        durable::create_directory(root)?;
+    } else if !is_essential {
+        fill_reserve(root)?;
+    }
+    loop {
+        match store_once(root, path, pieces, replace) {
+            Err(error) if is_essential && is_full(&error) && reserve::release(root) => {}
+            stored => return stored,
+        }
+    }
+}
+
+fn store_once(root: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Result<()> {
+    let access = Access::of(root).map_or_else(|| Access::first(root), Ok)?;
     let folder = path.parent().unwrap_or(root);
     let temporary = match folder == root {
-        // The first object of all is such a one.
-        true => {
-            durable::create_directory(root)?;
-            root.join(unfinished_name())
-        }
+        true => root.join(unfinished_name()),
         false => {
             let unfinished = root.join(UNFINISHED);
-            make_folder(root, &unfinished)?;
-            make_folder(root, folder)?;
+            make_folder(root, &unfinished, &access)?;
+            make_folder(root, folder, &access)?;
             unfinished.join(unfinished_name())
         }
     };
-    let stored = name(&temporary, path, pieces, replace);
-    if stored.is_err() {
-        // What cannot be removed either is found by the next prune.
-        let _ = fs::remove_file(&temporary);
-    }
-    stored
-}
-
-fn name(temporary: &Path, path: &Path, pieces: &[Bytes], replace: bool) -> io::Result<()> {
-    let mut options = OpenOptions::new();
-    let options = options.write(true).create_new(true).mode(0o600);
-    let mut file = options.open(temporary)?;
-    write_all(&mut file, pieces)?;
-    // Before it has its name: else the name may survive a power cut and the bytes may not.
-    file.sync_all()?;
-    if replace {
-        fs::rename(temporary, path)?;
-    } else {
-        match rustix::fs::renameat_with(CWD, temporary, CWD, path, RenameFlags::NOREPLACE) {
-            // File systems that do not know of this know of links.
-            Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
-                fs::hard_link(temporary, path)?;
-                fs::remove_file(temporary)?;
-            }
-            renamed => renamed?,
+    let write = || {
+        let mut file = access.create_file(&temporary)?;
+        write_all(&mut file, pieces)?;
+        // Before the rename: otherwise the name may survive a power cut without the bytes.
+        file.sync_all()?;
+        // Some network file systems do not rename open files.
+        drop(file);
+        match replace {
+            true => fs::rename(&temporary, path),
+            false => rename_no_replace(&temporary, path),
         }
+    };
+    if let Err(error) = write() {
+        // If this fails too, a later prune removes the file.
+        let _ = fs::remove_file(&temporary);
+        return Err(error);
     }
-    durable::sync_directory(path.parent().unwrap_or(path))
+    sync_directory(folder)
 }
 
 fn read(file: &File, range: Option<Range<u64>>) -> io::Result<Bytes> {
@@ -170,7 +221,7 @@ fn list(folder: &Path) -> io::Result<Vec<Object>> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             meta => meta?,
         };
-        // Other names are nobody's of ours.
+        // Anything else is not an object.
         if let (true, Ok(name)) = (meta.is_file(), entry.file_name().into_string()) {
             objects.push(Object {
                 name,
@@ -213,6 +264,10 @@ impl Store for Directory {
             match fs::remove_file(path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 removed => removed?,
+            }
+            if is_in(root, path, &[RUNNING]) {
+                // A run has ended. If there is still no space, the next backup reports it.
+                let _ = fill_reserve(root);
             }
             match tidy(&root.join(UNFINISHED)) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
