@@ -5,20 +5,19 @@ use crate::create::snapshot_of;
 use crate::format::manifest::Manifest;
 use crate::repository::blobs::Blobs;
 use crate::repository::{Repository, each};
-use crate::restore::local::{Disk, reopen};
+use crate::restore::compare::first_difference;
+use crate::restore::local::{Disk, open_own, reopen};
 use crate::restore::restore;
-use bytes::Bytes;
 use quarry_client::local::Xattrs;
-use quarry_client::{Client, Piece, Progress, Reader, SequentialReader, escaped, local};
+use quarry_client::{Client, Progress, Reader, SequentialReader, escaped, local};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
-use rustix::io::Errno;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File, Metadata};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -27,9 +26,6 @@ pub use crate::deprecated::Drilled;
 
 /// Files that are compared at a time.
 const AT_ONCE: usize = 16;
-
-/// The contents of a hole.
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
 /// The bits of a mode that are not the kind of the file.
 const PERMISSIONS: u32 = 0o7777;
@@ -90,7 +86,6 @@ pub async fn drill(
     let scratch = Scratch(scratch.join(name));
     // Within one that nobody else may enter: `top` gets the mode of the original.
     let top = disk.top(&scratch.0)?.join("restored");
-    inherit_nothing(&scratch.0)?;
     let top = disk.top(&top)?;
     let failures = restore(&blobs, &manifest.root, &disk, top.clone(), progress).await?;
     let snapshot = match client {
@@ -252,14 +247,6 @@ async fn compare(
     Ok(wrong)
 }
 
-/// Removes the default access control list that `dir` may have inherited, so that restored files do not inherit it.
-fn inherit_nothing(dir: &Path) -> Result<()> {
-    match rustix::fs::removexattr(dir, "system.posix_acl_default") {
-        Ok(()) | Err(Errno::NODATA | Errno::OPNOTSUPP) => Ok(()),
-        Err(error) => Err(failed(dir, error.into())),
-    }
-}
-
 fn lstat(place: &Path) -> Result<Metadata> {
     let found = place.symlink_metadata();
     found.map_err(|error| failed(place, error))
@@ -315,7 +302,7 @@ async fn differences(client: &Client, pair: &Pair, preserved: Preserved) -> Resu
         found.extend(other_xattrs(expected, restored));
     }
     if kind == FileKind::File {
-        found.extend(other_contents(client, pair, &file).await?);
+        found.extend(other_contents(client, pair).await?);
     }
     Ok(found)
 }
@@ -379,8 +366,8 @@ fn other_xattrs(expected: Xattrs, restored: Xattrs) -> Vec<String> {
     names.into_iter().map(describe).collect()
 }
 
-/// Where the bytes of a copy are others, if they are.
-async fn other_contents(client: &Client, pair: &Pair, file: &File) -> Result<Option<String>> {
+/// Describes where the contents of a copy differ, if they do. Holes are not read.
+async fn other_contents(client: &Client, pair: &Pair) -> Result<Option<String>> {
     let Pair {
         attr,
         copy,
@@ -395,35 +382,10 @@ async fn other_contents(client: &Client, pair: &Pair, file: &File) -> Result<Opt
         )));
     }
     let reader = Reader::new(client.clone(), attr.inode, escaped(path))?;
-    let mut sequence = SequentialReader::new(Arc::new(reader), 0..attr.size);
-    let mut at = 0;
-    while let Some(piece) = sequence.next().await? {
-        let (bytes, mut zeros) = match piece {
-            Piece::Data(bytes) => (bytes, 0),
-            Piece::Zeros(len) => (Bytes::new(), len),
-        };
-        let mut expected = &bytes[..];
-        while !expected.is_empty() || zeros > 0 {
-            if expected.is_empty() {
-                expected = &ZEROS[..zeros.min(ZEROS.len() as u64) as usize];
-                zeros -= expected.len() as u64;
-            }
-            if !has(file, at, expected).map_err(|error| failed(place, error))? {
-                return Ok(Some(format!(
-                    "has different contents at or after offset {at}"
-                )));
-            }
-            at += expected.len() as u64;
-            expected = &[];
-        }
-    }
-    Ok(None)
-}
-
-fn has(file: &File, at: u64, expected: &[u8]) -> io::Result<bool> {
-    let mut found = vec![0; expected.len()];
-    file.read_exact_at(&mut found, at)?;
-    Ok(found == expected)
+    let original = SequentialReader::new(Arc::new(reader), 0..attr.size);
+    let mut restored = open_own(place, copy).await?;
+    let found = first_difference(original, &mut restored).await?;
+    Ok(found.map(|at| format!("has different contents at or after offset {at}")))
 }
 
 #[cfg(test)]

@@ -1,28 +1,37 @@
 //! Restores into a Quarry cluster, either the source cluster or another one.
 
-use super::Destination;
+use super::compare::{has_contents, read_start};
+use super::guard::check_is_not_repository;
+use super::settle::{SET_IDS, Settler, is_privileged};
+use super::warnings::SHARED_INODE;
+use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
+use crate::repository::CONFIGURATIONS;
 use crate::repository::blobs::Blobs;
-use quarry_client::{Client, PublishOptions, escaped, is_upload_retryable};
-use quarry_common::acl::ACCESS;
-use quarry_common::error::{Code, Error, Result};
+use quarry_client::local::Aspect;
+use quarry_client::{
+    Client, PublishOptions, Reader, SequentialReader, escaped, is_upload_retryable,
+};
+use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, FileKind, NodeKind, SetAttr, SetTime, XattrMode};
+use quarry_common::wire::meta::{Attr, FileKind, NodeKind};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Number of retries for an upload that lost its session.
 const REPEATS: u32 = 3;
 
-/// A file with these bits runs as its owner, or its group.
-const SET_IDS: u16 = 0o6000;
+/// The permissions that the owner needs to fill a directory.
+const OWNER_ALL: u16 = 0o700;
 
-/// A cluster. Owners come back if an admin does it.
+const OWNER_READS: u16 = 0o400;
+
+/// A cluster. Only an admin restores owners.
 pub struct Cluster {
     client: Client,
-    owners: AtomicBool,
+    settler: Settler,
+    warnings: Warnings,
 }
 
 /// A destination directory.
@@ -31,14 +40,47 @@ pub struct Folder {
     inode: InodeId,
     /// The entries that it had before the restore.
     there: Arc<HashMap<Vec<u8>, Attr>>,
+    /// Whether its mode keeps its owner from filling it.
+    is_closed: bool,
 }
 
 impl Cluster {
-    /// As the client's user.
+    /// Restores as the client's user.
     pub fn new(client: Client) -> Cluster {
         Cluster {
+            settler: Settler::new(client.clone()),
             client,
-            owners: AtomicBool::new(true),
+            warnings: Warnings::default(),
+        }
+    }
+
+    /// Refuses a destination that is the repository of `blobs` or lies inside it. The parent of `path` must exist.
+    ///
+    /// # Errors
+    /// `Invalid`; those of the cluster.
+    pub async fn check_is_outside(&self, blobs: &Blobs, path: &[u8]) -> Result<()> {
+        let mut at = match self.client.stat(path).await {
+            Err(error) if error.code == Code::NotFound => {
+                self.client.resolve_parent(path).await?.parent
+            }
+            found => found?,
+        };
+        loop {
+            let mut there = HashMap::new();
+            for name in CONFIGURATIONS.map(str::as_bytes) {
+                let found = self.client.lookup(at.inode, name).await.ok();
+                there.extend(found.map(|attr| (name.to_vec(), attr)));
+            }
+            let checked = check_is_not_repository(blobs, self, &folder(&at, there)).await;
+            checked.map_err(|error| error.context(escaped(path)))?;
+            if at.inode == InodeId::ROOT || at.inode == at.parent {
+                return Ok(());
+            }
+            match self.client.stat_inode(at.parent).await {
+                // A file with hard links may name a directory that is gone.
+                Err(error) if error.code == Code::Stale => return Ok(()),
+                parent => at = parent?,
+            }
         }
     }
 
@@ -48,9 +90,10 @@ impl Cluster {
     /// `NotDirectory`; those of the cluster.
     pub async fn top(&self, path: &[u8]) -> Result<Folder> {
         match self.client.stat(path).await {
-            Err(error) if error.code == Code::NotFound => {
-                Ok(new(&self.client.mkdir(path, 0o700).await?))
-            }
+            Err(error) if error.code == Code::NotFound => Ok(folder(
+                &self.client.mkdir(path, OWNER_ALL).await?,
+                HashMap::new(),
+            )),
             there => self.enter(&there?).await,
         }
     }
@@ -78,16 +121,13 @@ impl Cluster {
         while let Some(entry) = entries.next().await? {
             there.extend(entry.attr.map(|attr| (entry.name, attr)));
         }
-        Ok(Folder {
-            inode: attr.inode,
-            there: Arc::new(there),
-        })
+        Ok(folder(attr, there))
     }
 
-    /// Returns the existing entry of this name, which must match the backup.
+    /// Returns the entry that had the name before the restore. See [`Cluster::matching`].
     async fn there(&self, parent: &Folder, entry: &Entry) -> Result<Option<Attr>> {
         match parent.there.get(&entry.name) {
-            Some(there) => self.same(there.clone(), entry).await.map(Some),
+            Some(there) => self.matching(there.clone(), entry).await.map(Some),
             None => Ok(None),
         }
     }
@@ -97,110 +137,132 @@ impl Cluster {
         match made {
             Err(error) if error.code == Code::Exists => {
                 let there = self.client.lookup(parent.inode, &entry.name).await?;
-                self.same(there, entry).await
+                self.matching(there, entry).await
             }
             made => made,
         }
     }
 
-    /// Returns `there` if it matches the backup, and `Exists` otherwise.
-    async fn same(&self, there: Attr, entry: &Entry) -> Result<Attr> {
+    /// Returns `there` if it equals `entry` in everything except its metadata and the bytes of a file. Fails with
+    /// `Exists` otherwise.
+    async fn matching(&self, there: Attr, entry: &Entry) -> Result<Attr> {
         let is_same = match &entry.node {
-            Node::File { len, .. } => (there.size, there.mtime) == (*len, entry.mtime),
+            Node::File { len, .. } => there.size == *len,
             Node::Symlink(target) if there.kind == FileKind::Symlink => {
                 self.client.read_link_inode(there.inode).await? == *target
             }
+            Node::CharDevice(device) | Node::BlockDevice(device) => there.device == *device,
             _ => true,
         };
         match is_same && there.kind == entry.attr().kind {
             true => Ok(there),
-            false => Err(exists(entry)),
+            false => Err(in_the_way(escaped(&entry.name), describe(there.kind))),
         }
     }
 
-    /// Sets mode, times and owner: in this order, since a new owner takes the set-id bits away, and only an admin's name another.
-    async fn set(&self, made: &Attr, entry: &Entry) -> Result<()> {
-        let set = SetAttr {
-            mode: (made.kind != FileKind::Symlink).then_some(entry.mode),
-            mtime: Some(SetTime::To(entry.mtime)),
-            ..SetAttr::default()
+    fn read(&self, file: &Attr, name: &[u8]) -> Result<SequentialReader> {
+        let reader = Reader::new(self.client.clone(), file.inode, escaped(name))?;
+        Ok(SequentialReader::new(Arc::new(reader), 0..file.size))
+    }
+
+    /// Accepts the existing file `there` if it has the contents of the backup.
+    async fn adopt(
+        &self,
+        mut there: Attr,
+        entry: &Entry,
+        blobs: &Blobs,
+        contents: &Contents,
+    ) -> Result<()> {
+        let name = escaped(&entry.name);
+        let mut is_same = has_contents(blobs, contents, self.read(&there, &entry.name)?).await;
+        if matches!(&is_same, Err(error) if error.code == Code::AccessDenied) {
+            let mode = there.mode;
+            self.settler
+                .try_chmod(&mut there, mode | OWNER_READS)
+                .await?;
+            is_same = has_contents(blobs, contents, self.read(&there, &entry.name)?).await;
+            self.settler.try_chmod(&mut there, mode).await?;
+        }
+        if !is_same? {
+            return Err(in_the_way(name, "a file with other contents"));
+        }
+        if there.links > 1 && !entry.several_names {
+            self.warnings.add(name, Aspect::HardLink, SHARED_INODE);
+            return Ok(());
+        }
+        self.settle(there, entry).await
+    }
+
+    async fn settle(&self, now: Attr, entry: &Entry) -> Result<()> {
+        let mismatches = self.settler.settle(now, entry).await?;
+        let name = if entry.name.is_empty() {
+            &b"/"[..]
+        } else {
+            &entry.name[..]
         };
-        let is_other = (made.uid, made.gid) != (entry.uid, entry.gid);
-        if is_other && self.owners.load(Ordering::Relaxed) {
-            let with_owner = SetAttr {
-                uid: Some(entry.uid),
-                gid: Some(entry.gid),
-                ..set.clone()
-            };
-            match self.client.set_attr_inode(made.inode, with_owner).await {
-                Err(error) if error.code == Code::NotPermitted => {
-                    if self.owners.swap(false, Ordering::Relaxed) {
-                        tracing::warn!(
-                            "ownership is not restored: only an admin can change a file's owner"
-                        );
-                    }
-                }
-                set => return set.map(drop),
-            }
-        }
-        // It would run as somebody else than it did.
-        let is_program = is_other && made.kind != FileKind::Directory;
-        let mode = set.mode.map(|mode| match is_program {
-            true => mode & !SET_IDS,
-            false => mode,
-        });
-        let set = SetAttr { mode, ..set };
-        self.client.set_attr_inode(made.inode, set).await.map(drop)
+        self.warnings.report(escaped(name), mismatches)
     }
 
-    async fn set_xattrs(&self, inode: InodeId, entry: &Entry) -> Result<()> {
-        for (name, value) in &entry.xattrs {
-            let client = &self.client;
-            let set = client.set_xattr_inode(inode, name, value, XattrMode::Set);
-            set.await?;
-        }
-        Ok(())
+    /// Lets the owner fill a directory. [`Destination::finish`] restores its mode.
+    async fn reopen(&self, directory: &mut Attr) -> Result<()> {
+        let mode = directory.mode | OWNER_ALL;
+        self.settler.try_chmod(directory, mode).await
     }
 }
 
-fn new(made: &Attr) -> Folder {
+fn folder(attr: &Attr, there: HashMap<Vec<u8>, Attr>) -> Folder {
     Folder {
-        inode: made.inode,
-        there: Arc::default(),
+        inode: attr.inode,
+        there: Arc::new(there),
+        is_closed: attr.mode & OWNER_ALL != OWNER_ALL,
     }
 }
 
-/// Whether something has an access control list that the backup has not: from the directory that it was made in.
-fn inherits(made: &Attr, entry: &Entry) -> bool {
-    made.has_acl && !entry.xattrs.iter().any(|(name, _)| name == ACCESS)
-}
-
-fn exists(entry: &Entry) -> Error {
-    let name = escaped(&entry.name);
-    let text =
-        format!("{name}: already exists and differs from the backup; a restore never overwrites");
-    Error::new(Code::Exists, text)
+fn describe(kind: FileKind) -> &'static str {
+    match kind {
+        FileKind::File => "a file",
+        FileKind::Directory => "a directory",
+        FileKind::Symlink => "a symbolic link",
+        _ => "a special file",
+    }
 }
 
 impl Destination for Cluster {
     type Folder = Folder;
 
     async fn folder(&self, parent: &Folder, entry: &Entry) -> Result<Folder> {
-        if let Some(there) = self.there(parent, entry).await? {
-            return self.enter(&there).await;
+        let mut there = match self.there(parent, entry).await? {
+            Some(there) => there,
+            None => match self
+                .client
+                .mkdir_in(parent.inode, &entry.name, OWNER_ALL)
+                .await
+            {
+                Ok(made) => {
+                    // Otherwise each of its entries would inherit them too.
+                    self.client.remove_inherited_acls(&made).await?;
+                    return Ok(folder(&made, HashMap::new()));
+                }
+                failed => self.made(failed, parent, entry).await?,
+            },
+        };
+        self.reopen(&mut there).await?;
+        self.enter(&there).await
+    }
+
+    async fn prepare(&self, folder: &Folder, _entries: &[Entry], is_finished: bool) -> Result<()> {
+        if folder.is_closed && is_finished {
+            let mut directory = self.client.stat_inode(folder.inode).await?;
+            self.reopen(&mut directory).await?;
         }
-        let made = self.client.mkdir_in(parent.inode, &entry.name, 0o700);
-        let made = made.await;
-        let is_new = made.is_ok();
-        let made = self.made(made, parent, entry).await?;
-        match is_new {
-            true => {
-                // What is made in it would have them as well.
-                self.client.remove_inherited_acls(&made).await?;
-                Ok(new(&made))
-            }
-            false => self.enter(&made).await,
-        }
+        Ok(())
+    }
+
+    async fn peek(&self, folder: &Folder, name: &str, len: usize) -> Option<Vec<u8>> {
+        let file = folder.there.get(name.as_bytes())?;
+        read_start(self.read(file, name.as_bytes()).ok()?, len)
+            .await
+            .ok()
     }
 
     async fn has_others(&self, folder: &Folder, names: &HashSet<&[u8]>) -> Result<bool> {
@@ -215,47 +277,39 @@ impl Destination for Cluster {
         blobs: &Arc<Blobs>,
         contents: &Contents,
     ) -> Result<()> {
+        if let Some(there) = self.there(parent, entry).await? {
+            return self.adopt(there, entry, blobs, contents).await;
+        }
+        // Set-ID bits and capabilities must wait for the owner, and a refused attribute must not cost the contents.
+        let xattrs = entry.xattrs.iter().filter(|(name, _)| !is_privileged(name));
         let options = PublishOptions {
-            // Not before it has its owner.
             mode: (entry.mode & !SET_IDS).into(),
             mtime: Some(entry.mtime),
             replace: false,
-            xattrs: entry.xattrs.clone(),
+            xattrs: xattrs.cloned().collect(),
             progress: None,
         };
-        let mut made = self.there(parent, entry).await?;
-        let is_new = made.is_none();
         let mut repeats = 0;
-        let made = loop {
-            if let Some(made) = made {
-                break made;
-            }
+        loop {
             let reader = blobs.file(contents).await?;
             let client = &self.client;
-            let published = client.publish_at(parent.inode, &entry.name, reader, &options);
-            made = match published.await {
-                Err(error) if is_upload_retryable(&error) && repeats < REPEATS => None,
-                published => Some(self.made(published, parent, entry).await?),
-            };
-            repeats += 1;
-        };
-        let inherits = is_new && inherits(&made, entry);
-        if inherits {
-            self.client.remove_inherited_acls(&made).await?;
+            match client
+                .publish_at(parent.inode, &entry.name, reader, &options)
+                .await
+            {
+                Ok(made) => return self.settle(made, entry).await,
+                Err(error) if is_upload_retryable(&error) && repeats < REPEATS => repeats += 1,
+                failed => {
+                    let there = self.made(failed, parent, entry).await?;
+                    return self.adopt(there, entry, blobs, contents).await;
+                }
+            }
         }
-        let is_same = (made.uid, made.gid, made.mode) == (entry.uid, entry.gid, entry.mode);
-        if is_same && !inherits {
-            return Ok(());
-        }
-        self.set(&made, entry).await?;
-        // A new owner takes the capabilities of a program away.
-        self.set_xattrs(made.inode, entry).await
     }
 
     async fn other(&self, parent: &Folder, entry: &Entry) -> Result<()> {
         let (client, name) = (&self.client, &entry.name);
         let there = self.there(parent, entry).await?;
-        let is_new = there.is_none();
         let made = match (there, &entry.node) {
             (Some(there), _) => Ok(there),
             (None, Node::Symlink(target)) => client.symlink_in(target, parent.inode, name).await,
@@ -271,11 +325,7 @@ impl Destination for Cluster {
             }
         };
         let made = self.made(made, parent, entry).await?;
-        if is_new && inherits(&made, entry) {
-            self.client.remove_inherited_acls(&made).await?;
-        }
-        self.set_xattrs(made.inode, entry).await?;
-        self.set(&made, entry).await
+        self.settle(made, entry).await
     }
 
     async fn link(
@@ -291,7 +341,7 @@ impl Destination for Cluster {
                 let there = self.client.lookup(parent.inode, &entry.name).await?;
                 match there.inode == first {
                     true => Ok(()),
-                    false => Err(exists(entry)),
+                    false => Err(in_the_way(escaped(&entry.name), describe(there.kind))),
                 }
             }
             linked => linked.map(drop),
@@ -300,8 +350,10 @@ impl Destination for Cluster {
 
     async fn finish(&self, folder: &Folder, entry: &Entry) -> Result<()> {
         let made = self.client.stat_inode(folder.inode).await?;
-        // Now: what was made in it would have inherited its lists.
-        self.set_xattrs(folder.inode, entry).await?;
-        self.set(&made, entry).await
+        self.settle(made, entry).await
+    }
+
+    fn warnings(&self) -> Option<&Warnings> {
+        Some(&self.warnings)
     }
 }

@@ -1,44 +1,69 @@
 //! Restores to the local file system.
 
-use super::Destination;
+use super::compare::{has_contents, read_start};
+use super::guard::check_is_not_repository;
+use super::settle::is_privileged;
+use super::warnings::SHARED_INODE;
+use super::{Destination, Warnings, in_the_way};
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
 use crate::repository::blobs::Blobs;
 use quarry_client::Source;
-use quarry_client::local::{self, Copied, NewFile, Xattrs};
+use quarry_client::local::{self, Aspect, Copied, LocalFile, Mismatch, Names, NewFile, Saved};
 use quarry_common::error::{Code, Error, Result};
-use std::collections::HashSet;
-use std::fs::Permissions;
+use std::collections::{HashMap, HashSet};
+use std::ffi::OsStr;
+use std::fs::{Metadata, Permissions};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The local disk. Owners and access control lists come back if root does it.
+const OWNER_READS: u32 = 0o400;
+
+/// The local file system. Only root restores owners.
 pub struct Disk {
-    owners: bool,
-    without_xattrs: AtomicBool,
+    uid: u32,
+    /// The directories in which two names might be one name to the file system.
+    ambiguous: Mutex<HashMap<PathBuf, Arc<Names>>>,
+    warnings: Warnings,
 }
 
 impl Disk {
     /// Restores as the current user.
     pub fn of_caller() -> Disk {
         Disk {
-            owners: rustix::process::geteuid().is_root(),
-            without_xattrs: AtomicBool::new(false),
+            uid: rustix::process::geteuid().as_raw(),
+            ambiguous: Mutex::default(),
+            warnings: Warnings::default(),
         }
     }
 
-    /// Whether owners and access control lists come back.
+    /// Whether owners are restored.
     pub fn keeps_owners(&self) -> bool {
-        self.owners
+        self.uid == 0
     }
 
     /// Whether the file system has taken all extended attributes so far.
     pub fn takes_xattrs(&self) -> bool {
-        !self.without_xattrs.load(Ordering::Relaxed)
+        !self.warnings.has(Aspect::XattrSupport)
+    }
+
+    /// Refuses a destination that is the repository of `blobs` or lies inside it. `path` need not exist.
+    ///
+    /// # Errors
+    /// `Invalid`, naming the repository.
+    pub async fn check_is_outside(&self, blobs: &Blobs, path: &Path) -> Result<()> {
+        let path = Path::new(".").join(path);
+        let Some(existing) = path.ancestors().find_map(|one| one.canonicalize().ok()) else {
+            return Ok(());
+        };
+        for folder in existing.ancestors() {
+            let checked = check_is_not_repository(blobs, self, &folder.to_owned()).await;
+            checked.map_err(|error| error.context(folder.display()))?;
+        }
+        Ok(())
     }
 
     /// Creates or opens the root directory of the restore.
@@ -47,45 +72,115 @@ impl Disk {
     /// As mkdir(2), naming it.
     pub fn top(&self, path: &Path) -> Result<PathBuf> {
         local::make_top(path)?;
-        tidy(path)?;
+        // An earlier restore may have left it unreadable.
+        if tidy(path).is_err() {
+            let _ = reopen(path);
+            tidy(path)?;
+        }
         Ok(path.to_owned())
     }
 
-    fn xattrs(&self, entry: &Entry) -> Xattrs {
-        let all = entry.xattrs.iter();
-        all.filter(|(name, _)| local::is_kept(name, self.owners))
-            .cloned()
-            .collect()
+    fn ambiguous(&self) -> MutexGuard<'_, HashMap<PathBuf, Arc<Names>>> {
+        let ambiguous = self.ambiguous.lock();
+        ambiguous.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Restores the attributes of an existing file.
-    fn set_again(&self, path: &Path, entry: &Entry) -> Result<()> {
-        let (attr, there) = (entry.attr(), path.symlink_metadata());
-        let there = there.map_err(|error| failed(path, "stat", error))?;
-        if !self.owners && there.uid() != rustix::process::geteuid().as_raw() {
-            // It is for somebody else to change.
+    /// Returns what has the name of `entry`. Fails with `Exists` if that is another entry of the backup, whose name the
+    /// file system treats as equal.
+    fn existing(&self, parent: &Path, entry: &Entry) -> Result<Option<Metadata>> {
+        let names = self.ambiguous().get(parent).cloned();
+        if let Some(names) = names {
+            return names.existing(local::local_name(&entry.name)?);
+        }
+        let path = place(parent, entry)?;
+        match path.symlink_metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            there => there
+                .map(Some)
+                .map_err(|error| failed(&path, "stat", error)),
+        }
+    }
+
+    /// Like [`Disk::existing`], but also fails with `Exists` unless it equals `entry` in everything except its metadata
+    /// and the bytes of a file.
+    fn matching(&self, parent: &Path, entry: &Entry) -> Result<Option<Metadata>> {
+        let Some(there) = self.existing(parent, entry)? else {
+            return Ok(None);
+        };
+        let (path, (kind, what)) = (place(parent, entry)?, local::kind_of(&there));
+        let is_same = match &entry.node {
+            Node::File { len, .. } => there.len() == *len,
+            Node::Symlink(target) => {
+                std::fs::read_link(&path).is_ok_and(|found| found.as_os_str().as_bytes() == target)
+            }
+            Node::CharDevice(device) | Node::BlockDevice(device) => there.rdev() == *device,
+            _ => true,
+        };
+        match is_same && kind == entry.attr().kind {
+            true => Ok(Some(there)),
+            false => Err(in_the_way(path.display(), what)),
+        }
+    }
+
+    fn saved(&self, entry: &Entry) -> Saved {
+        Saved {
+            attr: entry.attr(),
+            xattrs: entry.xattrs.clone(),
+            // An ordinary user can restore the group of their own files.
+            owners: self.keeps_owners() || entry.uid.0 == self.uid,
+            acls: true,
+        }
+    }
+
+    /// Reports how a restored entry differs from the backup. What only root could have restored is not an error.
+    fn report(&self, path: &Path, entry: &Entry, mut mismatches: Vec<Mismatch>) -> Result<()> {
+        if !self.keeps_owners() {
+            if entry.uid.0 != self.uid {
+                let text = format!(
+                    "is not owned by user {}: only root can restore ownership",
+                    entry.uid
+                );
+                self.warnings.add(path.display(), Aspect::Owner, text);
+            }
+            let is_own = || {
+                path.symlink_metadata()
+                    .is_ok_and(|meta| meta.uid() == self.uid)
+            };
+            let needs_root = |(name, _): &(Vec<u8>, Vec<u8>)| is_privileged(name);
+            let has_privileged = entry.xattrs.iter().any(needs_root);
+            for mismatch in &mut mismatches {
+                mismatch.refused = mismatch.refused
+                    && mismatch.aspect != Aspect::Owner
+                    && !(mismatch.aspect == Aspect::Xattr && has_privileged)
+                    && is_own();
+            }
+        }
+        self.warnings.report(path.display(), mismatches)
+    }
+
+    /// Restores the metadata of an entry that exists.
+    fn apply(&self, path: &Path, entry: &Entry) -> Result<()> {
+        self.report(path, entry, local::apply(path, &self.saved(entry))?)
+    }
+
+    /// Accepts the existing file `there` if it has the contents of the backup.
+    async fn adopt(
+        &self,
+        (path, there): (&Path, Metadata),
+        entry: &Entry,
+        blobs: &Blobs,
+        contents: &Contents,
+    ) -> Result<()> {
+        let mut file = open_own(path, &there).await?;
+        if !has_contents(blobs, contents, &mut file).await? {
+            return Err(in_the_way(path.display(), "a file with other contents"));
+        }
+        if there.nlink() > 1 && !entry.several_names {
+            self.warnings
+                .add(path.display(), Aspect::HardLink, SHARED_INODE);
             return Ok(());
         }
-        let is_owned = !self.owners || (there.uid(), there.gid()) == (attr.uid.0, attr.gid.0);
-        let is_same = is_owned && there.permissions().mode() & 0o7777 == u32::from(attr.mode);
-        // Who is not root may not be able to open it.
-        let xattrs = match self.owners {
-            true => self.xattrs(entry),
-            false => Xattrs::new(),
-        };
-        if (!is_same || !xattrs.is_empty()) && !local::finish(path, &attr, &xattrs, self.owners)? {
-            self.handle_without_xattrs(path);
-        }
-        Ok(())
-    }
-
-    fn handle_without_xattrs(&self, path: &Path) {
-        if !self.without_xattrs.swap(true, Ordering::Relaxed) {
-            let path = path.display();
-            tracing::warn!(
-                "{path}: the file system does not support extended attributes; skipping them"
-            );
-        }
+        self.apply(path, entry)
     }
 }
 
@@ -93,19 +188,39 @@ fn place(parent: &Path, entry: &Entry) -> Result<PathBuf> {
     Ok(parent.join(local::local_name(&entry.name)?))
 }
 
-/// The permissions that the owner needs to fill a directory.
-const WORK: u32 = 0o700;
+/// Whether a file system that ignores case, Unicode form or trailing dots might treat two of the names as equal.
+fn may_collide(entries: &[Entry]) -> bool {
+    let mut folded = HashSet::new();
+    entries.iter().any(|Entry { name, .. }| {
+        // FAT and SMB also give a long name an alias such as `LONGNA~1`.
+        let is_plain = name.is_ascii() && !name.contains(&b'~');
+        let is_trimmed = !matches!(name.last(), Some(b'.' | b' '));
+        !is_plain || !is_trimmed || !folded.insert(name.to_ascii_lowercase())
+    })
+}
 
-/// Lets us work in a directory of ours that was finished before, whatever mode it was given.
+/// Opens the regular file `there` for reading, even if its mode denies that to its owner.
+pub(crate) async fn open_own(path: &Path, there: &Metadata) -> Result<LocalFile> {
+    let chmod = |mode: u32| std::fs::set_permissions(path, Permissions::from_mode(mode & 0o7777));
+    let opened = match LocalFile::open(path, false, None).await {
+        Err(error)
+            if error.code == Code::AccessDenied && chmod(there.mode() | OWNER_READS).is_ok() =>
+        {
+            let opened = LocalFile::open(path, false, None).await;
+            chmod(there.mode()).map_err(|error| failed(path, "set the mode of", error))?;
+            opened
+        }
+        opened => opened,
+    };
+    Ok(opened?.file)
+}
+
+/// Gives the owner of a directory the permissions to fill it, whatever mode an earlier restore gave it.
 ///
 /// # Errors
 /// As chmod(2).
 pub fn reopen(folder: &Path) -> io::Result<()> {
-    let mode = folder.symlink_metadata()?.mode();
-    match mode & WORK == WORK {
-        true => Ok(()),
-        false => std::fs::set_permissions(folder, Permissions::from_mode(mode | WORK)),
-    }
+    local::reopen(folder)
 }
 
 /// Removes the temporary files that an interrupted restore left in a directory.
@@ -122,44 +237,18 @@ fn failed(path: &Path, what: &str, error: io::Error) -> Error {
     Error::new(code, text).with_source(error)
 }
 
-fn exists(path: &Path) -> Error {
-    let text = format!(
-        "{}: already exists and differs from the backup; a restore never overwrites",
-        path.display()
-    );
-    Error::new(Code::Exists, text)
-}
-
-/// Whether an earlier restore already created this entry. Returns `Exists` if a different entry has the name.
-fn is_there(path: &Path, entry: &Entry) -> Result<bool> {
-    let there = match path.symlink_metadata() {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        Err(error) => return Err(failed(path, "stat", error)),
-        Ok(there) => there,
-    };
-    let (seconds, _) = entry.mtime.parts();
-    let is_same = match &entry.node {
-        Node::File { len, .. } => (there.len(), there.mtime()) == (*len, seconds),
-        Node::Symlink(target) => {
-            std::fs::read_link(path).is_ok_and(|found| found.as_os_str().as_bytes() == target)
-        }
-        _ => true,
-    };
-    match is_same && local::kind_of(&there).0 == entry.attr().kind {
-        true => Ok(true),
-        false => Err(exists(path)),
-    }
-}
-
 impl Destination for Disk {
     type Folder = PathBuf;
 
     async fn folder(&self, parent: &PathBuf, entry: &Entry) -> Result<PathBuf> {
         let path = place(parent, entry)?;
+        let existed = self.matching(parent, entry)?.is_some();
         local::make_directory(&path)?;
-        // Its mode comes back in the end. In one that is not ours we do what we may.
+        // `finish` restores the mode. If the directory belongs to another user, each entry reports its own error.
         let _ = reopen(&path);
-        tidy(&path)?;
+        if existed {
+            tidy(&path)?;
+        }
         Ok(path)
     }
 
@@ -175,6 +264,26 @@ impl Destination for Disk {
         look().map_err(|error| failed(folder, "list", error))
     }
 
+    async fn prepare(&self, folder: &PathBuf, entries: &[Entry], is_finished: bool) -> Result<()> {
+        if is_finished {
+            let _ = reopen(folder);
+        }
+        if may_collide(entries) {
+            let names = Names::new(folder.clone());
+            for entry in entries {
+                names.claim(OsStr::from_bytes(&entry.name), true)?;
+            }
+            self.ambiguous().insert(folder.clone(), Arc::new(names));
+        }
+        Ok(())
+    }
+
+    async fn peek(&self, folder: &PathBuf, name: &str, len: usize) -> Option<Vec<u8>> {
+        let path = Some(folder.join(name)).filter(|path| path.is_file())?;
+        let mut opened = LocalFile::open(&path, false, None).await.ok()?;
+        read_start(&mut opened.file, len).await.ok()
+    }
+
     async fn file(
         &self,
         parent: &PathBuf,
@@ -183,37 +292,34 @@ impl Destination for Disk {
         contents: &Contents,
     ) -> Result<()> {
         let path = place(parent, entry)?;
-        if is_there(&path, entry)? {
-            // An earlier restore may have been somebody else's, or of an older backup.
-            return self.set_again(&path, entry);
+        if let Some(there) = self.matching(parent, entry)? {
+            return self.adopt((&path, there), entry, blobs, contents).await;
         }
         let mut reader = blobs.file(contents).await?;
         let mut file = NewFile::new(&path).by_caller();
         while let Some(piece) = reader.next().await? {
             file = file.write(piece).await?;
         }
-        // It took a while: what came there meanwhile stays.
-        if is_there(&path, entry)? {
-            return Ok(());
+        match file.commit(self.saved(entry), false).await {
+            // The name was taken while the file was being written.
+            Err(error) if error.code == Code::Exists => {
+                let there = self.matching(parent, entry)?.ok_or(error)?;
+                self.adopt((&path, there), entry, blobs, contents).await
+            }
+            committed => self.report(&path, entry, committed?.mismatches),
         }
-        let xattrs = self.xattrs(entry);
-        let named = file.finish(entry.attr(), xattrs, self.owners, true).await?;
-        if named.without_xattrs {
-            self.handle_without_xattrs(&path);
-        }
-        Ok(())
     }
 
     async fn other(&self, parent: &PathBuf, entry: &Entry) -> Result<()> {
         let path = place(parent, entry)?;
-        let (attr, again) = (entry.attr(), is_there(&path, entry)?);
-        if let Node::Symlink(target) = &entry.node {
-            return local::symlink(target, &path, &attr, self.owners, again);
+        if self.matching(parent, entry)?.is_none() {
+            if let Node::Symlink(target) = &entry.node {
+                local::create_symlink(target, &path, false)?;
+            } else if let Copied::Skipped(why) = local::create_node(&path, &entry.attr(), false)? {
+                return Err(Error::new(Code::NotPermitted, why));
+            }
         }
-        match local::make_node(&path, &attr, self.owners, again)? {
-            Copied::Skipped(why) => Err(Error::new(Code::NotPermitted, why)),
-            Copied::File(_) | Copied::Link => Ok(()),
-        }
+        self.apply(&path, entry)
     }
 
     async fn link(
@@ -223,25 +329,27 @@ impl Destination for Disk {
         entry: &Entry,
     ) -> Result<()> {
         let (first, path) = (folder.join(local::local_name(name)?), place(parent, entry)?);
-        let inode = |path: &Path| {
-            path.symlink_metadata()
-                .map(|there| (there.dev(), there.ino()))
-        };
+        if let Some(there) = self.existing(parent, entry)? {
+            let inode = |meta: &Metadata| (meta.dev(), meta.ino());
+            return match first.symlink_metadata() {
+                Ok(first) if inode(&first) == inode(&there) => Ok(()),
+                _ => Err(in_the_way(path.display(), local::kind_of(&there).1)),
+            };
+        }
         match local::link(&first, &path, false) {
-            Err(error) if error.code == Code::Exists => match (inode(&first), inode(&path)) {
-                (Ok(first), Ok(there)) if first == there => Ok(()),
-                _ => Err(exists(&path)),
-            },
+            Err(error) if local::is_link_unsupported(&error) => {
+                Err(Error::new(Code::NotSupported, error.text))
+            }
             linked => linked,
         }
     }
 
     async fn finish(&self, folder: &PathBuf, entry: &Entry) -> Result<()> {
-        let (attr, xattrs) = (entry.attr(), self.xattrs(entry));
-        if !local::finish(folder, &attr, &xattrs, self.owners)? {
-            self.handle_without_xattrs(folder);
-        }
-        Ok(())
+        self.apply(folder, entry)
+    }
+
+    fn warnings(&self) -> Option<&Warnings> {
+        Some(&self.warnings)
     }
 }
 

@@ -1,12 +1,20 @@
 //! Restores a backup to the local file system or into a cluster.
 
 pub mod cluster;
+pub(crate) mod compare;
+mod guard;
 pub mod local;
+mod settle;
+mod warnings;
+
+pub use warnings::Warnings;
 
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};
 use crate::repository::blobs::Blobs;
 use crate::repository::{each, failed_task};
+use guard::check_is_not_repository;
+use quarry_client::local::{Aspect, is_out_of_space};
 use quarry_client::{Progress, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -19,7 +27,7 @@ use std::sync::atomic::Ordering;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
-/// Things under way at a time.
+/// Batches that are restored concurrently.
 const JOBS: usize = 32;
 
 /// Small files of one directory are created sequentially, in batches of up to this many files or bytes. Concurrent
@@ -31,8 +39,10 @@ const RUN_LEN_MAX: u64 = 1 << 20;
 const LONG_FILE_LEN: u64 = 4 << 20;
 const LONG_FILES_MAX: usize = 4;
 
-/// The target of a restore. Existing entries are never overwritten, and entries that already match the backup are
-/// accepted, so an interrupted restore can be run again.
+/// The target of a restore. Existing entries are never overwritten, and entries that have the contents of the
+/// backup are accepted, so an interrupted restore can be run again.
+///
+/// From every method, `NoAttribute` means that the entry is in place but the destination refused some of its metadata.
 pub trait Destination: Send + Sync + 'static {
     /// A handle to a directory in the destination.
     type Folder: Clone + Send + Sync + 'static;
@@ -51,7 +61,7 @@ pub trait Destination: Send + Sync + 'static {
         names: &HashSet<&[u8]>,
     ) -> impl Future<Output = Result<bool>> + Send;
 
-    /// Creates a regular file atomically. `NoAttribute` means that it was created but lacks an extended attribute.
+    /// Creates a regular file atomically.
     fn file(
         &self,
         parent: &Self::Folder,
@@ -60,14 +70,14 @@ pub trait Destination: Send + Sync + 'static {
         contents: &Contents,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Makes anything else but a directory.
+    /// Creates a symbolic link or a special file.
     fn other(
         &self,
         parent: &Self::Folder,
         entry: &Entry,
     ) -> impl Future<Output = Result<()>> + Send;
 
-    /// Gives a file that was made another name.
+    /// Creates a hard link to a restored file. After `NotSupported` or `Exists`, the name is restored as a separate file.
     fn link(
         &self,
         first: &(Self::Folder, Vec<u8>),
@@ -81,6 +91,32 @@ pub trait Destination: Send + Sync + 'static {
         folder: &Self::Folder,
         entry: &Entry,
     ) -> impl Future<Output = Result<()>> + Send;
+
+    /// Announces the entries that will be restored into a directory. If `is_finished` is true, [`Destination::finish`]
+    /// will set its mode, so it may be made writable until then.
+    fn prepare(
+        &self,
+        _folder: &Self::Folder,
+        _entries: &[Entry],
+        _is_finished: bool,
+    ) -> impl Future<Output = Result<()>> + Send {
+        async { Ok(()) }
+    }
+
+    /// Reads up to `len` bytes of a regular file that was in a directory before the restore, if that is possible.
+    fn peek(
+        &self,
+        _folder: &Self::Folder,
+        _name: &str,
+        _len: usize,
+    ) -> impl Future<Output = Option<Vec<u8>>> + Send {
+        async { None }
+    }
+
+    /// Where differences from the backup are recorded that are not errors.
+    fn warnings(&self) -> Option<&Warnings> {
+        None
+    }
 }
 
 /// The paths that could not be restored, each with its error.
@@ -134,6 +170,29 @@ fn affects_one_entry(error: &Error) -> bool {
     }
 }
 
+/// Whether an entry is in place after `done`, even if it lacks some metadata.
+fn is_in_place(done: &Result<()>) -> bool {
+    let error = done.as_ref().err();
+    error.is_none_or(|error| error.code == Code::NoAttribute)
+}
+
+/// The error for an entry that is in the way. `what` describes it, as in "a symbolic link".
+fn in_the_way(name: impl std::fmt::Display, what: &str) -> Error {
+    let text = format!(
+        "{name}: already exists and differs from the backup ({what}); a restore never overwrites: move it away, or \
+         choose another destination"
+    );
+    Error::new(Code::Exists, text)
+}
+
+/// Adds the remedy to the error of a full destination.
+fn with_remedy(mut error: Error) -> Error {
+    if is_out_of_space(&error) {
+        error.text += ": free up space there and run the restore again, which keeps the files that are complete";
+    }
+    error
+}
+
 /// The errno of a local I/O error.
 fn local_errno(error: &Error) -> Option<Errno> {
     let source = error.source.as_ref()?.downcast_ref::<io::Error>()?;
@@ -163,26 +222,24 @@ pub async fn restore_one<D: Destination>(
     parent: &D::Folder,
     progress: &Progress,
 ) -> Result<()> {
-    let len = match &entry.node {
+    let (len, done) = match &entry.node {
         Node::File { len, contents, .. } => {
-            destination.file(parent, entry, blobs, contents).await?;
-            *len
+            (*len, destination.file(parent, entry, blobs, contents).await)
         }
-        _ => {
-            destination.other(parent, entry).await?;
-            0
-        }
+        _ => (0, destination.other(parent, entry).await),
     };
-    progress.bytes.fetch_add(len, Ordering::Relaxed);
-    progress.files.fetch_add(1, Ordering::Relaxed);
-    Ok(())
+    if is_in_place(&done) {
+        progress.bytes.fetch_add(len, Ordering::Relaxed);
+        progress.files.fetch_add(1, Ordering::Relaxed);
+    }
+    done
 }
 
 /// Restores the contents of a backed-up directory into `top`. Also sets the attributes of `top`, unless it has other
 /// entries, as a shared directory such as `/tmp` does.
 ///
 /// # Errors
-/// What ends all of it: the repository cannot be reached, the destination is full.
+/// Errors that end the restore, such as an unreachable repository or a full destination.
 pub async fn restore<D: Destination>(
     blobs: &Arc<Blobs>,
     root: &Entry,
@@ -209,8 +266,8 @@ pub async fn restore<D: Destination>(
         folders: BTreeMap::new(),
         failed: Vec::new(),
     };
-    restoring.walk(root, top).await?;
-    restoring.finish().await
+    restoring.walk(root, top).await.map_err(with_remedy)?;
+    restoring.finish().await.map_err(with_remedy)
 }
 
 /// Whether a directory has entries other than the ones being restored.
@@ -275,7 +332,14 @@ impl<D: Destination> Restoring<D> {
                 }
             };
             let destination = &*self.context.destination;
-            if depth > 0 || !is_shared(destination, &folder, &entries).await? {
+            let checked = check_is_not_repository(&self.context.blobs, destination, &folder).await;
+            if let Err(error) = checked {
+                self.fail(path, error)?;
+                continue;
+            }
+            let is_finished = depth > 0 || !is_shared(destination, &folder, &entries).await?;
+            destination.prepare(&folder, &entries, is_finished).await?;
+            if is_finished {
                 let finished = self.folders.entry(depth).or_default();
                 finished.push((folder.clone(), path.clone(), entry));
             }
@@ -308,6 +372,7 @@ impl<D: Destination> Restoring<D> {
         if !affects_one_entry(&error) {
             return Err(error);
         }
+        let path = if path.is_empty() { b"/".to_vec() } else { path };
         self.failed.push((path, error));
         Ok(())
     }
@@ -368,11 +433,7 @@ impl<D: Destination> Restoring<D> {
 
     /// Records the result of one job.
     fn handle(&mut self, job: Job<D>, done: Result<()>) -> Result<()> {
-        let is_there = match &done {
-            Ok(()) => true,
-            Err(error) => error.code == Code::NoAttribute,
-        };
-        if is_there && job.entry.several_names {
+        if is_in_place(&done) && job.entry.several_names {
             let place = (job.parent, job.entry.name);
             self.first_names.insert(job.entry.inode, Some(place));
         }
@@ -389,12 +450,7 @@ impl<D: Destination> Restoring<D> {
         for job in std::mem::take(&mut self.second_names) {
             // One whose first name could not be made becomes the first.
             let done = match self.first_names.get(&job.entry.inode) {
-                Some(Some(first)) => {
-                    let destination = &self.context.destination;
-                    let linked = destination.link(first, &job.parent, &job.entry).await;
-                    self.context.progress.files.fetch_add(1, Ordering::Relaxed);
-                    linked
-                }
+                Some(Some(first)) => self.context.link(first, &job).await,
                 _ => self.context.make(&job).await,
             };
             self.handle(job, done)?;
@@ -419,6 +475,25 @@ impl<D: Destination> Restoring<D> {
 }
 
 impl<D: Destination> Context<D> {
+    /// Restores a further name of a file, as a separate file if the destination cannot link it.
+    async fn link(&self, first: &Name<D>, job: &Job<D>) -> Result<()> {
+        let why = match self.destination.link(first, &job.parent, &job.entry).await {
+            Err(error) if error.code == Code::NotSupported => "the destination cannot create it",
+            Err(error) if error.code == Code::Exists => "a separate file was already there",
+            linked => {
+                linked?;
+                self.progress.files.fetch_add(1, Ordering::Relaxed);
+                return Ok(());
+            }
+        };
+        let done = self.make(job).await;
+        if let (true, Some(warnings)) = (is_in_place(&done), self.destination.warnings()) {
+            let text = format!("has the right contents but is not a hard link: {why}");
+            warnings.add(escaped(&job.path), Aspect::HardLink, text);
+        }
+        done
+    }
+
     async fn make(&self, job: &Job<D>) -> Result<()> {
         let _turn = match &job.entry.node {
             Node::File { len, .. } if *len > LONG_FILE_LEN => Some(self.long_files.acquire().await),

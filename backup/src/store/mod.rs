@@ -11,6 +11,7 @@ pub mod directory;
 pub mod memory;
 #[cfg(any(feature = "cloud", test))]
 mod outage;
+mod sharing;
 
 use bytes::Bytes;
 use quarry_common::error::Result;

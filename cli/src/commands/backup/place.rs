@@ -1,22 +1,20 @@
-//! Parses backup targets, opens their repositories, and finds their passwords.
+//! Parses backup targets and opens their repositories.
 
-use super::prompt::ask;
+pub use super::password::Password;
 use crate::context::{Context, connect, interruptible};
 use crate::error::UsageError;
 use crate::parse::local;
-use crate::parse::path::escaped;
+use crate::parse::path::{escaped, join};
 use anyhow::{Context as _, Result, anyhow};
 use quarry_backup::format::ids::{BackupId, is_id_prefix};
 use quarry_backup::format::manifest::Manifest;
-use quarry_backup::repository::{ListedBackup, Repository};
+use quarry_backup::repository::{ListedBackup, PACKS, Repository};
 #[cfg(feature = "cloud")]
 use quarry_backup::store::cloud::Cloud;
 use quarry_backup::store::{Store, cluster::Cluster, directory::Directory};
 use quarry_client::{Client, ClientFile, Options};
-use quarry_common::ids::{ClusterId, InodeId};
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
-use std::io::IsTerminal;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,99 +24,6 @@ const CLUSTER: &[u8] = b"quarry://";
 
 /// How the folders of object stores begin.
 const CLOUDS: [&[u8]; 3] = [b"s3://", b"gs://", b"az://"];
-
-/// Has the password.
-const PASSWORD_VARIABLE: &str = "QUARRY_BACKUP_PASSWORD";
-
-/// Names a TOML file with the passwords of several targets: `"s3://bucket/backups" = "password"`.
-const PASSWORDS_VARIABLE: &str = "QUARRY_BACKUP_PASSWORDS";
-
-/// The password of a target.
-#[derive(Debug, clap::Args)]
-pub struct Password {
-    /// File whose first line is the password or key of an encrypted repository [default: the entry "TARGET" =
-    /// "PASSWORD" in the TOML file $QUARRY_BACKUP_PASSWORDS, then $QUARRY_BACKUP_PASSWORD, then a prompt]
-    #[arg(long, value_name = "FILE")]
-    password_file: Option<PathBuf>,
-}
-
-/// A target as it is compared: whether a slash ends it, or where a local one is seen from, does not matter.
-fn absolute(place: &Path) -> PathBuf {
-    let is_local = !place
-        .as_os_str()
-        .as_bytes()
-        .windows(3)
-        .any(|some| some == b"://");
-    let absolute = std::path::absolute(place).ok().filter(|_| is_local);
-    absolute.unwrap_or_else(|| place.to_owned())
-}
-
-fn refuse(text: String) -> quarry_common::Error {
-    quarry_common::Error::new(quarry_common::Code::Configuration, text)
-}
-
-impl Password {
-    /// The password that is given for a target, so that nobody has to be asked.
-    ///
-    /// # Errors
-    /// A file cannot be read.
-    pub fn given(&self, target: &Target) -> quarry_common::Result<Option<Vec<u8>>> {
-        let unread = |path: &Path, error: &dyn std::fmt::Display| {
-            refuse(format!("cannot read {}: {error}", path.display()))
-        };
-        if let Some(path) = &self.password_file {
-            let text = std::fs::read(path).map_err(|error| unread(path, &error))?;
-            let line = text.split(|byte| *byte == b'\n').next();
-            return Ok(Some(line.unwrap_or_default().to_vec()));
-        }
-        if let Some(path) = std::env::var_os(PASSWORDS_VARIABLE).map(PathBuf::from) {
-            let text = std::fs::read_to_string(&path).map_err(|error| unread(&path, &error))?;
-            let all: BTreeMap<PathBuf, String> = toml::from_str(&text).map_err(|error| {
-                // What is wrong may be a password: it is not shown.
-                let before = error.span().map_or("", |span| &text[..span.start]);
-                let line = before.matches('\n').count() + 1;
-                let wanted = format!("line {line} is not of the form \"TARGET\" = \"PASSWORD\"");
-                unread(&path, &wanted)
-            })?;
-            let wanted = absolute(Path::new(&target.place));
-            let mut all = all.into_iter();
-            if let Some((_, password)) = all.find(|(place, _)| absolute(place) == wanted) {
-                return Ok(Some(password.into_bytes()));
-            }
-        }
-        let one = std::env::var_os(PASSWORD_VARIABLE);
-        Ok(one.map(|value| value.as_bytes().to_vec()))
-    }
-
-    /// The password of a target; `new` asks for it twice.
-    ///
-    /// # Errors
-    /// A file cannot be read, or nobody is there to be asked.
-    pub fn get(&self, target: &Target, new: bool) -> quarry_common::Result<Vec<u8>> {
-        let password = match self.given(target)? {
-            Some(password) => password,
-            None if std::io::stdin().is_terminal() => {
-                let password = ask("Repository password: ")?;
-                if new && ask("Repeat the password: ")? != password {
-                    return Err(refuse(
-                        "the passwords do not match: no repository was created".into(),
-                    ));
-                }
-                password
-            }
-            None => {
-                return Err(refuse(format!(
-                    "a password is needed: set {PASSWORD_VARIABLE}, add it to the file named by {PASSWORDS_VARIABLE}, \
-                     or use --password-file"
-                )));
-            }
-        };
-        match password.is_empty() {
-            true => Err(refuse("the password cannot be empty".into())),
-            false => Ok(password),
-        }
-    }
-}
 
 /// A target, and one backup there if one is named.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -233,18 +138,8 @@ impl Target {
         body: impl AsyncFnOnce(Arc<Repository>) -> Result<T>,
     ) -> Result<T> {
         self.with_store(context, async |store| {
-            let opened = Repository::open(store, || password.get(self, false)).await;
+            let opened = password.open(store, &self.place).await;
             let opened = opened.with_context(|| self.shown())?;
-            // Otherwise an attacker who can write to the store could replace the configuration and receive backups in
-            // plaintext.
-            if !opened.keys.is_encrypted() && password.given(self)?.is_some() {
-                return Err(anyhow!(
-                    "{}: the repository is not encrypted, but a password was given: if it never was encrypted, remove \
-                     {PASSWORD_VARIABLE}, --password-file and its entry in {PASSWORDS_VARIABLE}; otherwise its \
-                     repository.toml has been replaced",
-                    self.shown()
-                ));
-            }
             Box::pin(body(Arc::new(opened))).await
         })
         .await
@@ -297,19 +192,23 @@ impl Target {
         if self.is_cloud() {
             return Ok(());
         }
-        let is_inside = match cluster_of(context, &self.place)? {
-            Some(((_, file), path)) => {
-                let rest = path.strip_prefix(if dir == b"/" { &b""[..] } else { dir });
-                file.cluster == client.file().cluster
-                    && rest.is_some_and(|rest| rest.is_empty() || rest.starts_with(b"/"))
-            }
-            None => match mounted(Path::new(&self.place)) {
-                Some((cluster, inode)) if cluster == client.file().cluster => {
-                    is_below(client, inode, dir).await?
+        let source = client.stat(dir).await?.inode;
+        let mut is_inside = false;
+        // The packs may have been moved to other storage and replaced by a symbolic link.
+        for folder in ["", PACKS] {
+            is_inside |= match cluster_of(context, &self.place)? {
+                Some(((_, file), _)) if file.cluster != client.file().cluster => false,
+                Some((_, path)) => match client.stat(&join(&path, folder.as_bytes())).await {
+                    Ok(found) => client.is_within(found.inode, source).await?,
+                    // Opening the repository reports the cause, unless it is opened as another user.
+                    Err(_) => folder.is_empty() && join(&path, b"").starts_with(&join(dir, b"")),
+                },
+                None => {
+                    let path = Path::new(&self.place).join(folder);
+                    path.exists() && client.contains_local(source, &path).await?
                 }
-                _ => false,
-            },
-        };
+            };
+        }
         if is_inside {
             let text = format!(
                 "{}: is inside {}, so each backup would contain all earlier ones: choose a target outside it",
@@ -320,30 +219,6 @@ impl Target {
         }
         Ok(())
     }
-}
-
-/// Whether the way up from an inode leads to a directory.
-async fn is_below(client: &Client, inode: InodeId, dir: &[u8]) -> Result<bool> {
-    let (dir, mut at) = (client.stat(dir).await?.inode, inode);
-    while at != dir {
-        let above = client.stat_inode(at).await?.parent;
-        if at == InodeId::ROOT || at == above {
-            return Ok(false);
-        }
-        at = above;
-    }
-    Ok(true)
-}
-
-/// What a local path is in a cluster that is mounted there.
-#[cfg(feature = "mount")]
-fn mounted(path: &Path) -> Option<(ClusterId, InodeId)> {
-    quarry_mount::origin(path)
-}
-
-#[cfg(not(feature = "mount"))]
-fn mounted(_path: &Path) -> Option<(ClusterId, InodeId)> {
-    None
 }
 
 /// A backup of a target.
@@ -437,21 +312,6 @@ fn cluster_of(context: &Context, typed: &OsStr) -> Result<Option<(Found, Vec<u8>
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn one_target_is_typed_in_several_ways() {
-        let here = std::env::current_dir().unwrap().join("b");
-        for (one, other, same) in [
-            ("/b", "/b/", true),
-            ("b/", here.to_str().unwrap(), true),
-            ("s3://b/c/", "s3://b/c", true),
-            ("s3://b/c", "gs://b/c", false),
-            ("/b", "/c", false),
-        ] {
-            let is_same = absolute(Path::new(one)) == absolute(Path::new(other));
-            assert_eq!(is_same, same, "{one} {other}");
-        }
-    }
 
     #[test]
     fn a_backup_is_named_after_a_colon_and_other_colons_mean_nothing() {

@@ -11,21 +11,25 @@ use quarry_backup::repository::Repository;
 use quarry_backup::repository::blobs::Blobs;
 use quarry_backup::restore::cluster::Cluster;
 use quarry_backup::restore::local::{Disk, new_name};
-use quarry_backup::restore::{Failures, find, restore, restore_one};
+use quarry_backup::restore::{Destination, Failures, Warnings, find, restore, restore_one};
 use quarry_client::Progress;
+use quarry_client::local::{Onto, onto};
 use std::ffi::{OsStr, OsString};
+use std::path::Path;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 /// Restore files from a backup
 ///
-/// Restores modes, times, links, extended attributes, pipes and devices. Owners and access control lists are restored
-/// when run as root or, into a cluster, as an admin. The source cluster is not needed.
+/// Restores modes, times, links, extended attributes, access control lists, pipes and devices. Owners are restored when
+/// run as root or, into a cluster, as an admin. The source cluster is not needed.
 ///
 /// Existing files are never overwritten, and DEST keeps its mode and owner if it contains other entries. If DEST
-/// rejects a name, a file size or an attribute, the error is reported and the restore continues.
+/// rejects a name, a file size, an owner or an attribute, the error is reported and the restore continues. Metadata that
+/// DEST cannot store at all gets a warning.
 ///
-/// To resume after an interruption, run the command again. Files that already have the right size and modification time
-/// are assumed to be complete.
+/// To resume after an interruption, run the command again. Existing files are compared with the hashes in the backup,
+/// and kept if they are complete.
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "quarry backup restore [OPTIONS] <TARGET> [PATH] <DEST>")]
 pub struct Restore {
@@ -35,7 +39,7 @@ pub struct Restore {
     target: OsString,
     /// PATH is the file or directory to restore, as listed by 'quarry backup show TARGET /' [default: the whole
     /// backup]. DEST is the path it is restored as: a local path or quarry://CLUSTER/PATH (quarry:///PATH uses the
-    /// cluster of --cluster)
+    /// cluster of --cluster). A single file can also be written to a pipe, a device, or - for standard output
     // Not two arguments: clap would take a PATH with a flag after it for DEST.
     #[arg(required = true, num_args = 1..=2, value_name = "[PATH] DEST")]
     words: Vec<OsString>,
@@ -56,6 +60,10 @@ impl Restore {
         if !destination.as_encoded_bytes().starts_with(b"quarry://") {
             crate::parse::local::destination(destination)?;
         }
+        if destination == "-" && context.json {
+            let text = "--json cannot be combined with restoring to standard output";
+            return Err(UsageError::new(text).into());
+        }
         let progress = Arc::new(Progress::default());
         let shown = ProgressDisplay::start(progress.clone(), !context.json, "restore");
         let bring = async |repository: Arc<Repository>| {
@@ -67,19 +75,30 @@ impl Restore {
                     let there = Arc::new(Cluster::new(client.clone()));
                     let done = into_cluster(&blobs, entry, &there, &to, &progress).await;
                     client.close().await?;
-                    done
+                    Ok((done?, warnings(&*there)))
                 }
-                None => to_disk(&blobs, entry, destination, &progress).await,
+                None => {
+                    let disk = Arc::new(Disk::of_caller());
+                    let done = to_disk(&blobs, entry, &disk, destination, &progress).await?;
+                    Ok((done, warnings(&*disk)))
+                }
             }
         };
-        let failures = target.open(context, &self.password, bring).await;
+        let done = target.open(context, &self.password, bring).await;
         shown.clear();
-        let failures = failures?;
+        let (failures, warnings) = done?;
         for (path, error) in &failures {
             report_one(context.command, &anyhow!("{}: {error}", escaped(path)));
         }
+        for warning in &warnings {
+            eprintln!("quarry: {}: warning: {warning}", context.command);
+        }
         match context.json {
-            true => context.print_json(&shown.json(failures.len(), 0))?,
+            true => {
+                let mut summary = shown.json(failures.len(), 0);
+                summary["warnings"] = warnings.into();
+                context.print_json(&summary)?;
+            }
             false => eprintln!("{}", shown.summary("restored")),
         }
         match failures.is_empty() {
@@ -89,21 +108,43 @@ impl Restore {
     }
 }
 
+fn warnings(destination: &impl Destination) -> Vec<String> {
+    let warnings = destination.warnings();
+    warnings.map(Warnings::lines).unwrap_or_default()
+}
+
 async fn to_disk(
     blobs: &Arc<Blobs>,
     mut entry: Entry,
+    disk: &Arc<Disk>,
     to: &OsStr,
     progress: &Arc<Progress>,
 ) -> Result<Failures> {
-    let disk = Arc::new(Disk::of_caller());
-    let to = local(to)?;
+    let to = match (to == "-", &entry.node) {
+        (true, Node::File { .. }) => Path::new("/dev/stdout"),
+        (true, _) => {
+            let text = "only a regular file can be restored to standard output (use ./- for a path of that name)";
+            return Err(UsageError::new(text).into());
+        }
+        (false, _) => local(to)?,
+    };
+    if let Node::File { contents, .. } = &entry.node
+        && let Ok(Onto::Stream(stream)) = onto(to)
+    {
+        stream
+            .write(to, blobs.file(contents).await?, progress)
+            .await?;
+        progress.files.fetch_add(1, Ordering::Relaxed);
+        return Ok(Failures::new());
+    }
+    disk.check_is_outside(blobs, to).await?;
     if !matches!(entry.node, Node::Directory { .. }) {
         let folder = new_name(to, &mut entry);
-        restore_one(blobs, &entry, &*disk, &folder, progress).await?;
+        restore_one(blobs, &entry, &**disk, &folder, progress).await?;
         return Ok(Failures::new());
     }
     let top = disk.top(to)?;
-    Ok(restore(blobs, &entry, &disk, top, progress).await?)
+    Ok(restore(blobs, &entry, disk, top, progress).await?)
 }
 
 async fn into_cluster(
@@ -113,6 +154,7 @@ async fn into_cluster(
     to: &[u8],
     progress: &Arc<Progress>,
 ) -> Result<Failures> {
+    cluster.check_is_outside(blobs, to).await?;
     if !matches!(entry.node, Node::Directory { .. }) {
         let folder = cluster.new_name(to, &mut entry).await?;
         restore_one(blobs, &entry, &**cluster, &folder, progress).await?;

@@ -3,6 +3,7 @@
 
 mod proxy;
 mod s3;
+mod targets;
 
 use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
