@@ -30,6 +30,7 @@ fn values_are_read_as_typed_and_printed_as_read() -> Result<()> {
     listed_times_can_be_typed_back(dev)?;
     schedules_have_a_zone_and_keep_the_last(dev)?;
     files_from_windows_work(dev, scratch)?;
+    a_dry_run_predicts_the_prune(dev, scratch)?;
     sandbox.end()
 }
 
@@ -118,5 +119,38 @@ fn files_from_windows_work(dev: &Dev, scratch: &Path) -> Result<()> {
     let mut list = dev.quarry(["backup", "list", &target]);
     ok(list.env("QUARRY_BACKUP_PASSWORD", "open sesame"))?;
     dev.ok(["backup", "list", "--password-file", &password, &target])?;
+    Ok(())
+}
+
+fn a_dry_run_predicts_the_prune(dev: &Dev, scratch: &Path) -> Result<()> {
+    let repository = scratch.join("pruned");
+    let target = repository.to_str().context("UTF-8")?;
+    dev.ok(["backup", "init", target])?;
+    for contents in ["one", "two", "three"] {
+        feed(&mut dev.quarry(["put", "-", "/d/f"]), contents)?;
+        dev.ok(["backup", "create", "/d", target])?;
+    }
+    let objects = || quarry_tests::run::tool("find", [target, "-printf", "%p %s %T@\n"]);
+    let before = objects()?;
+    let prune = [
+        "backup",
+        "prune",
+        "--keep",
+        "last=2,1y",
+        "--timezone",
+        "-05:00",
+        target,
+    ];
+    let dry_run = [&prune[..], &["--dry-run"]].concat();
+    let (printed, _) = run(dev, &dry_run)?;
+    ensure!(
+        printed.contains("(-05:00)") && printed.contains("last, yearly"),
+        "{printed}"
+    );
+    let planned = json(dev, &dry_run)?;
+    ensure!(objects()? == before, "a dry run changed the repository");
+    let oldest = &planned["backups"][0];
+    ensure!(oldest["kept"] == false && planned["forgotten"] == serde_json::json!([oldest["id"]]));
+    ensure!(json(dev, &prune)?["forgotten"] == planned["forgotten"]);
     Ok(())
 }

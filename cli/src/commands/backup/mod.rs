@@ -2,6 +2,7 @@
 
 mod create;
 mod drill;
+mod dry_run;
 mod init;
 mod list;
 mod password;

@@ -1,5 +1,6 @@
 //! `quarry backup forget` and `quarry backup prune`: drop backups and reclaim their space.
 
+use super::dry_run;
 use super::place::{Password, Target};
 use crate::context::Context;
 use crate::output::format::{counted, human};
@@ -9,7 +10,7 @@ use anyhow::Result;
 use jiff::tz::TimeZone;
 use quarry_backup::format::ids::BackupId;
 use quarry_backup::repository::Repository;
-use quarry_backup::repository::gc::{Directory, PrunePolicy, prune};
+use quarry_backup::repository::gc::{Directory, PrunePolicy, preview, prune};
 use quarry_client::ClientFile;
 use quarry_common::retention::Retention;
 use serde_json::json;
@@ -71,6 +72,9 @@ pub struct Prune {
     /// backup may fail
     #[arg(long)]
     now: bool,
+    /// Show which backups would be kept and why, and change nothing
+    #[arg(short = 'n', long)]
+    dry_run: bool,
     #[command(flatten)]
     password: Password,
     /// Backup repository
@@ -100,6 +104,12 @@ impl Prune {
             retention: rule.in_zone(&zone),
             only,
         });
+        if self.dry_run {
+            let work = async |repository| Ok(preview(&repository, keep.as_ref()).await?);
+            let planned = target.whole()?.open(context, &self.password, work).await?;
+            let rule = keep.as_ref().map(|keep| &keep.retention);
+            return dry_run::print(context, &planned, rule, &zone);
+        }
         let work = async |repository| Ok(prune(&repository, keep.as_ref(), self.now).await?);
         let collected = target.whole()?.open(context, &self.password, work).await?;
         if context.json {
