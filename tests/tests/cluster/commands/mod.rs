@@ -3,6 +3,7 @@
 mod copies;
 mod find;
 mod paths;
+mod reading;
 mod status;
 mod sync;
 mod users;
