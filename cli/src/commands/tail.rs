@@ -6,6 +6,7 @@ use crate::files::excerpt::{Contents, Count, HeaderFlags, Headers, Unit, operand
 use crate::files::glob::expand_at;
 use crate::parse::at::At;
 use crate::parse::path::RemotePath;
+use crate::parse::value;
 use anyhow::{Result, bail};
 use quarry_client::Client;
 use quarry_common::Code;
@@ -30,8 +31,8 @@ pub struct Tail {
     /// Like -f, but wait for a missing file and switch to one that replaces it
     #[arg(short = 'F', long, conflicts_with = "at")]
     follow_name: bool,
-    /// Seconds between checks for new data
-    #[arg(short, long, value_name = "SECONDS", default_value = "0.5", value_parser = parse_interval)]
+    /// Time between checks for new data
+    #[arg(short, long, value_name = "SECONDS", default_value = "0.5", value_parser = value::seconds)]
     sleep_interval: Duration,
     #[command(flatten)]
     headers: HeaderFlags,
@@ -40,12 +41,6 @@ pub struct Tail {
     /// Files in the cluster
     #[arg(required = true, value_name = "FILE", allow_negative_numbers = true)]
     paths: Vec<OsString>,
-}
-
-fn parse_interval(text: &str) -> Result<Duration, String> {
-    let seconds = text.trim().parse().ok();
-    let interval = seconds.and_then(|seconds| Duration::try_from_secs_f64(seconds).ok());
-    interval.ok_or_else(|| "expected a number of seconds, such as 0.5".to_owned())
 }
 
 /// A file and the offset up to which it has been printed.

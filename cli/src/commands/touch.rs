@@ -2,18 +2,17 @@
 
 use super::for_each;
 use crate::context::Context;
-use crate::error::UsageError;
 use crate::files::glob::expand;
 use crate::os::umask::new_mode;
-use crate::parse::at::wanted;
 use crate::parse::path::RemotePath;
+use crate::parse::value;
 use anyhow::Result;
 use clap::ArgAction;
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{SetAttr, SetTime};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 
 /// Set the times of files, and create those that are missing
 #[derive(Debug, clap::Args)]
@@ -32,7 +31,7 @@ pub struct Touch {
     #[arg(short = 'h', long)]
     no_dereference: bool,
     /// Use this time instead of now, such as '2026-11-20 10:00' or '3 days ago'
-    #[arg(short, long, value_name = "TIME", value_parser = parse_date, allow_hyphen_values = true, group = "time")]
+    #[arg(short, long, value_name = "TIME", value_parser = value::any_time, allow_hyphen_values = true, group = "time")]
     date: Option<Nanos>,
     #[arg(help = "Use this local time, written as [[CC]YY]MMDDhhmm[.ss]")]
     #[arg(short = 't', value_name = "STAMP", value_parser = parse_stamp, group = "time")]
@@ -48,13 +47,8 @@ pub struct Touch {
     paths: Vec<OsString>,
 }
 
-fn parse_date(text: &str) -> Result<Nanos> {
-    let time = wanted(OsStr::new(text))?.not_after;
-    Ok(time.ok_or_else(|| UsageError::new("expected a time such as '2026-11-20 10:00'"))?)
-}
-
 /// Parses the format of POSIX, in which the years 69 to 99 are of the 20th century.
-fn parse_stamp(text: &str) -> Result<Nanos> {
+fn parse_stamp(text: &str) -> Result<Nanos, String> {
     let (digits, seconds) = text.split_once('.').unwrap_or((text, "00"));
     let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
     let (year, rest) = match digits.len() {
@@ -65,9 +59,9 @@ fn parse_stamp(text: &str) -> Result<Nanos> {
         12 => Some((digits[..4].to_owned(), &digits[4..])),
         _ => None,
     }
-    .ok_or_else(|| UsageError::new("expected [[CC]YY]MMDDhhmm[.ss], such as 202611201000"))?;
+    .ok_or("expected [[CC]YY]MMDDhhmm[.ss], such as 202611201000")?;
     let [month, day, hour, minute] = [0, 2, 4, 6].map(|at| &rest[at..at + 2]);
-    parse_date(&format!("{year}-{month}-{day}T{hour}:{minute}:{seconds}"))
+    value::any_time(&format!("{year}-{month}-{day}T{hour}:{minute}:{seconds}"))
 }
 
 impl Touch {

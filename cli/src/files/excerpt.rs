@@ -3,9 +3,9 @@
 use crate::context::Context;
 use crate::error::UsageError;
 use crate::parse::path::RemotePath;
+use crate::parse::value;
 use anyhow::{Result, bail};
 use quarry_client::{Client, Piece, Reader, SequentialReader};
-use quarry_common::size::parse_size;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::ffi::OsString;
 use std::ops::Range;
@@ -31,7 +31,7 @@ pub struct Count {
 pub fn parse_count(text: &str) -> Result<Count, String> {
     let text = text.trim();
     let sign = text.chars().next().filter(|first| "+-".contains(*first));
-    let number = parse_size(&text[usize::from(sign.is_some())..])?;
+    let number = value::unix_size(&text[usize::from(sign.is_some())..])?;
     Ok(Count { sign, number })
 }
 
