@@ -207,7 +207,7 @@ fn report(context: &Context, Failure { line, error }: Failure) -> anyhow::Error 
             "line": line,
             "error": cause,
         }));
-        // The exit code must tell of the transaction, even if nobody reads the output.
+        // The exit code must report the transaction, even if the output pipe is closed.
         printed.ok();
     }
     Exit(exit_code).into()

@@ -46,7 +46,7 @@ impl Default for LockOptions {
     }
 }
 
-/// What the holder of a lock knows about it.
+/// The state of a lock's lease, as its holder knows it.
 #[derive(Clone, Debug)]
 pub struct LockLease {
     /// No other client can get a conflicting lock before this time, as long as this process lives.
@@ -135,7 +135,7 @@ impl Renewal {
     }
 }
 
-/// What the task of a lock reports once it has the lock.
+/// The result of a successful acquisition.
 struct Grant {
     fence: u64,
     session: SessionId,
@@ -237,7 +237,7 @@ impl Keeper {
             });
         };
         self.stop.run_until_cancelled(kept).await;
-        // A holder that was told to stop may still be at work, so only it can release the lock.
+        // A holder that must stop may still be working, so only it can release the lock.
         self.stop.cancelled().await;
         self.unlock(claim).await
     }
@@ -297,7 +297,7 @@ impl Keeper {
             waits: self.options.wait != Some(Duration::ZERO),
         };
         self.client.context.mutate_in(Some(session), lock).await?;
-        // The previous holder may have removed the file, and a lock on a removed file excludes nobody.
+        // The previous holder may have removed the file, and a lock on a removed file excludes no later holder.
         let is_current = Transaction {
             conditions: vec![Condition {
                 path: self.path.clone(),

@@ -216,7 +216,7 @@ impl Transaction {
         })
     }
 
-    /// Moves an entry to `to`, and replaces what is there as rename(2) does. Both must not be the same file.
+    /// Moves an entry to `to`, and replaces what is there as rename(2) does. The two must be different files.
     pub fn rename(&mut self, from: &[u8], to: &[u8]) -> &mut Self {
         self.step(Step::Rename {
             from: from.to_vec(),

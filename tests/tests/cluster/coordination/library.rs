@@ -1,4 +1,4 @@
-//! What only a long-lived client can show: locks and staged files that end before their session does.
+//! In a long-lived client, locks and staged files must end before their session does.
 
 use anyhow::{Result, ensure};
 use quarry_client::{Client, ClientFile, LockOptions, Upload};

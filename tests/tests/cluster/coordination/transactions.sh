@@ -55,7 +55,7 @@ winners=("$M"/winner-*)
 is 1 echo "${#winners[@]}"
 
 # Scripts as people save them, streams, and switching a link.
-printf '\xef\xbb\xbfmkdir "/a b" # comment\r\n\r\nput - /a\\ b/it\\'\''s\r\nln -sfn "/a b" /d/soft\r\n' >script
+printf '\xef\xbb\xbfmkdir "/a b" # comment\r\n\r\nput - /a\\ b/it\\\x27s\r\nln -sfn "/a b" /d/soft\r\n' >script
 echo piped | quarry txn script
 is piped cat "$M/a b/it's"
 is '/a b' readlink "$M/d/soft"
