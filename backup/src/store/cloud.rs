@@ -30,7 +30,7 @@ use object_store::{
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
 use retry::{RETRY_FOR, Retry};
-use settings::Settings;
+use settings::{Settings, Workaround};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -134,9 +134,8 @@ impl Cloud {
             Ok(value) => return Ok(Some(value)),
             Err(failure) => failure,
         };
-        if let Some(setting) = failure.workaround(operation)
-            && retry.may_adapt()
-            && self.adapt(setting)
+        if let Some(workaround) = retry.next_workaround(failure.workarounds(operation))
+            && self.adapt(workaround)
         {
             return Ok(None);
         }
@@ -152,10 +151,10 @@ impl Cloud {
         }
     }
 
-    /// Applies an S3 setting to all later requests. Returns false if this store cannot use it.
-    fn adapt(&self, (name, value): (&str, &str)) -> bool {
+    /// Applies a workaround to all later requests. Returns false if this store cannot use it.
+    fn adapt(&self, workaround: Workaround) -> bool {
         let mut client = self.lock();
-        let Some(settings) = client.0.with_s3_default(name, value) else {
+        let Some(settings) = client.0.with(workaround) else {
             return false;
         };
         if settings != client.0 {

@@ -3,6 +3,7 @@
 //! `object_store` exposes the HTTP status and the service's error code only in its error text, so they are read from
 //! there. The tests against the mock server fail if that text changes.
 
+use super::settings::Workaround;
 use crate::repository::PACKS;
 use object_store::client::HttpError;
 use quarry_common::error::{Code, Error};
@@ -121,6 +122,7 @@ impl Response<'_> {
         }
         response.code = between(text, "<Code>", "</Code>").unwrap_or(response.code);
         if let Some(message) = between(text, "<Message>", "</Message>") {
+            let message = between(message, "<![CDATA[", "]]>").unwrap_or(message);
             response.message = message.lines().next().unwrap_or_default();
         }
         Some(response)
@@ -157,7 +159,7 @@ impl Response<'_> {
             (404, _) | (_, "NoSuchKey") => Class::NotFound,
             (416, _) => Class::PastEnd,
             (304 | 412, _) | (_, "BlobAlreadyExists") => Class::Exists,
-            _ if is_upload && mentions(&["content-md5", "contentmd5", "x-amz-checksum"]) => {
+            _ if is_upload && mentions(&["content-md5", "contentmd5", "checksum"]) => {
                 Class::NeedsChecksum
             }
             _ if operation == Operation::Create && mentions(&["if-none-match", "conditional"]) => {
@@ -258,12 +260,13 @@ impl Failure {
         self.class == Class::Transient
     }
 
-    /// The S3 setting that avoids this failure.
-    pub fn workaround(&self, operation: Operation) -> Option<(&'static str, &'static str)> {
+    /// The changes that may avoid this failure, in the order in which to try them.
+    pub fn workarounds(&self, operation: Operation) -> &'static [Workaround] {
         match (self.class, operation) {
-            (Class::NeedsChecksum, _) => Some(("AWS_CHECKSUM_ALGORITHM", "sha256")),
-            (Class::Unsupported, Operation::Delete) => Some(("AWS_DISABLE_BULK_DELETE", "true")),
-            _ => None,
+            // Stores that predate the newer checksum headers know only Content-MD5.
+            (Class::NeedsChecksum, _) => &[Workaround::ContentMd5, Workaround::Sha256],
+            (Class::Unsupported, Operation::Delete) => &[Workaround::SingleDeletes],
+            _ => &[],
         }
     }
 
@@ -305,7 +308,7 @@ impl Failure {
             ),
             Class::NeedsChecksum => (
                 Code::Configuration,
-                "the store does not accept the checksum: set AWS_CHECKSUM_ALGORITHM to sha256 or crc64nvme, or use a \
+                "the store accepts neither MD5 nor SHA-256: set AWS_CHECKSUM_ALGORITHM to crc64nvme, or use a \
                  bucket without a default retention",
             ),
             Class::Denied => (

@@ -40,7 +40,7 @@ pub struct Request {
     pub target: String,
     /// The object's name in the repository. Empty for requests on the bucket.
     pub name: String,
-    headers: HashMap<String, String>,
+    pub headers: HashMap<String, String>,
     body: Vec<u8>,
 }
 
@@ -52,7 +52,9 @@ pub struct State {
     pub objects: BTreeMap<String, (Bytes, i64)>,
     pub archived: BTreeSet<String>,
     pub conditions: Conditions,
-    /// Uploads need a checksum, and objects can be neither replaced nor deleted.
+    /// A header that uploads need, in lowercase.
+    pub required_header: Option<&'static str>,
+    /// Objects can be neither replaced nor deleted.
     pub is_locked: bool,
     pub lacks_bulk_delete: bool,
     /// A pause after each 256 KiB of a request body.
@@ -161,7 +163,10 @@ impl State {
         if is_conditional && self.conditions == Conditions::Refused {
             return error(501, "NotImplemented", "A header is not implemented");
         }
-        if self.is_locked && !request.headers.contains_key("x-amz-checksum-sha256") {
+        if self
+            .required_header
+            .is_some_and(|name| !request.headers.contains_key(name))
+        {
             let message = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with \
                            Object Lock parameters";
             return error(400, "InvalidRequest", message);

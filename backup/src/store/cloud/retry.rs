@@ -1,6 +1,7 @@
 //! Decides whether and when a failed request is repeated.
 
 use super::failure::Class;
+use super::settings::Workaround;
 use quarry_common::retry::Backoff;
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ pub struct Retry {
     first_failure: Option<Instant>,
     /// Retries that counted against `FEW_RETRIES`.
     doubtful: u32,
-    has_adapted: bool,
+    workarounds_tried: usize,
     backoff: Backoff,
 }
 
@@ -32,14 +33,16 @@ impl Retry {
             begun: now,
             first_failure: None,
             doubtful: 0,
-            has_adapted: false,
+            workarounds_tried: 0,
             backoff: Backoff::new(FIRST_DELAY, DELAY_MAX),
         }
     }
 
-    /// True only once, so that a workaround that does not help is not tried again.
-    pub fn may_adapt(&mut self) -> bool {
-        !std::mem::replace(&mut self.has_adapted, true)
+    /// The first of `workarounds` that this request has not tried.
+    pub fn next_workaround(&mut self, workarounds: &[Workaround]) -> Option<Workaround> {
+        let next = workarounds.get(self.workarounds_tried)?;
+        self.workarounds_tried += 1;
+        Some(*next)
     }
 
     /// The delay before the next attempt, or `None` if the failure is final.

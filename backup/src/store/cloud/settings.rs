@@ -7,7 +7,7 @@ use object_store::gcp::GoogleCloudStorageBuilder;
 use object_store::{ClientOptions, ObjectStore, RetryConfig};
 use quarry_common::duration::parse_seconds;
 use quarry_common::error::{Code, Error, Result};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,6 +27,28 @@ const ENDPOINTS: [&str; 6] = [
     "GOOGLE_BASE_URL",
 ];
 
+/// A change to the requests that some S3 stores need.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Workaround {
+    /// Sends `Content-MD5` with uploads.
+    ContentMd5,
+    /// Sends `x-amz-checksum-sha256` with uploads.
+    Sha256,
+    /// Avoids bulk deletes.
+    SingleDeletes,
+}
+
+impl Workaround {
+    /// The `object_store` setting that has this effect, if there is one.
+    fn setting(self) -> Option<(&'static str, &'static str)> {
+        match self {
+            Workaround::ContentMd5 => None,
+            Workaround::Sha256 => Some(("checksum_algorithm", "sha256")),
+            Workaround::SingleDeletes => Some(("disable_bulk_delete", "true")),
+        }
+    }
+}
+
 /// The configuration of one store.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Settings {
@@ -35,8 +57,8 @@ pub struct Settings {
     prefix: &'static str,
     /// Applied in this order, so `AWS_ENDPOINT_URL` overrides `AWS_ENDPOINT`.
     variables: BTreeMap<String, String>,
-    /// Settings that the store turned out to need. Variables override them.
-    learned: BTreeMap<String, String>,
+    /// Those that the store turned out to need. Variables override them.
+    workarounds: BTreeSet<Workaround>,
     timeout: Option<Duration>,
     connect_timeout: Option<Duration>,
     read_timeout: Option<Duration>,
@@ -121,7 +143,7 @@ impl Settings {
             url: url.to_owned(),
             prefix,
             variables,
-            learned: BTreeMap::new(),
+            workarounds: BTreeSet::new(),
             timeout,
             connect_timeout,
             read_timeout,
@@ -129,11 +151,11 @@ impl Settings {
         })
     }
 
-    /// These settings with a new default for an S3 variable. `None` for other services.
-    pub fn with_s3_default(&self, name: &str, value: &str) -> Option<Settings> {
-        name.starts_with(self.prefix).then(|| {
+    /// These settings with a workaround. `None` for services other than S3.
+    pub fn with(&self, workaround: Workaround) -> Option<Settings> {
+        (self.prefix == "AWS_").then(|| {
             let mut settings = self.clone();
-            settings.learned.insert(name.to_owned(), value.to_owned());
+            settings.workarounds.insert(workaround);
             settings
         })
     }
@@ -152,14 +174,22 @@ impl Settings {
 
     /// Builds a client that makes one attempt per request. Sends nothing.
     pub fn connect(&self) -> Result<Arc<dyn ObjectStore>> {
+        let defaults = self.workarounds.iter().filter_map(|one| one.setting());
+        let variables = self.variables.iter();
+        let variables = variables.map(|(name, value)| (name.as_str(), value.as_str()));
+        let all: Vec<(&str, &str)> = defaults.chain(variables).collect();
+        let connector = Connector {
+            read_timeout: self.read_timeout,
+            sends_md5: self.workarounds.contains(&Workaround::ContentMd5),
+        };
         // The builders share no trait.
         macro_rules! build {
             ($builder:ty) => {{
                 // This replaces all client options, so it must precede the variables.
                 let mut builder = <$builder>::new().with_client_options(self.client_options());
-                for (name, value) in self.learned.iter().chain(&self.variables) {
+                for (name, value) in all {
                     if let Ok(key) = name.to_ascii_lowercase().parse() {
-                        builder = builder.with_config(key, value.as_str());
+                        builder = builder.with_config(key, value);
                     }
                 }
                 let retry = RetryConfig {
@@ -167,7 +197,7 @@ impl Settings {
                     ..RetryConfig::default()
                 };
                 let built = builder
-                    .with_http_connector(Connector::new(self.read_timeout))
+                    .with_http_connector(connector)
                     .with_retry(retry)
                     .with_url(self.url.as_str())
                     .build();

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quarry_common::error::Code;
 use std::collections::HashSet;
 use std::ops::Range;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 async fn init(mock: &Mock) -> Arc<Repository> {
@@ -162,9 +162,33 @@ async fn stores_without_conditional_put_or_bulk_delete_work() {
 }
 
 #[tokio::test]
+async fn the_checksum_header_that_a_bucket_requires_is_sent() {
+    for header in ["content-md5", "x-amz-checksum-sha256"] {
+        let mock = Mock::start().await;
+        mock.state().required_header = Some(header);
+        let store = mock.client(&[]);
+        store.create("a", "text".into()).await.unwrap();
+        let before = count(&mock, "PUT");
+        let md5 = Arc::new(Mutex::new(None));
+        let seen = md5.clone();
+        mock.inject(move |request| {
+            *seen.lock().unwrap() = request.headers.get("content-md5").cloned();
+            None
+        });
+        store.put("b", vec!["a".into(), "bc".into()]).await.unwrap();
+        assert_eq!(count(&mock, "PUT"), before + 1);
+        assert_eq!(
+            md5.lock().unwrap().as_deref(),
+            Some("kAFQmDzST7DWlj99KOF/cg==")
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_locked_bucket_takes_backups_and_is_pruned_when_the_lock_has_expired() {
     let mock = Mock::start().await;
     mock.state().is_locked = true;
+    mock.state().required_header = Some("content-md5");
     // The retry of an upload whose response was lost meets the lock.
     let mut seen = HashSet::new();
     mock.inject(move |request| {

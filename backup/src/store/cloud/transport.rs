@@ -9,12 +9,15 @@
 //! reqwest starts its read timeout when the request begins, so uploads use a client without one and time the second
 //! phase here.
 
+use base64::Engine;
+use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use md5::{Digest, Md5};
 use object_store::client::{
     HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
     ReqwestConnector,
 };
-use object_store::{ClientOptions, PutPayload};
+use object_store::{ClientOptions, HeaderValue, PutPayload};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -52,6 +55,15 @@ impl Upload {
         }
     }
 
+    fn content_md5(&self) -> HeaderValue {
+        let mut md5 = Md5::new();
+        for piece in &self.payload {
+            md5.update(piece);
+        }
+        let encoded = BASE64_STANDARD.encode(md5.finalize());
+        HeaderValue::from_str(&encoded).expect("Base64 is valid in a header")
+    }
+
     /// The body of one attempt, and a channel that closes when it has been sent.
     fn body(&self) -> (PutPayload, oneshot::Receiver<()>) {
         let (sender, sent) = oneshot::channel();
@@ -68,29 +80,25 @@ impl Upload {
 }
 
 /// Builds the transport for `object_store`.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug)]
 pub struct Connector {
-    read_timeout: Option<Duration>,
-}
-
-impl Connector {
-    pub fn new(read_timeout: Option<Duration>) -> Connector {
-        Connector { read_timeout }
-    }
+    pub read_timeout: Option<Duration>,
+    /// Whether uploads carry `Content-MD5`, which `object_store` cannot send. S3 accepts it unsigned.
+    pub sends_md5: bool,
 }
 
 impl HttpConnector for Connector {
     fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
         let reqwest = ReqwestConnector::default();
         let uploads = reqwest.connect(options)?;
-        let Some(read_timeout) = self.read_timeout else {
-            return Ok(uploads);
+        let others = match self.read_timeout {
+            Some(timeout) => reqwest.connect(&options.clone().with_read_timeout(timeout))?,
+            None => uploads.clone(),
         };
-        let others = reqwest.connect(&options.clone().with_read_timeout(read_timeout))?;
         Ok(HttpClient::new(Transport {
             uploads,
             others,
-            read_timeout,
+            settings: *self,
         }))
     }
 }
@@ -99,7 +107,7 @@ impl HttpConnector for Connector {
 struct Transport {
     uploads: HttpClient,
     others: HttpClient,
-    read_timeout: Duration,
+    settings: Connector,
 }
 
 impl Transport {
@@ -107,6 +115,11 @@ impl Transport {
         let Some(upload) = request.extensions_mut().remove::<Upload>() else {
             return self.others.execute(request).await;
         };
+        if self.settings.sends_md5 {
+            request
+                .headers_mut()
+                .insert("content-md5", upload.content_md5());
+        }
         let (body, sent) = upload.body();
         *request.body_mut() = body.into();
         let begun = Instant::now();
@@ -116,10 +129,13 @@ impl Transport {
             Ok::<_, HttpError>(HttpResponse::from_parts(head, body.into()))
         };
         let silence = async {
+            let Some(read_timeout) = self.settings.read_timeout else {
+                return std::future::pending::<Duration>().await;
+            };
             sent.await.ok();
             // Socket buffers and proxies still hold the end of the body. The slower the link, the longer that takes.
             let doublings = upload.timeouts.load(Ordering::Relaxed).min(DOUBLINGS_MAX);
-            let wait = self.read_timeout.saturating_add(begun.elapsed());
+            let wait = read_timeout.saturating_add(begun.elapsed());
             let wait = wait.saturating_mul(1 << doublings);
             tokio::time::sleep(wait).await;
             wait
