@@ -64,7 +64,7 @@ pub struct Mount {
     /// Before Linux 6.18 the kernel caches as many inodes as fit in its
     /// memory, at a cost of 200 bytes each. Data that has been read stays in
     /// the page cache, which does not count towards this size.
-    #[arg(long, value_name = "SIZE", value_parser = quarry_mount::parse_memory, verbatim_doc_comment)]
+    #[arg(long, value_name = "SIZE", value_parser = memory, verbatim_doc_comment)]
     cache: Option<u64>,
     /// Also cache file data on a local disk [default size: 1/10 of its file system]
     ///
@@ -107,6 +107,11 @@ pub struct Mount {
     detached: bool,
     /// Existing local directory to mount on
     mountpoint: PathBuf,
+}
+
+/// Parses `--cache`, with the note that all commands print for an ambiguous size.
+fn memory(text: &str) -> Result<u64, String> {
+    crate::parse::value::size(text).and_then(|_| quarry_mount::parse_memory(text))
 }
 
 /// The mount's settings, resolved without contacting the cluster.
@@ -161,7 +166,8 @@ impl Mount {
         }
         options.allow_other |= self.allow_other;
         options.cache = self.cache.or(options.cache);
-        let cache_dir = self.cache_dir.as_deref().map(CacheDir::parse);
+        let cache_dir = self.cache_dir.as_deref().map(CacheDir::try_parse);
+        let cache_dir = cache_dir.transpose().map_err(UsageError::new)?;
         options.cache_dir = cache_dir.or(options.cache_dir);
         if let Some(cache) = &mut options.cache_dir {
             // The background process does not keep the working directory.

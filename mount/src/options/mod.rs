@@ -3,6 +3,7 @@
 pub mod source;
 
 use crate::coherence::ttl::Ttl;
+use quarry_common::duration::parse_seconds;
 use quarry_common::size::parse_size;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -81,6 +82,24 @@ impl CacheDir {
         }
     }
 
+    /// Like [`CacheDir::parse`], but does not take a mistyped size for part of the directory's name.
+    ///
+    /// # Errors
+    /// The text after the last colon starts with a digit and is not a size, and no such directory
+    /// exists.
+    pub fn try_parse(text: &OsStr) -> Result<CacheDir, String> {
+        let cache = CacheDir::parse(text);
+        let text = text.to_string_lossy();
+        if let Some((_, size)) = text.rsplit_once(':')
+            && size.starts_with(|first: char| first.is_ascii_digit())
+            && !size.contains('/')
+            && !cache.dir.is_dir()
+        {
+            parse_size(size).map_err(|error| format!("cache directory '{text}': {error}"))?;
+        }
+        Ok(cache)
+    }
+
     /// The size limit in bytes.
     ///
     /// # Errors
@@ -137,6 +156,9 @@ const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, time
 /// The minimum memory: four maximum-size kernel requests, written and read at once. Less would be
 /// very slow.
 const MEMORY_LEAST: u64 = 8 << 20;
+
+/// The longest timeout or TTL, about 30 years. A deadline that far away cannot overflow.
+const DURATION_MAX: Duration = Duration::from_secs(1_000_000_000);
 
 /// Parses a mount's memory limit.
 ///
@@ -213,7 +235,9 @@ impl MountOptions {
             ("log", Some(file)) => self.log = Some(PathBuf::from(file)),
             ("timeout", Some(text)) => self.timeout = Some(seconds(option, text)?),
             ("cache", Some(size)) => self.cache = Some(parse_memory(size)?),
-            ("cache_dir", Some(dir)) => self.cache_dir = Some(CacheDir::parse(OsStr::new(dir))),
+            ("cache_dir", Some(dir)) => {
+                self.cache_dir = Some(CacheDir::try_parse(OsStr::new(dir))?)
+            }
             ("strict", None) => self.ttl = Some(Ttl::NONE),
             ("ttl", Some(text)) => self.ttl = Some(Ttl::of(seconds(option, text)?)),
             (name, None) if OF_MOUNT.contains(&name) => {}
@@ -248,12 +272,14 @@ impl MountOptions {
 }
 
 fn seconds(option: &str, text: &str) -> Result<Duration, String> {
-    let seconds = text.parse::<f64>().ok();
-    let seconds = seconds.filter(|seconds| (0.0..=1e9).contains(seconds));
-    let seconds = seconds.map(Duration::from_secs_f64);
-    seconds.ok_or_else(|| {
-        format!("invalid duration '{text}' in '{option}': expected seconds, such as 30 or 0.5")
-    })
+    match parse_seconds(text) {
+        Ok(duration) if duration <= DURATION_MAX => Ok(duration),
+        Ok(_) => Err(format!(
+            "mount option '{option}': invalid duration '{text}': the maximum is {} seconds",
+            DURATION_MAX.as_secs()
+        )),
+        Err(error) => Err(format!("mount option '{option}': {error}")),
+    }
 }
 
 #[cfg(test)]
@@ -282,6 +308,7 @@ mod tests {
         assert_eq!(options, Ok(expected));
         let half = Ttl::of(Duration::from_millis(500));
         assert_eq!(parsed("ttl=0.5").unwrap().ttl, Some(half));
+        assert_eq!(parsed("ttl=500ms").unwrap().ttl, Some(half));
         assert_eq!(parsed("strict").unwrap().ttl, Some(Ttl::NONE));
     }
 
@@ -311,6 +338,7 @@ mod tests {
         assert!(MountOptions::default().memory_max() <= MEMORY_MAX);
         for (wrong, why) in [
             ("cache=much", "invalid size 'much'"),
+            ("cache_dir=/var/q:10Q", "invalid size '10Q'"),
             ("cache=256", "the minimum is 8M"),
         ] {
             let error = self::parsed(wrong).unwrap_err();

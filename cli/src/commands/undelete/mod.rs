@@ -12,6 +12,7 @@ use crate::files::target::Target;
 use crate::output::format::counted;
 use crate::parse::path::RemotePath;
 use crate::parse::pattern::{Pattern, has_wildcards};
+use crate::parse::value::past_time;
 use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::{Client, PurgeOptions, UndeleteOptions};
@@ -197,12 +198,6 @@ impl Undelete {
         }
         failures.end()
     }
-}
-
-fn past_time(text: &str) -> Result<Nanos, String> {
-    let selector = crate::parse::at::wanted(text.as_ref()).ok();
-    let time = selector.and_then(|selector| selector.not_after);
-    time.ok_or_else(|| format!("invalid time '{text}': expected a time such as 2026-11-20T10:00, or 3h for three hours ago"))
 }
 
 async fn purge(

@@ -1,4 +1,4 @@
-//! What restoring and purging below a directory share: their events, their concurrency and their batches.
+//! The events, directory walk and batching that recursive undelete and purge share.
 
 use crate::client::Client;
 use crate::client::namespace::shown;
@@ -72,7 +72,7 @@ impl UndeleteEvent {
     }
 }
 
-/// What a path refers to, now and in the past.
+/// The current and deleted entries of a path.
 pub(super) struct Start {
     /// The path without trailing slashes, so empty for the root.
     pub path: Vec<u8>,
