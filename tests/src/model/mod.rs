@@ -5,7 +5,7 @@
 
 pub mod call;
 pub mod look;
-mod mapping;
+pub mod mapping;
 pub mod race;
 pub mod side;
 pub mod unsynced;

@@ -26,6 +26,7 @@ mod same_host;
 mod snapshot_figures;
 mod snapshots;
 mod trees;
+mod undelete;
 mod upgrades;
 mod values;
 mod waiting;

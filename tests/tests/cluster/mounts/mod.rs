@@ -19,6 +19,8 @@ mod rules;
 mod snapshots;
 mod suites;
 mod sync;
+mod temporary;
+mod unflushed;
 
 use anyhow::{Context, Result, ensure};
 use large::large_directories;
@@ -298,6 +300,10 @@ scenarios! {
     remote_changes_are_visible_at_once: invalidation::changes_are_seen_at_once(it.one.path(), it.other.path());
     open_files_see_remote_writes: invalidation::open_files_see_what_others_write(&it.one, &it.other);
     a_growing_log_reads_as_written: pages::a_log_that_grows_is_read_as_it_was_written(&it.one, &it.other);
+    unflushed_data_is_not_a_hole: unflushed::buffered_writes_count_as_data(&it.one)
+        .and_then(|()| unflushed::dirty_pages_of_a_mapping_count_as_data(&it.one));
+    temporary_files_are_freed: temporary::only_open_unnamed_files_count_towards_the_limit(it.one.path())
+        .and_then(|()| temporary::an_unlinked_temporary_file_is_not_kept_for_undelete(&it.dev, &it.one));
     cached_listings_are_correct: listings::kept_listings_are_right(&it.one, &it.other);
     local_changes_look_the_same_on_every_mount: invalidation::own_changes_look_the_same_everywhere(&it.one, &it.other);
     new_names_are_visible_in_a_busy_directory: races::names_are_seen_in_a_directory_that_is_busy(&it.one, &it.other);

@@ -3,10 +3,13 @@
 use super::contents::{Contents, fixtures};
 use super::{CURRENT, finalize, json, refused};
 use anyhow::{Result, ensure};
+use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
 use quarry_tests::run::{ok, quarry, tool, wait_until};
+use rustix::fs::{Mode, OFlags, open};
 use std::fs;
+use std::io::Write;
 use std::process::Command;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -71,6 +74,11 @@ fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
         Ok(is_current && status["healthy"] == true && status["feature_level"] == 1)
     })?;
 
+    let schedule = [
+        "schedule", "add", "/", "--every", "365d", "--keep", "last=2",
+    ];
+    let said = refused(cluster, &schedule)?;
+    ensure!(said.contains("upgrade finalize"), "{said}");
     finalize(cluster)?;
     let again = json(cluster, &["upgrade", "finalize"])?;
     ensure!(again["changed"] == false, "{again}");
@@ -79,8 +87,34 @@ fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
     ensure!(json(cluster, &["status"])?["feature_level"] == 2);
     contents.verify()?;
     contents.undelete()?;
+    json(cluster, &schedule)?;
     ok(&mut contents.quarry(&["backup", "create", "/data", "backups"]))?;
     ok(&mut contents.quarry(&["backup", "verify", "--deep", "backups"])).map(drop)
+}
+
+#[test]
+fn before_finalizing_a_purge_is_refused_and_closed_temporary_files_are_freed() -> Result<()> {
+    let fixture = Fixture::start()?;
+    let cluster = &fixture.cluster;
+    let said = refused(cluster, &["undelete", "purge", "/"])?;
+    ensure!(said.contains("quarry upgrade finalize"), "{said}");
+
+    cluster.ok(["mkdir", "/temporary"])?;
+    let mount = Mount::new(
+        cluster.quarry(["mount"]),
+        &fixture.contents.dir.join("mount"),
+    )?;
+    let flags = OFlags::TMPFILE | OFlags::RDWR;
+    let mut file = fs::File::from(open(mount.at("temporary"), flags, Mode::empty())?);
+    file.write_all(b"contents")?;
+    drop(file);
+    wait_until("the file is emptied and deleted", || {
+        let deleted = json(cluster, &["undelete", "list", "/temporary"])?;
+        Ok(deleted[0]["was"]["size"] == 0)
+    })?;
+    cluster.ok(["undelete", "-R", "/temporary"])?;
+    ensure!(fs::read_dir(mount.at("temporary"))?.count() == 0);
+    mount.end()
 }
 
 #[test]
