@@ -66,7 +66,12 @@ impl Window {
     /// # Errors
     /// Same as any read request.
     pub async fn fetch(context: &RequestContext, inode: InodeId, offset: u64) -> Result<Window> {
-        Window::fetch_to(context, inode, offset, offset.saturating_add(AHEAD)).await
+        let near = Window::fetch_to(context, inode, offset, offset.saturating_add(AHEAD)).await?;
+        // One more request finds the end of a hole of any length.
+        match near.extents.is_empty() && near.to < near.size {
+            true => Window::fetch_to(context, inode, offset, near.size).await,
+            false => Ok(near),
+        }
     }
 
     /// Like [`Window::fetch`], up to `to` or as far as fits in one reply.

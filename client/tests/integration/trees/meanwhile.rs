@@ -287,7 +287,7 @@ fn parts(local: &Path) -> [u8; 2] {
 async fn busy(times: u64) -> Client {
     let done = AtomicU64::new(0);
     let (fake, client) = Meanwhile::client(move |fake, body| {
-        let is_between = reads(body, SECOND - GIB..SECOND) || goes_on(body);
+        let is_between = reads(body, GIB..SECOND) || goes_on(body);
         if is_between && done.fetch_add(1, Ordering::Relaxed) < times {
             let text = done.load(Ordering::Relaxed).to_string();
             write(fake, FIRST, 0, &text);
