@@ -25,6 +25,7 @@ mod power_cut;
 mod same_host;
 mod snapshot_figures;
 mod snapshots;
+mod targets;
 mod trees;
 mod undelete;
 mod upgrades;
