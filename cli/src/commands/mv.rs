@@ -3,28 +3,48 @@
 use super::for_each;
 use crate::context::Context;
 use crate::error::UsageError;
+use crate::files::glob::expand;
+use crate::files::placement::{Arrivals, Destination, Overwrite, leads_to, same_file, unchanged};
 use crate::files::target::Target;
+use crate::files::verbose::{Verbose, quoted};
+use crate::parse::at::At;
 use crate::parse::path::RemotePath;
 use anyhow::{Result, bail};
 use quarry_client::Client;
-use quarry_common::wire::meta::{Expectation, FileKind, Op, RenameMode, Resolved};
+use quarry_common::wire::meta::{FileKind, Op, RenameMode};
 use std::ffi::OsString;
 
 /// Move or rename files and directories
+///
+/// Each move is atomic. Of -f, -i and -n, the last one applies.
 #[derive(Debug, clap::Args)]
-#[command(override_usage = "quarry mv [OPTIONS] <FROM>... <TO>")]
+#[command(
+    args_override_self = true,
+    override_usage = "quarry mv [OPTIONS] <FROM>... <TO>\n       quarry mv [OPTIONS] -t <DIRECTORY> <FROM>..."
+)]
 pub struct Mv {
+    /// Overwrite without asking, which is the default
+    #[arg(short, long, overrides_with_all = ["interactive", "no_clobber"])]
+    force: bool,
+    /// Ask before overwriting
+    #[arg(short, long, overrides_with = "no_clobber")]
+    interactive: bool,
     /// Fail instead of overwriting an existing file
-    #[arg(short, long, conflicts_with = "exchange")]
+    #[arg(short, long)]
     no_clobber: bool,
+    /// Skip a file if its destination exists and is not older
+    #[arg(short, long)]
+    update: bool,
+    /// Print each move
+    #[arg(short, long)]
+    verbose: bool,
     /// Swap the two paths atomically
-    #[arg(long)]
+    #[arg(long, conflicts_with_all = ["no_clobber", "interactive", "update", "target_directory"])]
     exchange: bool,
-    /// Treat TO as the new name, even if it is a directory
-    #[arg(short = 'T', long)]
-    no_target_directory: bool,
+    #[command(flatten)]
+    destination: Destination,
     /// Source paths, followed by the destination
-    #[arg(required = true, num_args = 2.., value_names = ["FROM", "TO"])]
+    #[arg(required = true, value_name = "PATH")]
     paths: Vec<OsString>,
 }
 
@@ -34,90 +54,118 @@ impl Mv {
     /// # Errors
     /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = RemotePath::parse_all(&self.paths)?;
-        let Some((to, from)) = paths.split_last() else {
-            return Err(UsageError::new("expected at least one source and a destination").into());
-        };
-        let exact = self.exchange || self.no_target_directory;
-        if exact && from.len() > 1 {
-            return Err(UsageError::new("-T and --exchange accept only one source").into());
-        }
-        let mode = match (self.exchange, self.no_clobber) {
-            (true, _) => RenameMode::Exchange,
-            (false, true) => RenameMode::NoReplace,
-            (false, false) => RenameMode::Replace,
-        };
-        context
+        let (from, to) = self.destination.split(&self.paths)?;
+        let from = RemotePath::parse_all(from)?;
+        let verbose = Verbose::new(context, self.verbose);
+        let done = context
             .with_client(async |client| {
-                let target = match exact {
-                    true => Target::As(to.clone()),
-                    false => match from {
-                        [one] => Target::find_for_one(client, to, (client, one)).await?,
-                        _ => Target::find(client, to, true).await?,
-                    },
+                let from = expand(client, &from).await?;
+                if self.exchange {
+                    return exchange(client, &from, &to, &verbose).await;
+                }
+                let target = match self.destination.target(client, &to, from.len()).await? {
+                    Some(target) => target,
+                    None => Target::find_for_one(client, &to, (client, &from[0])).await?,
                 };
-                for_each(context, from, async |path| {
-                    let name = path.name().ok_or_else(|| {
-                        UsageError::new(format!(
-                            "cannot move {}: the path must end in a name, not '/', '.' or '..'",
-                            path.shown()
-                        ))
-                    })?;
-                    let new = target.path_of(name);
-                    if mode != RenameMode::Exchange
-                        && new.wants_directory()
-                        && client.lstat(path.bytes()).await?.kind != FileKind::Directory
-                    {
-                        bail!("{}: is not a directory", path.shown());
+                let mut arrivals = Arrivals::new(client, &At::default(), &from).await?;
+                for_each(context, &from, async |from| {
+                    let to = target.path_of(name_of(from)?);
+                    if Box::pin(self.move_one(context, client, from, &to, &mut arrivals)).await? {
+                        note(&verbose, "renamed", from, &to);
                     }
-                    if mode == RenameMode::Replace
-                        && let Some(op) = removal_of_one(client, path, &new).await?
-                    {
-                        let removed = client.mutate(op).await;
-                        return Ok(removed
-                            .map(drop)
-                            .map_err(|error| error.context(path.shown()))?);
-                    }
-                    Ok(client.rename(path.bytes(), new.bytes(), mode).await?)
+                    Ok(())
                 })
                 .await
             })
-            .await
+            .await;
+        verbose.end(done)
+    }
+
+    /// Moves one source. Returns `false` if `-u` or `-i` skipped it.
+    async fn move_one(
+        &self,
+        context: &Context,
+        client: &Client,
+        from: &RemotePath,
+        to: &RemotePath,
+        arrivals: &mut Arrivals,
+    ) -> Result<bool> {
+        let here = client.resolve_parent(from.bytes()).await?;
+        let Some(source) = &here.attr else {
+            bail!("{}: no such file or directory", from.shown());
+        };
+        if to.wants_directory() && source.kind != FileKind::Directory {
+            bail!("{}: is not a directory", from.shown());
+        }
+        let there = client.resolve_parent(to.bytes()).await?;
+        if leads_to(client, from.bytes(), &there).await? {
+            return Err(same_file(&from.shown(), to));
+        }
+        arrivals.check(&there, &from.shown(), to)?;
+        let overwrite = Overwrite {
+            only_older: self.update,
+            interactive: self.interactive,
+        };
+        if !overwrite.allows(context, source, &there, to).await? {
+            return Ok(false);
+        }
+        // A file that appears after -u or -i has found the name free must not be replaced.
+        let must_be_free = there.attr.is_none() && (self.update || self.interactive);
+        let mode = match self.no_clobber || must_be_free {
+            true => RenameMode::NoReplace,
+            false => RenameMode::Replace,
+        };
+        let is_hard_link = (there.attr.as_ref()).is_some_and(|old| old.inode == source.inode);
+        let (parent, name) = (here.parent.inode, here.name.clone());
+        let op = match is_hard_link && mode == RenameMode::Replace {
+            // A rename would do nothing. Unlink only while the other link exists, so that the file keeps one.
+            true => Op::List {
+                expectations: vec![unchanged(&here), unchanged(&there)],
+                ops: vec![Op::Unlink { parent, name }],
+            },
+            false => Op::Rename {
+                from: parent,
+                from_name: name,
+                to: there.parent.inode,
+                to_name: there.name.clone(),
+                mode,
+            },
+        };
+        let moved = client.mutate(op).await;
+        moved.map_err(|error| error.context(format!("{} to {}", from.shown(), to.shown())))?;
+        arrivals.add(&there, from.shown());
+        Ok(true)
     }
 }
 
-/// Returns the operation that moves one hard link of a file onto another, or `None` if the paths
-/// are different files. POSIX rename does nothing in this case, whereas `mv` removes the source.
-async fn removal_of_one(
+async fn exchange(
     client: &Client,
-    one: &RemotePath,
-    other: &RemotePath,
-) -> Result<Option<Op>> {
-    let there = match client.resolve(other.bytes(), false).await {
-        Ok(there) => there,
-        // The rename reports the error, if there is one.
-        Err(_) => return Ok(None),
+    from: &[RemotePath],
+    to: &RemotePath,
+    verbose: &Verbose,
+) -> Result<()> {
+    let [from] = from else {
+        return Err(UsageError::new("--exchange accepts only one source").into());
     };
-    let here = client.resolve(one.bytes(), false).await?;
-    let inode = |found: &Resolved| found.attr.as_ref().map(|attr| attr.inode);
-    if inode(&here) != inode(&there) {
-        return Ok(None);
-    }
-    if (here.parent.inode, &here.name) == (there.parent.inode, &there.name) {
-        bail!("{} and {} are the same file", one.shown(), other.shown());
-    }
-    let unlink = Op::Unlink {
-        parent: here.parent.inode,
-        name: here.name.clone(),
-    };
-    // Unlink only while the other link exists, so that the file cannot lose its last one.
-    let expected = |found: Resolved| Expectation::Dentry {
-        inode: inode(&found),
-        parent: found.parent.inode,
-        name: found.name,
-    };
-    Ok(Some(Op::List {
-        expectations: vec![expected(here), expected(there)],
-        ops: vec![unlink],
-    }))
+    name_of(from)?;
+    let mode = RenameMode::Exchange;
+    client.rename(from.bytes(), to.bytes(), mode).await?;
+    note(verbose, "exchanged", from, to);
+    Ok(())
+}
+
+fn name_of(path: &RemotePath) -> Result<&[u8]> {
+    path.name().ok_or_else(|| {
+        let text = format!(
+            "cannot move {}: the path must end in a name, not '/', '.' or '..'",
+            path.shown()
+        );
+        UsageError::new(text).into()
+    })
+}
+
+fn note(verbose: &Verbose, action: &str, from: &RemotePath, to: &RemotePath) {
+    let (from, to) = (from.bytes(), to.bytes());
+    let line = format!("{action} {} -> {}", quoted(from), quoted(to));
+    verbose.note(action, &[("path", from), ("to", to)], &line);
 }

@@ -1,6 +1,7 @@
 //! The local operating system: accounts, standard input, the umask, background processes and mount(8).
 
 pub mod account;
+pub mod confirm;
 #[cfg(feature = "mount")]
 pub mod daemon;
 #[cfg(feature = "mount")]

@@ -116,9 +116,7 @@ pub(super) fn links_and_copies(dev: &Dev, scratch: &Path) -> Result<()> {
     for (from, to) in [("/c/.", "/c/in"), ("//c", "/c/in"), ("/c", "/to-c/in")] {
         let refused = dev.refused(["cp", "-r", from, to])?;
         ensure!(refused.contains("into itself"), "{from} {to}: {refused}");
-        ensure!(dev.refused(["ls", "/c/in/in"])?.contains("/c/in/in"));
-        ensure!(said(dev, &["ls", "/c/in"])? == "data\nlink\nsecond\n");
-        dev.ok(["rm", "-r", "/c/in"])?;
+        dev.refused(["ls", "/c/in"])?;
     }
     ensure!(dev.refused(["cp", "-r", "/c/.", "/c"])?.contains("itself"));
     dev.ok(["rm", "/to-c"])?;
