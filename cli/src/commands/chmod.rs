@@ -1,27 +1,49 @@
 //! `quarry chmod`: changes permissions.
 
-use super::for_each;
 use crate::context::Context;
-use crate::files::walk::walk;
+use crate::error::UsageError;
+use crate::files::attributes::{Change, ChangeFlags, reference_attr};
+use crate::files::verbose::quoted;
 use crate::os::umask::umask;
+use crate::output::format::mode_text;
 use crate::parse::mode::{ModeChange, parse_mode};
-use crate::parse::path::{RemotePath, escaped};
+use crate::parse::path::RemotePath;
 use anyhow::Result;
+use clap::builder::{OsStringValueParser, TypedValueParser};
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsString;
 
 /// Change file permissions
 #[derive(Debug, clap::Args)]
+#[command(
+    args_override_self = true,
+    override_usage = "quarry chmod [OPTIONS] <MODE> <FILE>...\n       quarry chmod [OPTIONS] --reference <FILE> <FILE>..."
+)]
 pub struct Chmod {
-    /// Change directories and their contents recursively
-    #[arg(short = 'R', long)]
-    recursive: bool,
+    #[command(flatten)]
+    flags: ChangeFlags,
     /// New mode, octal (644) or symbolic (u+x or go-w,a+r)
-    #[arg(value_parser = parse_mode, allow_hyphen_values = true)]
-    mode: ModeChange,
+    #[arg(value_parser = OsStringValueParser::new().try_map(First::parse), allow_hyphen_values = true)]
+    mode: First,
     /// Files in the cluster
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(required_unless_present = "reference", value_name = "FILE")]
     paths: Vec<OsString>,
+}
+
+/// The first operand, which is a file if `--reference` gives the mode.
+#[derive(Clone, Debug)]
+enum First {
+    Mode(ModeChange),
+    Path(RemotePath),
+}
+
+impl First {
+    fn parse(typed: OsString) -> Result<First, String> {
+        match RemotePath::parse(&typed) {
+            Ok(path) => Ok(First::Path(path)),
+            Err(_) => parse_mode(&typed.to_string_lossy()).map(First::Mode),
+        }
+    }
 }
 
 impl Chmod {
@@ -30,34 +52,70 @@ impl Chmod {
     /// # Errors
     /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = RemotePath::parse_all(&self.paths)?;
-        let mask = umask();
+        let mut paths = RemotePath::parse_all(&self.paths)?;
+        // The mode, or the file to take it from.
+        let source = match (self.mode, self.flags.reference()?) {
+            (First::Mode(mode), None) => First::Mode(mode),
+            (First::Path(path), Some(reference)) => {
+                paths.insert(0, path);
+                First::Path(reference)
+            }
+            (First::Mode(_), Some(_)) => {
+                return Err(UsageError::new("give either a mode or --reference, not both").into());
+            }
+            (First::Path(path), None) => {
+                let shown = path.shown();
+                let text =
+                    format!("invalid mode '{shown}': give a mode such as 644 before the files");
+                return Err(UsageError::new(text).into());
+            }
+        };
+        let umask = umask();
         context
             .with_client(async |client| {
-                let change = async |path: &[u8], attr: &Attr| {
-                    // A link has no permissions of its own.
-                    if attr.kind == FileKind::Symlink {
-                        return Ok(());
-                    }
-                    let is_directory = attr.kind == FileKind::Directory;
-                    let set = SetAttr {
-                        mode: Some(self.mode.apply(attr.mode, is_directory, mask)),
-                        ..SetAttr::default()
-                    };
-                    let done = client.set_attr_inode(attr.inode, set).await;
-                    done.map(drop)
-                        .map_err(|error| error.context(escaped(path)).into())
+                let mode = match source {
+                    First::Mode(mode) => mode,
+                    First::Path(reference) => ModeChange::Exact {
+                        mode: reference_attr(client, &reference).await?.mode,
+                        keeps_set_id: false,
+                    },
                 };
-                for_each(context, &paths, async |path| {
-                    let attr = client.stat(path.bytes()).await?;
-                    change(path.bytes(), &attr).await?;
-                    match self.recursive && attr.kind == FileKind::Directory {
-                        true => walk(context, client, path.bytes(), attr.inode, &change).await,
-                        false => Ok(()),
-                    }
-                })
-                .await
+                let change = NewPermissions { mode, umask };
+                self.flags
+                    .apply(context, client, &paths, true, &change)
+                    .await
             })
             .await
+    }
+}
+
+struct NewPermissions {
+    mode: ModeChange,
+    umask: u16,
+}
+
+impl Change for NewPermissions {
+    fn set(&self, old: &Attr) -> Option<SetAttr> {
+        let is_directory = old.kind == FileKind::Directory;
+        // A symbolic link has no permissions of its own.
+        (old.kind != FileKind::Symlink).then(|| SetAttr {
+            mode: Some(self.mode.apply(old.mode, is_directory, self.umask)),
+            ..SetAttr::default()
+        })
+    }
+
+    fn describe(&self, path: &[u8], old: &Attr, new: &Attr) -> (bool, String) {
+        let text = |attr: &Attr| {
+            format!(
+                "{:04o} ({})",
+                attr.mode,
+                &mode_text(attr.kind, attr.mode)[1..]
+            )
+        };
+        let (path, from, to) = (quoted(path), text(old), text(new));
+        match from == to {
+            true => (false, format!("mode of {path} retained as {to}")),
+            false => (true, format!("mode of {path} changed from {from} to {to}")),
+        }
     }
 }

@@ -1,38 +1,52 @@
 //! `quarry chown`: changes the owner and group.
 
-use super::for_each;
 use crate::context::Context;
 use crate::error::UsageError;
-use crate::files::owners::Owners;
-use crate::files::walk::walk;
-use crate::parse::path::{RemotePath, escaped};
+use crate::files::attributes::{Change, ChangeFlags, reference_attr};
+use crate::files::owners::{Owners, owner_and_group};
+use crate::files::verbose::quoted;
+use crate::parse::path::RemotePath;
 use anyhow::Result;
 use quarry_common::ids::{Gid, Uid};
-use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
+use quarry_common::wire::meta::{Attr, SetAttr};
 use std::ffi::OsString;
 
 /// Change the owner or group of files
 #[derive(Debug, clap::Args)]
-#[command(disable_help_flag = true)]
+#[command(disable_help_flag = true, args_override_self = true)]
 pub struct Chown {
-    /// Change directories and their contents recursively
-    #[arg(short = 'R', long)]
-    recursive: bool,
-    /// Change a symbolic link itself instead of its target
-    #[arg(short = 'h', long)]
-    no_dereference: bool,
-    /// Print help
-    #[arg(long, action = clap::ArgAction::Help)]
-    help: Option<bool>,
+    #[command(flatten)]
+    flags: OwnerFlags,
     /// New owner and group: OWNER, OWNER:GROUP or :GROUP
     ///
     /// Each is a number or a name. Names are looked up in the cluster, and then on
     /// this machine. 'anna:' selects the user anna and her primary group.
     #[arg(value_name = "OWNER[:GROUP]", verbatim_doc_comment)]
-    owner: String,
+    owner: OsString,
     /// Files in the cluster
-    #[arg(required = true, value_name = "FILE")]
+    #[arg(required_unless_present = "reference", value_name = "FILE")]
     paths: Vec<OsString>,
+}
+
+/// The flags of `chown` and `chgrp`.
+#[derive(Debug, clap::Args)]
+pub struct OwnerFlags {
+    #[command(flatten)]
+    change: ChangeFlags,
+    /// Change a symbolic link itself instead of its target
+    #[arg(
+        short = 'h',
+        long,
+        visible_short_alias = 'P',
+        overrides_with = "dereference"
+    )]
+    no_dereference: bool,
+    /// Change the target of a symbolic link that is given as an operand, which is the default
+    #[arg(short = 'H', long)]
+    dereference: bool,
+    /// Print help
+    #[arg(long, action = clap::ArgAction::Help)]
+    help: Option<bool>,
 }
 
 impl Chown {
@@ -41,30 +55,79 @@ impl Chown {
     /// # Errors
     /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let paths = RemotePath::parse_all(&self.paths)?;
-        let (owner, group) = split(&self.owner)?;
+        self.flags
+            .run(context, &self.owner, &self.paths, false)
+            .await
+    }
+}
+
+impl OwnerFlags {
+    /// Changes the files. `first` is the new owner or group, or with `--reference` one more file.
+    ///
+    /// # Errors
+    /// The owner or group is unknown, or a file cannot be changed.
+    pub async fn run(
+        &self,
+        context: &Context,
+        first: &OsString,
+        paths: &[OsString],
+        only_group: bool,
+    ) -> Result<()> {
+        let mut paths = RemotePath::parse_all(paths)?;
+        let reference = self.change.reference()?;
+        let (owner, group) = match &reference {
+            Some(_) => {
+                paths.insert(0, RemotePath::parse(first)?);
+                (None, None)
+            }
+            None if only_group => (None, Some(parse_group(&first.to_string_lossy())?)),
+            None => split(&first.to_string_lossy())?,
+        };
         context
             .with_client(async |client| {
-                let set = resolve(&Owners::of(client).await?, &owner, &group)?;
-                let change = async |path: &[u8], attr: &Attr| {
-                    let done = client.set_attr_inode(attr.inode, set.clone()).await;
-                    done.map(drop)
-                        .map_err(|error| error.context(escaped(path)).into())
-                };
-                for_each(context, &paths, async |path| {
-                    let attr = match self.no_dereference {
-                        true => client.lstat(path.bytes()).await?,
-                        false => client.stat(path.bytes()).await?,
-                    };
-                    change(path.bytes(), &attr).await?;
-                    match self.recursive && attr.kind == FileKind::Directory {
-                        true => walk(context, client, path.bytes(), attr.inode, &change).await,
-                        false => Ok(()),
-                    }
-                })
-                .await
+                let owners = Owners::of(client).await?;
+                let mut set = resolve(&owners, &owner, &group)?;
+                if let Some(reference) = &reference {
+                    let attr = reference_attr(client, reference).await?;
+                    (set.uid, set.gid) = ((!only_group).then_some(attr.uid), Some(attr.gid));
+                }
+                let (change, follow) = (NewOwner { set, owners }, !self.no_dereference);
+                self.change
+                    .apply(context, client, &paths, follow, &change)
+                    .await
             })
             .await
+    }
+}
+
+struct NewOwner {
+    set: SetAttr,
+    owners: Owners,
+}
+
+impl Change for NewOwner {
+    fn set(&self, _old: &Attr) -> Option<SetAttr> {
+        Some(self.set.clone())
+    }
+
+    fn describe(&self, path: &[u8], old: &Attr, new: &Attr) -> (bool, String) {
+        let text = |attr: &Attr| {
+            let (user, group) = owner_and_group(Some(&self.owners), attr);
+            match (self.set.uid, self.set.gid) {
+                (None, _) => group,
+                (_, None) => user,
+                _ => format!("{user}:{group}"),
+            }
+        };
+        let what = self.set.uid.map_or("group", |_| "ownership");
+        let (path, from, to) = (quoted(path), text(old), text(new));
+        match from == to {
+            true => (false, format!("{what} of {path} retained as {to}")),
+            false => (
+                true,
+                format!("changed {what} of {path} from {from} to {to}"),
+            ),
+        }
     }
 }
 
@@ -110,15 +173,19 @@ fn split(text: &str) -> Result<(Option<Owner>, Option<Group>)> {
                 "invalid owner '{text}': neither owner nor group is given; use a form such as 1000, anna:100 or :100"
             ));
         }
-        (Some(name), _) => match name.parse() {
-            Ok(Gid(u32::MAX)) => {
-                return wrong(format!("invalid group '{name}': this gid is reserved"));
-            }
-            Ok(gid) => Some(Group::Number(gid)),
-            Err(_) => Some(Group::Name(name.to_owned())),
-        },
+        (Some(name), _) => Some(parse_group(name)?),
     };
     Ok((owner, group))
+}
+
+fn parse_group(name: &str) -> Result<Group> {
+    let reason = match name.parse() {
+        Ok(Gid(u32::MAX)) => "this gid is reserved",
+        Ok(gid) => return Ok(Group::Number(gid)),
+        Err(_) if name.is_empty() => "expected a name or a number",
+        Err(_) => return Ok(Group::Name(name.to_owned())),
+    };
+    Err(UsageError::new(format!("invalid group '{name}': {reason}")).into())
 }
 
 fn resolve(owners: &Owners, owner: &Option<Owner>, group: &Option<Group>) -> Result<SetAttr> {
