@@ -93,6 +93,7 @@ subcommands! {
     truncate::Truncate => run_client,
     chmod::Chmod => run_client,
     chown::Chown => run_client,
+    chgrp::Chgrp => run_client,
     acl::Acl => run_client,
     xattr::Xattr => run_client,
     locate::Locate => run_client,
@@ -131,6 +132,7 @@ subcommands! {
     disk::Disk => run_client,
     pg::Pg => run_client,
     bench::Bench => run_client,
+    completions::Completions => run_client,
 }
 
 impl Arguments {

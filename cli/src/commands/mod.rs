@@ -8,10 +8,12 @@ pub mod cat;
 pub mod cert;
 pub mod check;
 pub mod checksum;
+pub mod chgrp;
 pub mod chmod;
 pub mod chown;
 #[cfg(feature = "servers")]
 pub mod cluster;
+pub mod completions;
 #[cfg(feature = "servers")]
 pub mod config;
 pub mod counter;

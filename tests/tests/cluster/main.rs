@@ -28,6 +28,7 @@ mod snapshots;
 mod targets;
 mod trees;
 mod undelete;
+mod unix_tools;
 mod upgrades;
 mod values;
 mod waiting;
