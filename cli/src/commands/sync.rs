@@ -137,7 +137,9 @@ impl Sync {
         };
         let started = Instant::now();
         let done = context.with_transfer_client(async |client| {
-            let owners = self.owners || self.archive && may_set_owners(client, &target).await?;
+            // Copies within the cluster keep the owners of files if they may, so directories do the same.
+            let wants_owners = self.archive || !source.is_local() && !target.is_local();
+            let owners = self.owners || wants_owners && may_set_owners(client, &target).await?;
             let tree_options = TreeOptions {
                 jobs: usize::from(self.jobs),
                 owners,

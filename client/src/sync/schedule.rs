@@ -20,10 +20,15 @@ use quarry_common::wire::meta::{FileKind, Op, OpReply};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// The id of the directory that contains the top. It has no [`Directory`].
 const ABOVE_TOP: u64 = 0;
+
+/// How long a name may still seem to exist after its other spelling was deleted. The kernel caches each spelling on a
+/// FUSE file system separately, by default for one second.
+const DENTRY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Syncs the tree at `top`.
 pub async fn run(
@@ -235,10 +240,15 @@ impl Schedule<'_> {
         if !others.is_empty() {
             self.settle(0).await;
         }
-        if pair.place.local().symlink_metadata().is_err() {
+        let is_extra = others.iter().any(|(_, in_source)| !in_source);
+        let exists = || pair.place.local().symlink_metadata().is_ok();
+        let deadline = Instant::now() + DENTRY_TIMEOUT;
+        while is_extra && self.is_deleting && exists() && Instant::now() < deadline {
+            tokio::time::sleep(DENTRY_TIMEOUT / 30).await;
+        }
+        if !exists() {
             return Ok(true);
         }
-        let is_extra = others.iter().any(|(_, in_source)| !in_source);
         if is_extra && self.jobs.options.delete && !self.is_deleting {
             self.has_deletions = true;
             return Ok(self.jobs.options.dry_run);
@@ -473,8 +483,12 @@ impl Schedule<'_> {
             while self.running.len() < self.jobs.transfer.options.jobs.max(1)
                 && let Some((directory, pair, job)) = self.ready.pop_front()
             {
-                if self.jobs.transfer.given_up().is_some() {
-                    self.is_cut_short = true;
+                // A full target still takes the final modes of its directories.
+                let finishes = matches!(job, Job::FinishDirectory { .. });
+                if let Some(reason) = self.jobs.transfer.given_up()
+                    && !(finishes && matches!(reason.code, Code::ClusterFull | Code::Io))
+                {
+                    self.abandon(directory, &pair);
                     continue;
                 }
                 let jobs = self.jobs.clone();
@@ -502,6 +516,15 @@ impl Schedule<'_> {
                 None => return,
             }
         }
+    }
+
+    /// Drops a job that will not run, along with the hard links that wait for it.
+    fn abandon(&mut self, directory: u64, pair: &Pair) {
+        self.is_cut_short = true;
+        for (waiting, _) in self.links.finish(pair, None) {
+            self.release(waiting);
+        }
+        self.release(directory);
     }
 
     fn handle(

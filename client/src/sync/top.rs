@@ -7,6 +7,7 @@ use crate::client::namespace::shown;
 use crate::client::walk::join;
 use crate::tree::{local, local_error};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::wire::meta::FileKind;
 use std::ffi::OsStr;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
@@ -67,6 +68,16 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
         return Err(Error::new(Code::ReadOnly, text));
     }
     let mut top = resolve(trees).await?;
+    for node in top.source.iter().chain(&top.target) {
+        // Replacing an operand such as /dev/null is never what was meant.
+        if !matches!(node.attr.kind, FileKind::File | FileKind::Directory) {
+            let text = format!(
+                "{}: is neither a file nor a directory: use 'quarry put' or 'quarry get' for pipes and devices",
+                shown(&node.place.path)
+            );
+            return Err(Error::new(Code::Invalid, text));
+        }
+    }
     refuse_overlap(trees, &top).await?;
     if dry_run {
         return Ok(top);

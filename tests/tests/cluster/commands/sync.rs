@@ -185,6 +185,14 @@ fn deletions(world: &World<'_>) -> Result<()> {
     );
     world.fails("sync --delete quarry:///missing d", 1)?;
     ensure!(world.fails("sync d /d", 2)?.contains("quarry:///d"));
+    world.shell("mkfifo pipe")?;
+    for operands in ["quarry:///d/a pipe", "pipe quarry:///d/a"] {
+        ensure!(
+            world
+                .fails(&format!("sync {operands}"), 1)?
+                .contains("neither a file")
+        );
+    }
     let arguments = "--delete --exclude *.log --exclude-from list d quarry:///d";
     let expected = "delete a, delete dir/, delete dir/x, delete old/b";
     ensure!(world.sync(&format!("--dry-run {arguments}"))? == expected);
