@@ -84,7 +84,7 @@ pub async fn drill(
     let disk = Arc::new(Disk::of_caller());
     let name = format!("quarry-drill-{:08x}", rand::random::<u32>());
     let scratch = Scratch(scratch.join(name));
-    // Within one that nobody else may enter: `top` gets the mode of the original.
+    // Inside a private directory, because `top` gets the mode of the original.
     let top = disk.top(&scratch.0)?.join("restored");
     let top = disk.top(&top)?;
     let failures = restore(&blobs, &manifest.root, &disk, top.clone(), progress).await?;

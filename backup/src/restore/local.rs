@@ -85,7 +85,7 @@ impl Disk {
         ambiguous.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns what has the name of `entry`. Fails with `Exists` if that is another entry of the backup, whose name the
+    /// Returns the file named like `entry`. Fails with `Exists` if that is another entry of the backup, whose name the
     /// file system treats as equal.
     fn existing(&self, parent: &Path, entry: &Entry) -> Result<Option<Metadata>> {
         let names = self.ambiguous().get(parent).cloned();
@@ -132,7 +132,7 @@ impl Disk {
         }
     }
 
-    /// Reports how a restored entry differs from the backup. What only root could have restored is not an error.
+    /// Reports how a restored entry differs from the backup. Metadata that needs root is only a warning.
     fn report(&self, path: &Path, entry: &Entry, mut mismatches: Vec<Mismatch>) -> Result<()> {
         if !self.keeps_owners() {
             if entry.uid.0 != self.uid {

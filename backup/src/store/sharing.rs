@@ -1,7 +1,7 @@
 //! Decides who may use the objects of a repository that several users write.
 //!
-//! Every new object gets the owner, group and permissions of the repository's configuration, whoever writes it and
-//! whatever their umask. A backup by root therefore does not lock the owner out, and `chmod -R g+rwX` shares a
+//! Every new object gets the owner, group and permissions of the repository's configuration, regardless of the
+//! writer and the umask. A backup by root therefore does not lock the owner out, and `chmod -R g+rwX` shares a
 //! repository for good.
 
 /// The mode of objects that are not shared.
@@ -26,7 +26,7 @@ impl Rights {
         PRIVATE | (self.mode & 0o066)
     }
 
-    /// The mode of a new folder: whoever may read or write objects may do so in it.
+    /// The mode of a new folder: the mode of objects, plus search permission for readers.
     pub fn folder_mode(self) -> u32 {
         let mode = self.object_mode();
         mode | ((mode & 0o444) >> 2)

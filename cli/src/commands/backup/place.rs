@@ -33,7 +33,7 @@ pub struct Target {
 }
 
 impl Target {
-    /// Takes what was typed.
+    /// Parses a command-line argument.
     pub fn parse(typed: &OsStr) -> Target {
         let bytes = typed.as_bytes();
         let colon = bytes.iter().rposition(|byte| *byte == b':');
@@ -225,7 +225,7 @@ impl Target {
 pub struct Chosen {
     /// Its id.
     pub id: BackupId,
-    /// What it is.
+    /// Its manifest.
     pub manifest: Manifest,
     /// If it was not named, the paths of all directories of which there are backups.
     pub directories: Vec<String>,
@@ -235,7 +235,7 @@ pub struct Chosen {
 fn newest(all: Vec<ListedBackup>) -> Result<Chosen> {
     let (mut newest, mut dirs): (Option<(BackupId, Manifest)>, BTreeMap<_, _>) = Default::default();
     for ListedBackup { id, manifest } in all {
-        // Which one it is nobody knows: it may be the newest.
+        // An unreadable backup may be the newest.
         let manifest = manifest
             .with_context(|| format!("cannot read backup {id} (select another with :ID)"))?;
         dirs.insert(
