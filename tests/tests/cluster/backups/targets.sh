@@ -239,7 +239,7 @@ a_repository_is_neither_backed_up_into_itself_nor_restored_over() {
         fails 'into the backup repository' quarry backup restore repo $to
     done
     [ "$(describe repo)" = "$before" ]
-    for to in link/repo link/repo/packs/new link; do
+    for to in link/repo link/repo/backups/new link; do
         fails 'into the backup repository' quarry backup restore "quarry://$R/data/sub/repo" "quarry://$R/$to"
     done
 }
