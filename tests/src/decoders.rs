@@ -32,7 +32,7 @@ use quarry_metaserver::state::keys::{self, CoverKey, MapKey, SecretKey, SessionK
 use quarry_metaserver::state::records::{self, Record};
 use quarry_metaserver::state::schedules::ScheduleRecord;
 use quarry_metaserver::state::undelete::RemovedRecord;
-use quarry_metaserver::state::{accounts, certificates, data_records, join, rotation};
+use quarry_metaserver::state::{accounts, certificates, data_records, gateway, join, rotation};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -129,6 +129,9 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<accounts::GroupRecord>("GroupRecord"),
         record::<accounts::RemovedUserRecord>("RemovedUserRecord"),
         record::<certificates::CertificatesRecord>("CertificatesRecord"),
+        record::<gateway::calls::CallQueueRecord>("CallQueueRecord"),
+        record::<gateway::calls::CallRecord>("CallRecord"),
+        record::<gateway::leases::LeaseRecord>("LeaseRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
         state_keys(),

@@ -28,6 +28,14 @@ pub struct Key {
     pub secret: [u8; 32],
 }
 
+impl Key {
+    /// Derives a secret that reveals nothing of this key or of any MAC made with it.
+    pub fn derive(&self, label: &[u8]) -> [u8; 32] {
+        let key = blake3::derive_key("quarry derived secret", &self.secret);
+        *blake3::keyed_hash(&key, label).as_bytes()
+    }
+}
+
 impl std::fmt::Debug for Key {
     /// Without the secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -28,6 +28,7 @@ impl Service {
                 .map(AdminReply::Certificate),
             AdminOp::Join(op) => self.join(peer, op).await.map(AdminReply::Join),
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
+            AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;

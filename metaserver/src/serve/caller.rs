@@ -200,6 +200,19 @@ impl Service {
         opening.signed(&self.opening_key, &peer.certificate, expires_at)
     }
 
+    /// Refuses a user who is neither a gateway nor an admin.
+    pub(super) fn check_gateway(&self, peer: &Peer) -> Result<()> {
+        let account = self.account_of(peer)?;
+        if account.user.admin || account.protected.is_some() {
+            return Ok(());
+        }
+        let text = format!(
+            "'{}' is not a gateway: use the client file from 'quarry user add NAME --gateway'",
+            account.user.name
+        );
+        Err(Error::new(Code::NotPermitted, text))
+    }
+
     /// Whether a peer is a member of `quarry-admin`.
     pub(super) fn check_admin(&self, peer: &Peer) -> Result<()> {
         let user = &self.account_of(peer)?.user;

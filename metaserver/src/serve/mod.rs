@@ -12,6 +12,7 @@ mod certificates;
 mod clock;
 mod connection;
 mod dataservers;
+mod gateways;
 mod gc;
 mod invalidation;
 mod join;
@@ -131,6 +132,7 @@ pub struct Service {
     survey: Arc<survey::Survey>,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
+    gateways: Mutex<gateways::Gateways>,
     /// The state that the endpoint's admission rules were last read from.
     admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
     /// Wakes the placement controller.
@@ -163,6 +165,7 @@ impl Service {
             settings,
             clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,
+            gateways: Mutex::default(),
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),

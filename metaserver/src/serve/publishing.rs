@@ -12,7 +12,7 @@ use quarry_common::net::Peer;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{MemberMac, Receipt};
 use quarry_common::wire::data::{DataReply, DataRequest};
-use quarry_common::wire::meta::{Caller, Contents, Op, Publish};
+use quarry_common::wire::meta::{Caller, Contents, LeaseOp, Op, Publish};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -317,6 +317,7 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
             ..
         })
         | Op::CommitExtents { receipts, .. }
+        | Op::Lease(LeaseOp::Write { receipts, .. })
         | Op::Append { receipts, .. } => Box::new(receipts.iter()),
         Op::List { ops, .. } => Box::new(ops.iter().flat_map(|op| match op {
             Op::List { .. } => Box::new(std::iter::empty()),
@@ -351,6 +352,8 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }
-        | Op::Transact(_) => Box::new(std::iter::empty()),
+        | Op::Transact(_)
+        | Op::Lease(_)
+        | Op::Once { .. } => Box::new(std::iter::empty()),
     }
 }

@@ -90,6 +90,7 @@ fn purge_orphan(txn: &mut Txn<'_>, inode: InodeId, left: &mut usize) -> OpResult
     }
     *left -= 1;
     txn.delete(Family::Inodes, keys::inode(inode));
+    super::gateway::leases::forget(txn, inode)?;
     // What is not there is not deleted: whoever looks for the first of its kind would pass each mark of a deletion.
     if record.flags.has(Flags::HAS_ATIME) {
         txn.delete(Family::Atimes, keys::inode(inode));

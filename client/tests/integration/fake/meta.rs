@@ -716,6 +716,7 @@ impl Meta {
                 })
             }
             Read::Snapshots { .. } => ReadReply::Snapshots(Vec::new()),
+            Read::Gateway { .. } => panic!("the fake metaserver serves no gateways"),
             Read::Settled { .. } => ReadReply::Settled(self.with_snapshots.clone()),
             other => return Err(Error::bug(format!("the fake does not know {other:?}"))),
         })

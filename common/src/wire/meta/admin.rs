@@ -59,6 +59,8 @@ pub enum AdminOp {
     Join(JoinOp),
     /// A request about the capability and receipt keys. → `Keys`
     Keys(KeysOp),
+    /// A request of a gateway. → `Gateway`
+    Gateway(super::GatewayOp),
 }
 
 impl AdminOp {
@@ -70,6 +72,7 @@ impl AdminOp {
             | AdminOp::Account(_)
             | AdminOp::Certificate(_)
             | AdminOp::Keys(_)
+            | AdminOp::Gateway(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -116,6 +119,8 @@ pub enum AdminReply {
     Join(JoinReply),
     /// To `Keys`.
     Keys(KeyStatus),
+    /// The reply to a request of a gateway.
+    Gateway(super::GatewayReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -4,6 +4,7 @@ pub mod account;
 pub mod admin;
 pub mod attr;
 pub mod certificate;
+pub mod gateway;
 pub mod join;
 pub mod keys;
 mod leader;
@@ -25,6 +26,10 @@ pub use admin::{
     ServerStatus, Settings, Status, User,
 };
 pub use attr::{Attr, FileKind, NewMode, SetAttr, SetTime};
+pub use gateway::{
+    CallKey, FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo, GatewayOp, GatewayRead,
+    GatewayReply, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp, SAMPLED_EXTENTS_MAX, WriteLease,
+};
 pub use leader::{leader_named, no_leader_because, no_leader_reason, not_leader};
 pub use lock::{HeldLock, Lock, LockWait};
 pub use op::{
@@ -160,6 +165,7 @@ impl MetaBody {
     pub fn revision(&self) -> Revision {
         match self {
             MetaBody::Admin(op) => op.revision(),
+            MetaBody::Read(Read::Gateway { .. }) => Revision::V2,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }

@@ -200,15 +200,28 @@ pub enum Op {
     },
     /// Applies changes to paths atomically if all conditions hold; not in a list. → `Transacted`
     Transact(Transaction),
+    /// Acquires, uses or ends a write lease.
+    Lease(super::LeaseOp),
+    /// Like `List`, unless the caller's call with this key was applied in the last ten minutes, in any session. A single
+    /// operation may also be one that cannot be in a list. → `List`, or `Nothing` for a repetition
+    Once {
+        key: super::CallKey,
+        #[serde(deserialize_with = "bounds::at_most::<_, _, LIST_NAMES_MAX>")]
+        expectations: Vec<Expectation>,
+        #[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")]
+        ops: Vec<Op>,
+    },
 }
 
 impl Op {
     /// The feature level from which this operation may be proposed.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Op::ReleaseUnnamed { .. } | Op::PurgeRemoved { .. } | Op::Transact(_) => {
-                FeatureLevel::V2
-            }
+            Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Transact(_)
+            | Op::Lease(_)
+            | Op::Once { .. } => FeatureLevel::V2,
             Op::List { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V1, Ord::max),
             _ => FeatureLevel::V1,
         }
@@ -403,4 +416,9 @@ pub enum OpReply {
     Schedule(Schedule),
     /// Whether a transaction was committed.
     Transacted(Outcome),
+    /// A file and its new write lease.
+    Leased {
+        attr: Attr,
+        lease: Box<super::WriteLease>,
+    },
 }

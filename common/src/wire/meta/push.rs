@@ -140,7 +140,7 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
 /// What the answer to an operation shows.
 pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
     match (op, reply) {
-        (Op::List { ops, .. }, OpReply::List(replies)) => {
+        (Op::List { ops, .. } | Op::Once { ops, .. }, OpReply::List(replies)) => {
             let each = ops.iter().zip(replies);
             each.flat_map(|(op, reply)| shown_by_op(op, reply))
                 .collect()
@@ -196,7 +196,7 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
 /// The directories that an operation takes a name from.
 pub fn left_by_op(op: &Op) -> Vec<InodeId> {
     match op {
-        Op::List { ops, .. } => ops.iter().flat_map(left_by_op).collect(),
+        Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().flat_map(left_by_op).collect(),
         Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } | Op::RemoveTree { parent, .. } => {
             vec![*parent]
         }

@@ -130,6 +130,11 @@ pub enum Read {
     Schedules { dir: Option<InodeId> },
     /// The directories of a tree that have settings of their own, and those that lead to them, its top included. → `Settled`
     Settled { dir: InodeId },
+    /// A read for a gateway. → `Gateway`
+    Gateway {
+        view: View,
+        read: super::GatewayRead,
+    },
 }
 
 impl Read {
@@ -148,6 +153,7 @@ impl Read {
             | Read::Usage { view, .. }
             | Read::Paths { view, .. }
             | Read::Blocker { view, .. }
+            | Read::Gateway { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -218,6 +224,8 @@ pub enum ReadReply {
     Schedules(Vec<Schedule>),
     /// Directories with settings, and those above them.
     Settled(Vec<Settled>),
+    /// The answer to a read for a gateway.
+    Gateway(super::GatewayAnswer),
 }
 
 /// The result of resolving a path.

@@ -149,6 +149,12 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
         Op::Transact(transaction) => {
             super::transaction::run(txn, actor, transaction).map(OpReply::Transacted)
         }
+        Op::Lease(op) => super::gateway::leases::run(txn, actor, op),
+        Op::Once {
+            key,
+            expectations,
+            ops,
+        } => super::gateway::calls::once(txn, actor, *key, expectations, ops),
         Op::ReleaseUnnamed { inode } => release_unnamed::release_unnamed(txn, actor, *inode),
         Op::PurgeRemoved { dir, name, at } => {
             purge_removed::purge_removed(txn, actor, Place { parent: *dir, name }, *at)

@@ -2,6 +2,7 @@
 
 mod directory;
 pub mod extents;
+mod gateway;
 mod open;
 mod path;
 mod removed;
@@ -176,6 +177,7 @@ impl Reader<'_> {
             Read::Removed { dir, after } => self.removed(*dir, after.as_ref()),
             Read::Policy { dir } => self.policy(*dir),
             Read::Schedules { dir } => self.schedules(*dir),
+            Read::Gateway { read, .. } => self.gateway(read).map(ReadReply::Gateway),
             Read::Settled { dir } => self.settled(*dir),
         }
     }

@@ -1,0 +1,78 @@
+//! Answers the reads of gateways.
+
+use super::Reader;
+use crate::kv::Family;
+use crate::state::access::AccessMask;
+use crate::state::extents::span::Span;
+use crate::state::extents::{ScanBudget, visible};
+use crate::state::gateway::{calls, leases};
+use crate::state::keys;
+use crate::state::ops::contents::check_file;
+use crate::state::records::{ExtentSource, XattrRecord};
+use crate::state::txn::load;
+use quarry_common::Result;
+use quarry_common::ids::{ChunkId, InodeId, PoolId};
+use quarry_common::wire::meta::{
+    FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, SAMPLED_EXTENTS_MAX,
+};
+
+impl Reader<'_> {
+    pub(super) fn gateway(&self, read: &GatewayRead) -> Result<GatewayAnswer> {
+        Ok(match read {
+            GatewayRead::Lease(inode) => {
+                self.inode(*inode)?;
+                GatewayAnswer::Lease(leases::of(self.state, *inode)?)
+            }
+            GatewayRead::Applied(key) => {
+                GatewayAnswer::Applied(calls::is_applied(self.state, self.caller.uid, *key)?)
+            }
+            GatewayRead::Layouts(inodes) => GatewayAnswer::Layouts(
+                inodes
+                    .iter()
+                    .map(|inode| self.layout(*inode))
+                    .collect::<Result<_>>()?,
+            ),
+            GatewayRead::Chunks(ranges) => {
+                GatewayAnswer::Chunks(ranges.iter().map(|range| self.chunks_of(range)).collect())
+            }
+        })
+    }
+
+    fn layout(&self, inode: InodeId) -> Result<Option<Layout>> {
+        let found = load::<XattrRecord>(
+            self.state,
+            Family::Xattrs,
+            &keys::xattr(inode, LAYOUT_XATTR),
+        )?;
+        Ok(found.and_then(|record| Layout::parse(&record.value)))
+    }
+
+    fn chunks_of(&self, range: &FileRange) -> Result<Vec<(PoolId, ChunkId, u64)>> {
+        let file = self.inode(range.inode)?;
+        check_file(range.inode, &file)?;
+        self.check(range.inode, &file, AccessMask::READ)?;
+        let span = Span {
+            start: range.offset,
+            end: range.offset.saturating_add(range.len),
+        };
+        let mut budget = ScanBudget::ANY;
+        let (extents, _) = visible(
+            self.state,
+            range.inode,
+            &file,
+            span,
+            SAMPLED_EXTENTS_MAX,
+            &mut budget,
+        )??;
+        let chunks = extents.into_iter().filter_map(|(offset, extent)| {
+            let len = (offset + extent.len)
+                .min(span.end)
+                .saturating_sub(offset.max(span.start));
+            match extent.source {
+                ExtentSource::Chunk { pool, chunk, .. } => Some((pool, chunk, len)),
+                ExtentSource::Inline(_) => None,
+            }
+        });
+        Ok(chunks.collect())
+    }
+}
