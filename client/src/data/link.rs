@@ -16,6 +16,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::wire::meta::MetaBody;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 /// Timeout for reporting an unresponsive dataserver. A later report is useless.
@@ -53,6 +54,8 @@ pub struct DataLink {
     pool: Option<PoolId>,
     /// The failure domain of this machine.
     pub(crate) host: String,
+    /// Whether chunks that are not small should have a replica on this host.
+    pub(crate) prefers_own_host: AtomicBool,
 }
 
 /// A chunk id and the head of the pipeline to write it to.
@@ -107,6 +110,7 @@ impl DataLink {
             disk_cache: options.disk_cache,
             deadline: options.deadline,
             pool: options.pool,
+            prefers_own_host: AtomicBool::new(false),
             host: options.host.unwrap_or_else(nodename),
         }
     }
@@ -179,6 +183,13 @@ impl DataLink {
             } else {
                 0
             };
+        }
+        if !small && self.prefers_own_host.load(Ordering::Relaxed) {
+            let is_here = |disk| {
+                map.disk(disk)
+                    .is_ok_and(|(_, server)| server.host == self.host)
+            };
+            score += u32::from(!row.chain().any(is_here));
         }
         if small && score == 0 {
             let head = row.chain().next().and_then(|disk| peer_of(map, disk).ok());

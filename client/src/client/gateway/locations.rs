@@ -1,0 +1,84 @@
+//! Tells which hosts hold ranges of files, from the cluster map alone.
+
+use crate::client::Client;
+use crate::meta::unexpected;
+use quarry_common::error::Result;
+use quarry_common::ids::{ChunkId, PoolId};
+use quarry_common::map::ClusterMap;
+use quarry_common::wire::meta::{FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayRead};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+
+/// A host that holds part of a range.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Location {
+    /// The host's name in the cluster map.
+    pub host: String,
+    /// The name of its rack.
+    pub rack: String,
+    /// The bytes that it holds of the range's first 32 extents.
+    pub bytes: u64,
+}
+
+impl Client {
+    /// Returns the hosts of each range, those with the most bytes first. Holes and tiny files have none. Unlike
+    /// [`Client::locate`], this asks no dataserver.
+    ///
+    /// # Errors
+    /// Those of any metaserver request. The result for a range is `AccessDenied` if the user may not read its file, and
+    /// `Stale` if the file is gone.
+    pub async fn locations(&self, ranges: &[FileRange]) -> Result<Vec<Result<Vec<Location>>>> {
+        let mut all = Vec::with_capacity(ranges.len());
+        for some in ranges.chunks(GATEWAY_READS_MAX) {
+            let found = match self
+                .gateway_read(GatewayRead::Chunks(some.to_vec()))
+                .await?
+            {
+                GatewayAnswer::Chunks(found) if found.len() == some.len() => found,
+                _ => return Err(unexpected("the chunks of ranges")),
+            };
+            let map = self.map();
+            all.extend(found.into_iter().map(|chunks| Ok(hosts(&map, &chunks?))));
+        }
+        Ok(all)
+    }
+
+    /// Returns the name of this machine in the cluster map: [`Options::host`](crate::Options::host) or the host name.
+    pub fn host(&self) -> &str {
+        &self.context.shared.data.host
+    }
+
+    /// Makes this client and its clones prefer placement groups with a disk on this host for chunks that are not small.
+    pub fn prefer_own_host(&self) {
+        self.context
+            .shared
+            .data
+            .prefers_own_host
+            .store(true, Ordering::Relaxed);
+    }
+}
+
+fn hosts(map: &ClusterMap, chunks: &[(PoolId, ChunkId, u64)]) -> Vec<Location> {
+    let mut bytes = BTreeMap::new();
+    for (pool, chunk, len) in chunks {
+        let Ok((_, row)) = map.locate(*pool, *chunk) else {
+            continue;
+        };
+        let servers = row.chain().filter_map(|disk| Some(map.disk(disk).ok()?.1));
+        let mut hosts: Vec<_> = servers.map(|server| (&server.host, &server.rack)).collect();
+        hosts.sort_unstable();
+        hosts.dedup();
+        for host in hosts {
+            *bytes.entry(host).or_insert(0) += len;
+        }
+    }
+    let location = |((host, rack), bytes): ((&String, &String), u64)| Location {
+        host: host.clone(),
+        rack: rack.clone(),
+        bytes,
+    };
+    let mut locations: Vec<Location> = bytes.into_iter().map(location).collect();
+    locations.sort_by_key(|location| std::cmp::Reverse(location.bytes));
+    locations
+}
