@@ -11,8 +11,9 @@ use super::Client;
 use crate::meta::unexpected;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{
-    AdminOp, AdminReply, CallKey, Expectation, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo,
+    AdminOp, CallKey, Expectation, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo,
     GatewayOp, GatewayRead, GatewayReply, Layout, Op, OpReply, Read, ReadReply,
 };
 
