@@ -11,12 +11,15 @@ use crate::wire::meta::servers::{ServerInfo, ServerRole, Servers};
 const NAMED_MAX: usize = 20;
 
 /// What each level enables, in words for operators.
-const FEATURES: [(FeatureLevel, &str); 5] = [
+const FEATURES: [(FeatureLevel, &str); 8] = [
     (FeatureLevel::V2, "groups and gateway identities"),
     (FeatureLevel::V2, "revocation of users and servers"),
     (FeatureLevel::V2, "join tokens"),
     (FeatureLevel::V2, "automatic renewal of user certificates"),
     (FeatureLevel::V2, "rotation of capability and receipt keys"),
+    (FeatureLevel::V2, "transactions, counters and locks"),
+    (FeatureLevel::V2, "purging deleted files"),
+    (FeatureLevel::V2, "time zones and last=N in schedules"),
 ];
 
 /// A cluster on its way to a feature level.

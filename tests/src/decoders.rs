@@ -347,6 +347,7 @@ fn state_keys() -> Decoder {
         session(SessionKey::OpenChunk(pool, chunk)),
         session(SessionKey::Locked(inode, LockKind::Ranges)),
         session(SessionKey::LockCount),
+        session(SessionKey::UnnamedBound),
         (
             format!("lock {inode} {:?} 4096 {id:?} {owner:?}", LockKind::Whole),
             keys::lock(inode, LockKind::Whole, 4_096, (id, owner)),
