@@ -86,7 +86,7 @@ pub use client::Client;
 pub use client::acls::{AclChange, AclEntry, Acls};
 pub use client::dir::Dir;
 pub use client::escape::escaped;
-pub use client::gateway::{Commit, LeasedWriter, Location};
+pub use client::gateway::{Commit, HostShare, LeasedWriter};
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::lock::{LockLease, LockOptions, PathLock};
 pub use client::publish::{PublishOptions, is_upload_retryable};

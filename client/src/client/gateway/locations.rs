@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 /// A host that holds part of a range.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Location {
+pub struct HostShare {
     /// The host's name in the cluster map.
     pub host: String,
     /// The name of its rack.
@@ -28,7 +28,7 @@ impl Client {
     /// # Errors
     /// Those of any metaserver request. The result for a range is `AccessDenied` if the user may not read its file, and
     /// `Stale` if the file is gone.
-    pub async fn locations(&self, ranges: &[FileRange]) -> Result<Vec<Result<Vec<Location>>>> {
+    pub async fn locations(&self, ranges: &[FileRange]) -> Result<Vec<Result<Vec<HostShare>>>> {
         let mut all = Vec::with_capacity(ranges.len());
         for some in ranges.chunks(GATEWAY_READS_MAX) {
             let found = match self
@@ -59,7 +59,7 @@ impl Client {
     }
 }
 
-fn hosts(map: &ClusterMap, chunks: &[(PoolId, ChunkId, u64)]) -> Vec<Location> {
+fn hosts(map: &ClusterMap, chunks: &[(PoolId, ChunkId, u64)]) -> Vec<HostShare> {
     let mut bytes = BTreeMap::new();
     for (pool, chunk, len) in chunks {
         let Ok((_, row)) = map.locate(*pool, *chunk) else {
@@ -73,12 +73,12 @@ fn hosts(map: &ClusterMap, chunks: &[(PoolId, ChunkId, u64)]) -> Vec<Location> {
             *bytes.entry(host).or_insert(0) += len;
         }
     }
-    let location = |((host, rack), bytes): ((&String, &String), u64)| Location {
+    let location = |((host, rack), bytes): ((&String, &String), u64)| HostShare {
         host: host.clone(),
         rack: rack.clone(),
         bytes,
     };
-    let mut locations: Vec<Location> = bytes.into_iter().map(location).collect();
+    let mut locations: Vec<HostShare> = bytes.into_iter().map(location).collect();
     locations.sort_by_key(|location| std::cmp::Reverse(location.bytes));
     locations
 }

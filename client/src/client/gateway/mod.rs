@@ -4,7 +4,7 @@ mod leases;
 mod locations;
 mod writer;
 
-pub use locations::Location;
+pub use locations::HostShare;
 pub use writer::{Commit, LeasedWriter};
 
 use super::Client;
@@ -13,8 +13,8 @@ use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{
-    AdminOp, CallKey, Expectation, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo,
-    GatewayOp, GatewayRead, GatewayReply, Layout, Op, OpReply, Read, ReadReply,
+    AdminOp, CallKey, Expectation, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo, GatewayOp,
+    GatewayRead, GatewayReply, Layout, Op, OpReply, Read, ReadReply,
 };
 
 impl Client {
