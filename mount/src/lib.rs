@@ -16,7 +16,6 @@ mod fuse;
 mod idle;
 mod lifecycle;
 mod options;
-mod origin;
 mod permissions;
 mod snapshots;
 mod state;
@@ -26,7 +25,7 @@ pub use lifecycle::serve::{Mounted, mount, remount};
 pub use lifecycle::umount::{Unmount, unmount};
 pub use options::source::Source;
 pub use options::{CacheDir, MountOptions, parse_memory};
-pub use origin::origin;
+pub use quarry_client::local::origin;
 
 /// The type of our mounts in /proc/mounts, after `fuse.`.
 pub const SUBTYPE: &str = "quarry";

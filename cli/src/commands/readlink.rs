@@ -2,18 +2,15 @@
 
 use super::for_each;
 use crate::context::Context;
+use crate::files::canonical::canonical;
 use crate::files::glob::expand_at;
 use crate::parse::at::At;
-use crate::parse::path::{RemotePath, join, json_object};
-use anyhow::{Result, bail, ensure};
+use crate::parse::path::{RemotePath, json_object};
+use anyhow::Result;
 use quarry_client::Client;
 use quarry_common::Code;
-use quarry_common::wire::meta::FileKind;
 use serde_json::{Value, json};
 use std::ffi::OsString;
-
-/// The most links that are followed in one path, as in the metaserver and in Linux.
-const LINKS_MAX: usize = 40;
 
 /// Print the targets of symbolic links
 #[derive(Debug, clap::Args)]
@@ -88,52 +85,17 @@ impl Readlink {
 
     async fn canonical(&self, client: &Client, path: &RemotePath) -> Result<Vec<u8>> {
         let client = self.at.client(client, path).await?;
-        let reversed = |path: &[u8]| -> Vec<Vec<u8>> {
-            path.rsplit(|byte| *byte == b'/')
-                .map(<[u8]>::to_vec)
-                .collect()
-        };
-        let (mut resolved, mut waiting, mut links) = (b"/".to_vec(), reversed(path.bytes()), 0);
-        while let Some(name) = waiting.pop() {
-            if name == b".." {
-                let slash = resolved.iter().rposition(|byte| *byte == b'/');
-                resolved.truncate(slash.unwrap_or(0).max(1));
+        let resolved = canonical(&client, path.bytes()).await?;
+        if self.canonicalize_missing {
+            return Ok(resolved);
+        }
+        match client.stat(path.bytes()).await {
+            Err(error) if error.code == Code::NotFound && self.canonicalize => {
+                // Only the last name may be missing, both as typed and at the end of its links.
+                client.resolve_parent(path.trimmed()).await?;
+                client.resolve_parent(&resolved).await?;
             }
-            if matches!(name.as_slice(), b"" | b"." | b"..") {
-                continue;
-            }
-            let next = join(&resolved, &name);
-            let may_be_missing = self.canonicalize_missing
-                || (self.canonicalize && waiting.iter().all(Vec::is_empty));
-            match client.lstat(&next).await.map(|attr| attr.kind) {
-                Ok(FileKind::Symlink) => {
-                    links += 1;
-                    ensure!(
-                        links <= LINKS_MAX,
-                        "{}: too many levels of symbolic links",
-                        path.shown()
-                    );
-                    let target = client.read_link(&next).await?;
-                    if target.starts_with(b"/") {
-                        resolved.truncate(1);
-                    }
-                    waiting.extend(reversed(&target));
-                    continue;
-                }
-                Ok(FileKind::Directory) => {}
-                Ok(_) if waiting.is_empty() || self.canonicalize_missing => {}
-                Ok(_) => bail!("{}: not a directory", path.shown()),
-                Err(error)
-                    if may_be_missing
-                        && matches!(error.code, Code::NotFound | Code::NotDirectory) => {}
-                // A snapshot cannot show the directories above its own. They were resolved when it was selected.
-                Err(_)
-                    if links == 0
-                        && !waiting.is_empty()
-                        && client.lstat(path.trimmed()).await.is_ok() => {}
-                Err(error) => return Err(error.into()),
-            }
-            resolved = next;
+            found => _ = found?,
         }
         Ok(resolved)
     }

@@ -131,7 +131,7 @@ impl Client {
             contents,
         } = self.read_counter(path).await?;
         counter::decode(&contents)?;
-        let extent = (!contents.is_empty()).then(|| NewExtent {
+        let extent = (!contents.is_empty()).then_some(NewExtent {
             offset: FileOffset(0),
             len: contents.len() as u64,
             source: Source::Inline(contents),

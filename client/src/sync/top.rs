@@ -87,7 +87,7 @@ pub async fn prepare(trees: &Trees, dry_run: bool) -> Result<Pair> {
         match &trees.target {
             Side::Local => std::fs::create_dir_all(as_path(&parent))
                 .map_err(|error| local_error(as_path(&parent), "create", error))?,
-            Side::Cluster(client) => drop(client.mkdir_all(&parent, 0o755).await?),
+            Side::Cluster(client) => _ = client.mkdir_all(&parent, 0o755).await?,
         }
         // A path with `..` may lead somewhere else now.
         top = resolve(trees).await?;

@@ -49,11 +49,14 @@ type Listener = Box<dyn Fn(TransferEvent<'_>) + Send + Sync>;
 /// A callback that receives the source and the destination of a copied entry.
 type EntryListener = Box<dyn Fn(&Path, &Path) + Send + Sync>;
 
+/// A directory in the cluster and a name in it.
+type ClusterName = (InodeId, Vec<u8>);
+
 /// The destinations that the sources of one operation share.
 #[derive(Default)]
 pub(super) struct Destinations {
     /// The source, as a device or snapshot and an inode number, of each name written in the cluster.
-    cluster: Mutex<HashMap<(InodeId, Vec<u8>), (u64, u64)>>,
+    cluster: Mutex<HashMap<ClusterName, (u64, u64)>>,
     /// Local directories by canonical path.
     local: Mutex<HashMap<PathBuf, Arc<Names>>>,
     pub(super) uploaded: Arc<HardLinks<FileKey, InodeId>>,

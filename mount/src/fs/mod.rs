@@ -12,7 +12,7 @@ mod owner;
 mod requests;
 mod xattr;
 
-pub use xattr::{ORIGIN, PROCESS};
+pub use xattr::PROCESS;
 
 use self::data::BytesRead;
 use self::lock::LockRequest;

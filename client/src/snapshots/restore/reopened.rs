@@ -29,7 +29,7 @@ impl Reopened {
             };
             match client.set_attr_inode(inode, set).await {
                 Err(error) if error.code == Code::Stale => {}
-                set => drop(set?),
+                set => _ = set?,
             }
         }
         Ok(())

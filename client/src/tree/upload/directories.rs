@@ -18,11 +18,14 @@ use std::io;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+/// What a local path on a mount is in its cluster.
+type Origin = (ClusterId, InodeId);
+
 /// The contents of a local directory, in the order of their names.
 #[derive(Default)]
 pub(super) struct Listed {
     /// Each with its origin, if it lies on a mount of a cluster.
-    pub directories: Vec<(PathBuf, Metadata, Option<(ClusterId, InodeId)>)>,
+    pub directories: Vec<(PathBuf, Metadata, Option<Origin>)>,
     pub others: Vec<(PathBuf, Metadata)>,
     pub failed: Vec<(PathBuf, Error)>,
 }
