@@ -1,0 +1,103 @@
+#!/usr/bin/env bash
+# Installs Hadoop for the tests and examples of the HDFS gateway, and runs its programs.
+#
+#   scripts/hadoop.sh install                       Java and the jars of tests/hdfs/pom.xml, once per machine
+#   scripts/hadoop.sh clients                       the Go and Rust HDFS clients; prints the folder of their programs
+#   scripts/hadoop.sh classpath                     prints the class path
+#   scripts/hadoop.sh run [-JVM_OPTION...] CLASS [ARGUMENT...]
+#   scripts/hadoop.sh dfs ARGUMENT...               as `hdfs dfs`
+#
+# Each command installs what it lacks, and needs no network afterwards. The Java sources in tests/hdfs are compiled
+# once per change. HADOOP_CONF_DIR and HADOOP_CLASSPATH work as in Hadoop. HADOOP_OPTS replaces the default options of
+# the JVM, which suit short runs, and HADOOP_LOG_LEVEL (WARN) selects what is logged to standard error.
+set -euo pipefail
+root=$(cd "$(dirname "$0")/.." && pwd)
+# shellcheck source=scripts/env.sh
+. "$root/scripts/env.sh"
+sources=$root/tests/hdfs
+cache=$quarry_cache/hadoop
+
+# A name for the contents of these files.
+digest() { cat "$@" | sha256sum | cut -c1-16; }
+
+# once FOLDER FUNCTION: the function fills the folder, unless an earlier call has finished that.
+once() {
+  [ ! -e "$1/done" ] || return 0
+  mkdir -p "$cache"
+  (
+    flock 9
+    [ ! -e "$1/done" ] || exit 0
+    rm -rf "$1"
+    mkdir "$1"
+    "$2" "$1" >&2 9>&-
+    touch "$1/done"
+  ) 9>"$1.lock"
+}
+
+download_jars() {
+  echo "installing Hadoop, once for this machine"
+  command -v mvn >/dev/null || quarry_install maven
+  mvn --batch-mode --quiet --file "$sources/pom.xml" -DoutputDirectory="$1" \
+    org.apache.maven.plugins:maven-dependency-plugin:3.6.1:copy-dependencies
+  # The rest of this jar would shadow resources of the others.
+  (cd "$1" && jar xf hadoop-hdfs-*-test-sources.jar contract/hdfs.xml && rm hadoop-hdfs-*-test-sources.jar &&
+    jar cf hdfs-contract-options.jar contract && rm -r contract)
+}
+
+compile_classes() {
+  javac -J-XX:TieredStopAtLevel=1 -J-XX:+UseSerialGC -proc:none -cp "$jars/*" -d "$1" "$sources"/*.java
+  cp "$sources/log4j.properties" "$1"
+}
+
+build_clients() {
+  echo "installing the Go and Rust HDFS clients, once for this machine"
+  quarry_install python3-venv
+  python3 -m venv "$1"
+  "$1/bin/pip" install --quiet --disable-pip-version-check 'hdfs-native==0.14.7'
+  # Debian 12's Go is too old for the client's dependencies.
+  if ! command -v go >/dev/null && command -v micromamba >/dev/null; then
+    micromamba create -q -y -p "$1/go" -c conda-forge go-nocgo
+    PATH=$1/go/bin:$PATH
+  fi
+  if ! command -v go >/dev/null; then
+    echo "the Go HDFS client needs a current Go: install one, or micromamba"
+    exit 1
+  fi
+  GOBIN=$1/bin go install github.com/colinmarc/hdfs/v2/cmd/hdfs@v2.9.0
+}
+
+# Sets $classpath.
+install() {
+  command -v javac >/dev/null || quarry_install openjdk-17-jdk-headless >&2
+  jars=$cache/jars-$(digest "$sources/pom.xml")
+  once "$jars" download_jars
+  classes=$cache/classes-$(digest "$sources"/{pom.xml,log4j.properties,*.java})
+  once "$classes" compile_classes
+  classpath="${HADOOP_CONF_DIR:+$HADOOP_CONF_DIR:}$classes:$jars/*${HADOOP_CLASSPATH:+:$HADOOP_CLASSPATH}"
+}
+
+run() {
+  local options
+  read -ra options <<<"${HADOOP_OPTS--XX:TieredStopAtLevel=1 -XX:+UseSerialGC -XX:-UsePerfData -Xmx1g}"
+  install
+  exec java "${options[@]}" --add-opens java.base/java.lang=ALL-UNNAMED -Dlog.level="${HADOOP_LOG_LEVEL:-WARN}" \
+    -cp "$classpath" "$@"
+}
+
+case ${1-} in
+  install) install ;;
+  clients)
+    once "$cache/clients-1" build_clients
+    echo "$cache/clients-1/bin"
+    ;;
+  classpath)
+    install
+    echo "$classpath"
+    ;;
+  run) run "${@:2}" ;;
+  dfs) run org.apache.hadoop.fs.FsShell "${@:2}" ;;
+  *)
+    sed -n '2,/^set /s/^# \?//p' "$0" >&2
+    exit 2
+    ;;
+esac
