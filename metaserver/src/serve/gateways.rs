@@ -11,7 +11,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{KeyNumber, Uid};
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::{GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
+use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{MutexGuard, PoisonError};
@@ -121,13 +121,13 @@ impl Service {
             GatewayOp::Secret => Ok(GatewayReply::Secret(
                 self.capability_key()?.derive(b"gateway secret"),
             )),
-            GatewayOp::Sign { user, message } => {
-                self.sign_for(&user, &message).map(GatewayReply::Secret)
-            }
+            GatewayOp::Sign { user, message } => self
+                .sign_for(peer, &user, &message)
+                .map(GatewayReply::Secret),
         }
     }
 
-    fn sign_for(&self, name: &str, message: &[u8]) -> Result<[u8; 32]> {
+    fn sign_for(&self, peer: &Peer, name: &str, message: &[u8]) -> Result<[u8; 32]> {
         let view = self.kv.view();
         let Some(user) = users::user(&*view, name)? else {
             return Err(Error::new(
@@ -135,6 +135,16 @@ impl Service {
                 format!("there is no user {name:?}"),
             ));
         };
+        if name != peer.user()? {
+            // A gateway gets no token for a user whom it may not act as.
+            let other = Caller {
+                uid: user.uid,
+                gids: user.gids.clone(),
+                superuser: user.admin,
+                opened: Vec::new(),
+            };
+            self.caller(peer, Some(other), &[])?;
+        }
         let revoked = accounts::last_revoked(&*view, Role::User, name)?;
         let key = Key {
             number: KeyNumber(0),

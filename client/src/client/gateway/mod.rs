@@ -132,8 +132,8 @@ impl Client {
         self.secret(GatewayOp::Secret).await
     }
 
-    /// Returns a MAC of `message` that only `user`, gateways and admins can obtain, for long-lived tokens. It changes
-    /// when the user is revoked.
+    /// Returns a MAC of `message` that only `user` and those who may act as that user can obtain, for long-lived
+    /// tokens. It changes when the user is revoked.
     ///
     /// # Errors
     /// `NotPermitted` for anybody else; `NotFound` if there is no such user.
