@@ -1,0 +1,220 @@
+//! Chooses the gateways that are named as the DataNodes of a block.
+
+use crate::call::Call;
+use crate::peers::Peer;
+use crate::proto::{DatanodeId, DatanodeInfo};
+use rand::seq::SliceRandom;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+/// Gateways in a pipeline. Only the first one works, and the others are there to take over.
+pub(crate) const PIPELINE_LEN: usize = 3;
+
+/// Hosts that are named for a block. Schedulers expect about as many as there are replicas.
+const HOSTS_MAX: usize = 3;
+
+/// A host that holds bytes of a block.
+pub(super) struct Holder<'a> {
+    pub host: &'a str,
+    pub rack: &'a str,
+    pub bytes: u64,
+}
+
+/// The live gateways as one client sees them.
+pub(crate) struct Nodes {
+    live: Arc<[Peer]>,
+    /// The gateway that answers the call, and is therefore known to be alive.
+    own: Peer,
+    /// A gateway on the client's machine.
+    local: Option<Peer>,
+}
+
+impl Nodes {
+    /// Returns the gateways for the client of a call.
+    pub fn of(call: &Call) -> Nodes {
+        let peers = &call.gateway.peers;
+        Nodes::new(peers.live(), peers.own(), call.peer.ip())
+    }
+
+    fn new(live: Arc<[Peer]>, own: Peer, client: IpAddr) -> Nodes {
+        let client = client.to_canonical();
+        let is_local = |peer: &Peer| peer.ip.parse::<IpAddr>().is_ok_and(|ip| ip == client);
+        let local = match client.is_loopback() || is_local(&own) {
+            true => Some(own.clone()),
+            false => live.iter().find(|peer| is_local(peer)).cloned(),
+        };
+        Nodes { live, own, local }
+    }
+
+    /// Ignores where the client runs.
+    pub fn without_locality(self) -> Nodes {
+        Nodes {
+            local: None,
+            ..self
+        }
+    }
+
+    /// Returns all gateways: the client's own, and then the others in random order, which spreads the load.
+    fn ranked(&self) -> Vec<&Peer> {
+        let mut peers: Vec<&Peer> = self.live.iter().collect();
+        peers.shuffle(&mut rand::rng());
+        peers.sort_by_key(|peer| self.local.as_ref() != Some(*peer));
+        peers
+    }
+
+    /// Returns up to `count` gateways that are not excluded, those in `favored` (`HOST:PORT`) first.
+    pub fn others(
+        &self,
+        count: usize,
+        excluded: &[DatanodeInfo],
+        favored: &[String],
+    ) -> Vec<DatanodeInfo> {
+        let mut peers = self.ranked();
+        peers.retain(|peer| !excluded.iter().any(|node| is_at(node, peer)));
+        peers.sort_by_key(|peer| !favored.iter().any(|name| is_named(name, peer)));
+        peers.into_iter().take(count).map(datanode_info).collect()
+    }
+
+    /// Returns the pipeline for a writer. It is never empty.
+    pub fn pipeline(&self, excluded: &[DatanodeInfo], favored: &[String]) -> Vec<DatanodeInfo> {
+        let mut nodes = self.others(PIPELINE_LEN, excluded, favored);
+        if nodes.is_empty() {
+            // A client excludes a node for minutes after one failure.
+            nodes.push(datanode_info(&self.own));
+        }
+        nodes
+    }
+
+    /// Returns the nodes for a reader, of which at least one is a gateway under its own name.
+    ///
+    /// Schedulers look at a node's host name, and readers at its address. A holder without a gateway is therefore named
+    /// with the address of another gateway, after the holders that have one.
+    pub(super) fn for_reading(&self, mut holders: Vec<Holder<'_>>) -> Vec<DatanodeInfo> {
+        if holders.is_empty() {
+            return self.pipeline(&[], &[]);
+        }
+        let is_remote = |holder: &Holder<'_>| {
+            let local = self.local.as_ref();
+            local.is_none_or(|peer| peer.host != holder.host)
+        };
+        holders.shuffle(&mut rand::rng());
+        holders.sort_by_key(|holder| (std::cmp::Reverse(holder.bytes), is_remote(holder)));
+        holders.truncate(HOSTS_MAX);
+        holders.sort_by_key(is_remote);
+
+        let mut unused = self.ranked();
+        let (mut nodes, mut without_gateway) = (Vec::new(), Vec::new());
+        for holder in &holders {
+            match unused.iter().position(|peer| peer.host == holder.host) {
+                Some(at) => nodes.push(datanode_info(unused.remove(at))),
+                None => without_gateway.push(holder),
+            }
+        }
+        let needs_gateway = nodes.is_empty();
+        // Different addresses let the reader survive the death of one gateway.
+        let address = |at: usize| unused.get(at).copied().unwrap_or(&self.own);
+        for (at, holder) in without_gateway.into_iter().enumerate() {
+            nodes.push(node(address(at), holder.host, holder.rack));
+        }
+        if needs_gateway {
+            // For clients that connect by host name.
+            nodes.push(datanode_info(address(0)));
+        }
+        nodes
+    }
+}
+
+fn is_at(node: &DatanodeInfo, peer: &Peer) -> bool {
+    node.id.ip_addr == peer.ip && node.id.xfer_port == u32::from(peer.port)
+}
+
+fn is_named(name: &str, peer: &Peer) -> bool {
+    let host = name.rsplit_once(':').map_or(name, |(host, _port)| host);
+    host == peer.host || host == peer.ip
+}
+
+/// Describes a gateway as a DataNode.
+pub(crate) fn datanode_info(peer: &Peer) -> DatanodeInfo {
+    node(peer, &peer.host, &peer.rack)
+}
+
+fn node(address: &Peer, host: &str, rack: &str) -> DatanodeInfo {
+    let port = u32::from(address.port);
+    let rack = match rack.trim_start_matches('/') {
+        "" => "default-rack",
+        rack => rack,
+    };
+    DatanodeInfo {
+        id: DatanodeId {
+            ip_addr: address.ip.clone(),
+            host_name: host.to_owned(),
+            datanode_uuid: format!("{host}@{}:{port}", address.ip),
+            xfer_port: port,
+            ipc_port: port,
+            ..DatanodeId::default()
+        },
+        location: Some(format!("/{rack}")),
+        ..DatanodeInfo::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Gateways on the hosts h1 to h4, at 10.0.0.1 to 10.0.0.4. The first one answers.
+    fn nodes(client: &str) -> Nodes {
+        let peer = |number: u8| Peer {
+            ip: format!("10.0.0.{number}"),
+            port: 8020,
+            host: format!("h{number}"),
+            rack: "r".to_owned(),
+        };
+        Nodes::new(
+            (1..=4).map(peer).collect(),
+            peer(1),
+            client.parse().unwrap(),
+        )
+    }
+
+    fn read(client: &str, holders: &[(&'static str, u64)]) -> Vec<DatanodeInfo> {
+        let rack = "r";
+        let holders = holders
+            .iter()
+            .map(|&(host, bytes)| Holder { host, rack, bytes });
+        nodes(client).for_reading(holders.collect())
+    }
+
+    fn hosts(nodes: &[DatanodeInfo]) -> Vec<&str> {
+        nodes.iter().map(|node| &*node.id.host_name).collect()
+    }
+
+    #[test]
+    fn the_largest_holders_are_named_and_the_readers_host_comes_first() {
+        let holders = [("h1", 1), ("h2", 9), ("h3", 8), ("h4", 7)];
+        assert_eq!(hosts(&read("10.0.0.4", &holders)), ["h4", "h2", "h3"]);
+        assert_eq!(hosts(&read("10.0.0.1", &holders)), ["h2", "h3", "h4"]);
+        assert_eq!(hosts(&read("::ffff:10.0.0.3", &[]))[0], "h3");
+    }
+
+    #[test]
+    fn a_holder_without_a_gateway_is_named_with_another_address() {
+        let named = read("10.0.0.3", &[("x", 9), ("h2", 8)]);
+        assert_eq!(hosts(&named), ["h2", "x"]);
+        assert_eq!(named[1].id.ip_addr, "10.0.0.3");
+        assert_eq!(named[1].location.as_deref(), Some("/r"));
+        assert_eq!(hosts(&read("10.0.0.3", &[("x", 9)])), ["x", "h3"]);
+    }
+
+    #[test]
+    fn a_pipeline_avoids_excluded_gateways_but_is_never_empty() {
+        let nodes = nodes("10.0.0.2");
+        let first = nodes.pipeline(&[], &[]);
+        assert_eq!((first.len(), hosts(&first)[0]), (3, "h2"));
+        let rest = nodes.pipeline(&first, &[]);
+        assert!(rest.len() == 1 && !first.contains(&rest[0]));
+        assert_eq!(hosts(&nodes.pipeline(&[first, rest].concat(), &[])), ["h1"]);
+        let favored = nodes.pipeline(&[], &["h4:9866".to_owned()]);
+        assert_eq!(hosts(&favored)[..2], ["h4", "h2"]);
+    }
+}

@@ -1,0 +1,157 @@
+//! Block tokens. A token holds all that a gateway needs to serve a block, so any gateway can serve any block.
+//!
+//! A token proves who asked for the block. The metaserver still checks that user's permission or lease at each access.
+
+use super::BlockId;
+use crate::auth::Signer;
+use crate::proto::Token;
+use bytes::{Buf, BufMut};
+use quarry_common::ids::{InodeId, Uid, Version};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::View;
+
+const KIND: &str = "HDFS_BLOCK_TOKEN";
+
+/// As in HDFS. Readers fetch a new token when theirs is refused, and writers need theirs only to open a stream.
+const LIFETIME_SECONDS: u64 = 10 * 3_600;
+
+/// The first byte of an identifier. 0 starts a delegation token.
+const READ_LIVE: u8 = 1;
+const READ_SNAPSHOT: u8 = 2;
+const WRITE: u8 = 3;
+
+/// The access that a token grants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Access {
+    /// Reading up to `block_size` bytes from the start of the block.
+    Read { view: View, block_size: u64 },
+    /// Continuing the file while the lease of this generation lasts.
+    Write { generation: Version },
+}
+
+/// The contents of a block token.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BlockToken {
+    pub uid: Uid,
+    pub block: BlockId,
+    pub access: Access,
+    /// Seconds since 1970.
+    expires_at: u64,
+}
+
+impl BlockToken {
+    /// Returns a token whose lifetime starts now.
+    pub fn new(uid: Uid, block: BlockId, access: Access) -> BlockToken {
+        BlockToken {
+            uid,
+            block,
+            access,
+            expires_at: Nanos::now().seconds() + LIFETIME_SECONDS,
+        }
+    }
+
+    /// Returns the token as clients carry it.
+    pub fn sign(&self, signer: &Signer) -> Token {
+        let identifier = self.encode();
+        Token {
+            password: signer.sign(&identifier).to_vec(),
+            identifier,
+            kind: KIND.to_owned(),
+            service: String::new(),
+        }
+    }
+
+    /// Returns the contents of a token that a gateway has signed and that has not expired.
+    pub async fn verify(token: &Token, signer: &Signer) -> Option<BlockToken> {
+        let contents = BlockToken::decode(&token.identifier, Nanos::now())?;
+        let is_genuine = signer.verify(&token.identifier, &token.password).await;
+        is_genuine.then_some(contents)
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let (tag, details) = match self.access {
+            Access::Read { view, block_size } => match view {
+                View::Live => (READ_LIVE, vec![block_size]),
+                View::Snapshot { dir, at } => (READ_SNAPSHOT, vec![block_size, dir.0, at.0]),
+            },
+            Access::Write { generation } => (WRITE, vec![generation.0]),
+        };
+        let mut bytes = vec![tag];
+        bytes.put_u32(self.uid.0);
+        let numbers = [self.block.inode.0, self.block.start, self.expires_at];
+        for number in numbers.into_iter().chain(details) {
+            bytes.put_u64(number);
+        }
+        bytes
+    }
+
+    fn decode(mut bytes: &[u8], now: Nanos) -> Option<BlockToken> {
+        let tag = bytes.try_get_u8().ok()?;
+        let uid = Uid(bytes.try_get_u32().ok()?);
+        let mut number = || bytes.try_get_u64().ok();
+        let (inode, start, expires_at) = (InodeId(number()?), number()?, number()?);
+        let access = match tag {
+            READ_LIVE => Access::Read {
+                block_size: number()?,
+                view: View::Live,
+            },
+            READ_SNAPSHOT => Access::Read {
+                block_size: number()?,
+                view: View::Snapshot {
+                    dir: InodeId(number()?),
+                    at: Version(number()?),
+                },
+            },
+            WRITE => Access::Write {
+                generation: Version(number()?),
+            },
+            _ => return None,
+        };
+        (bytes.is_empty() && now.seconds() < expires_at).then_some(BlockToken {
+            uid,
+            block: BlockId { inode, start },
+            access,
+            expires_at,
+        })
+    }
+}
+
+/// Returns the user of a token's identifier, unless it is malformed or has expired. The caller checks the MAC.
+pub(crate) fn token_user(identifier: &[u8]) -> Option<Uid> {
+    BlockToken::decode(identifier, Nanos::now()).map(|token| token.uid)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn a_token_decodes_whole_and_until_it_expires() {
+        let block = BlockId {
+            inode: InodeId(9),
+            start: 1 << 33,
+        };
+        let (dir, at, block_size) = (InodeId(4), Version(5), 1 << 27);
+        let reads = [View::Live, View::Snapshot { dir, at }];
+        let reads = reads.map(|view| Access::Read { view, block_size });
+        for access in reads.into_iter().chain([Access::Write { generation: at }]) {
+            let token = BlockToken::new(Uid(1_000), block, access);
+            let (bytes, now) = (token.encode(), Nanos::now());
+            assert_eq!(BlockToken::decode(&bytes, now), Some(token));
+            let later = Nanos::from_parts(token.expires_at as i64, 0);
+            assert_eq!(BlockToken::decode(&bytes, later), None);
+            assert!((0..bytes.len()).all(|len| BlockToken::decode(&bytes[..len], now).is_none()));
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn an_identifier_has_one_encoding(tag in 0u8..5, rest in prop::collection::vec(any::<u8>(), 30..60)) {
+            let bytes = [&[tag][..], &rest[..]].concat();
+            if let Some(token) = BlockToken::decode(&bytes, Nanos(0)) {
+                prop_assert_eq!(token.encode(), bytes);
+            }
+        }
+    }
+}

@@ -1,0 +1,137 @@
+//! Opens files for writing: `create` and `append`.
+
+use super::leases::{being_written, ensure_closed, live_lease};
+use crate::blocks::{self, Access, BLOCK_SIZES, BlockId, Nodes, located_block};
+use crate::call::Call;
+use crate::error::{Class, RemoteError, Result};
+use crate::namenode::status::{file_status, new_mode};
+use crate::namenode::{make_parents, paths};
+use crate::proto::{
+    AppendRequest, AppendResponse, CreateFlag, CreateRequest, CreateResponse, FileStatus,
+};
+use quarry_common::Code;
+use quarry_common::wire::meta::{Attr, FileKind, Layout, Resolved};
+
+/// The largest replication that HDFS accepts.
+const REPLICATION_MAX: u32 = 512;
+
+/// The highest replication reported to writers. From 3 on, Java's writer insists on replacing missing nodes of its
+/// pipeline, and fails if there are too few gateways. Durability does not depend on their number.
+const WRITER_REPLICATION_MAX: u16 = 2;
+
+fn status_for_writer(call: &Call, attr: &Attr, layout: Layout) -> FileStatus {
+    let layout = Layout {
+        replication: layout.replication.min(WRITER_REPLICATION_MAX),
+        ..layout
+    };
+    file_status(call, attr, layout)
+}
+
+/// Creates an empty file and leases it to the client.
+pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<CreateResponse> {
+    let src = &request.src;
+    let layout = requested_layout(&request).map_err(|error| error.context(src))?;
+    let mode = new_mode(&request.masked, request.unmasked.as_ref());
+    let place = find_place(call, &request).await?;
+    if let Some(other) = place.attr.as_ref().filter(|old| old.kind != FileKind::File) {
+        let what = match other.kind {
+            FileKind::Directory => "a directory",
+            _ => "a special file",
+        };
+        return Err(Class::FileAlreadyExists.error(format!("{src} already exists as {what}")));
+    }
+    // An existing file is left to the metaserver, which recognizes one that an earlier attempt of this call created.
+    let created = call.client.create_leased(
+        (place.parent.inode, &place.name),
+        mode,
+        request.create_flag & CreateFlag::Overwrite as u32 != 0,
+        Some(layout),
+        (&request.client_name, call.key),
+    );
+    match created.await {
+        Ok((attr, _)) => Ok(CreateResponse {
+            fs: Some(status_for_writer(call, &attr, layout)),
+        }),
+        Err(error) if error.code == Code::Exists => {
+            if let Some(old) = &place.attr
+                && let Ok(Some(lease)) = live_lease(call, old.inode).await
+            {
+                return Err(being_written(src, &lease));
+            }
+            Err(Class::FileAlreadyExists.error(format!("{src} already exists")))
+        }
+        Err(error) => Err(RemoteError::from(error).context(src)),
+    }
+}
+
+fn requested_layout(request: &CreateRequest) -> Result<Layout> {
+    if !BLOCK_SIZES.contains(&request.block_size) {
+        return Err(Class::Io.error(format!(
+            "invalid block size {}: set dfs.blocksize to between 512 bytes and 1 TiB",
+            request.block_size as i64
+        )));
+    }
+    if !(1..=REPLICATION_MAX).contains(&request.replication) {
+        return Err(Class::Io.error(format!(
+            "invalid replication {}: set dfs.replication to between 1 and {REPLICATION_MAX}",
+            request.replication as i32
+        )));
+    }
+    Ok(Layout {
+        block_size: request.block_size,
+        replication: request.replication as u16,
+    })
+}
+
+/// Resolves the directory and name of a new file, and creates the directory if the request allows it.
+async fn find_place(call: &Call, request: &CreateRequest) -> Result<Resolved> {
+    let path = paths::live_path(call, &request.src).await?;
+    match call.client.resolve_through(&path).await {
+        Err(error) if error.code == Code::NotFound && request.create_parent => {
+            make_parents(call, &path).await?;
+            Ok(call.client.resolve_through(&path).await?)
+        }
+        Err(error) if error.code == Code::NotFound => Err(Class::FileNotFound.error(format!(
+            "{}: the parent directory does not exist",
+            request.src
+        ))),
+        found => Ok(found?),
+    }
+}
+
+/// Leases an existing file to the client, and names its last block if that has space left.
+pub(crate) async fn append(call: &Call, request: AppendRequest) -> Result<AppendResponse> {
+    let src = &request.src;
+    let found = paths::find_live(call, src).await?;
+    if found.kind != FileKind::File {
+        let text = format!("cannot append to {src}: it is not a regular file");
+        return Err(Class::FileAlreadyExists.error(text));
+    }
+    let (inode, holder) = (found.inode, (request.client_name.as_str(), call.key));
+    // Read first, so that a failure leaves no lease behind.
+    let layout = blocks::layout(&call.client, &found).await?;
+    let mut acquired = call.client.acquire_lease(inode, holder).await;
+    if acquired
+        .as_ref()
+        .is_err_and(|error| error.code == Code::Busy)
+    {
+        ensure_closed(call, src, inode).await?;
+        acquired = call.client.acquire_lease(inode, holder).await;
+    }
+    let (attr, lease) = acquired.map_err(|error| match error.code {
+        Code::Busy => Class::AlreadyBeingCreated.error(error.to_string()),
+        _ => RemoteError::from(error).context(src),
+    })?;
+
+    let used = attr.size % layout.block_size;
+    let wants_new_block = request.flag.unwrap_or(0) & CreateFlag::NewBlock as u32 != 0;
+    let block = (used > 0 && !wants_new_block).then(|| {
+        let (start, generation) = (attr.size - used, lease.generation);
+        let (block, nodes) = (BlockId { inode, start }, Nodes::of(call).pipeline(&[], &[]));
+        located_block(call, (block, used), Access::Write { generation }, nodes)
+    });
+    Ok(AppendResponse {
+        block,
+        stat: Some(status_for_writer(call, &attr, layout)),
+    })
+}
