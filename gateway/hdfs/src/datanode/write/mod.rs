@@ -1,0 +1,76 @@
+//! Receives a block. A packet is acknowledged only when its data is committed, and thus durable and visible.
+
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use self::stream::{Committing, Sink, Stream};
+use super::Connection;
+use super::failure::{Failure, Result};
+use super::packet::Crcs;
+use crate::blocks::Access;
+use crate::proto::{BlockConstructionStage, BlockOpResponse, OpWriteBlock, TransferStatus};
+use bytes::Bytes;
+use quarry_client::LeasedWriter;
+
+/// Nodes in a pipeline. Every acknowledgement has a reply for each.
+const NODES_MAX: usize = 32;
+
+/// Serves a write, for all nodes of its pipeline.
+pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -> Result<()> {
+    let (token, client) = connection.authorize(&op.header.base_header).await?;
+    let Access::Write { generation } = token.access else {
+        return Err(Failure::bad_token("does not allow writing"));
+    };
+    let limits = &connection.gateway.config.limits;
+    let stream = Stream {
+        block_start: token.block.start,
+        crcs: Crcs::of(&op.requested_checksum)?,
+        nodes: 1 + op.targets.len(),
+        budget: connection.gateway.datanode.budget.clone(),
+        idle_timeout: limits.idle_timeout,
+        stall_timeout: limits.stall_timeout,
+    };
+    if stream.nodes > NODES_MAX {
+        return Err(Failure::invalid(format!(
+            "a pipeline is limited to {NODES_MAX} nodes"
+        )));
+    }
+    let inode = token.block.inode;
+    let is_new = op.stage == BlockConstructionStage::PipelineSetupCreate as i32;
+    let committed = match is_new && op.min_bytes_rcvd == 0 {
+        // The first commit checks the lease.
+        true => token.block.start,
+        false => match client.write_lease(inode).await? {
+            Some(lease) if lease.generation == generation => lease.length,
+            _ => {
+                let text = format!("the write lease on inode {inode} has ended");
+                return Err(Failure::new(TransferStatus::Error, text));
+            }
+        },
+    };
+    let response = BlockOpResponse {
+        first_bad_link: Some(String::new()),
+        ..BlockOpResponse::default()
+    };
+    connection.respond(response).await?;
+    let writer = client.leased_writer(inode, generation, committed);
+    stream
+        .run(&mut connection.input, &mut connection.output, writer)
+        .await
+}
+
+impl Sink for LeasedWriter {
+    fn end(&self) -> u64 {
+        self.offset()
+    }
+
+    async fn append(&mut self, data: Bytes) -> quarry_common::Result<()> {
+        self.write(data).await
+    }
+
+    fn start_commit(&mut self) -> Committing {
+        let mut commit = self.commit();
+        Box::pin(async move { commit.wait().await.map(drop) })
+    }
+}

@@ -1,0 +1,229 @@
+//! The three stages of a write, which run concurrently: receiving packets, committing them, and acknowledging them.
+
+use crate::datanode::batch::{BATCH_LEN, Batch};
+use crate::datanode::budget::{Budget, FREE_LEN, Permit};
+use crate::datanode::failure::{Failure, Result};
+use crate::datanode::packet::{Crcs, HEARTBEAT, Packet, read_packet};
+use crate::datanode::wire::within;
+use crate::proto::{PipelineAck, TransferStatus};
+use bytes::Bytes;
+use prost::Message;
+use std::pin::Pin;
+use std::time::Duration;
+use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::JoinHandle;
+use tokio::time::Instant;
+
+/// Commits in flight behind the oldest one. Further packets share the next commit.
+const QUEUED_COMMITS_MAX: usize = 3;
+
+/// The sequence number of an acknowledgement that reports a failure of the stream.
+const NO_PACKET: i64 = -2;
+
+/// Completes when a commit is durable.
+pub(super) type Committing = Pin<Box<dyn Future<Output = quarry_common::Result<()>> + Send>>;
+
+/// The file that a stream continues.
+pub(super) trait Sink {
+    /// The file offset of the next byte.
+    fn end(&self) -> u64;
+
+    fn append(&mut self, data: Bytes) -> impl Future<Output = quarry_common::Result<()>> + Send;
+
+    /// Starts to commit all that was appended.
+    fn start_commit(&mut self) -> Committing;
+}
+
+/// The packets of a commit in flight.
+struct Pending {
+    seqnos: Vec<i64>,
+    commit: JoinHandle<quarry_common::Result<()>>,
+}
+
+/// The settings of one write.
+pub(super) struct Stream {
+    /// The file offset of the block.
+    pub block_start: u64,
+    pub crcs: Crcs,
+    /// The nodes of the pipeline, including this one.
+    pub nodes: usize,
+    pub budget: Budget,
+    pub idle_timeout: Duration,
+    pub stall_timeout: Duration,
+}
+
+impl Stream {
+    /// Runs until the block's last packet is acknowledged, or the client closes the connection.
+    pub async fn run(
+        &self,
+        input: &mut (impl AsyncBufRead + Unpin),
+        output: &mut (impl AsyncWrite + Unpin),
+        sink: impl Sink,
+    ) -> Result<()> {
+        let (received, to_commit) = mpsc::channel(1);
+        let (committing, to_acknowledge) = mpsc::channel(QUEUED_COMMITS_MAX);
+        let heartbeat = Notify::new();
+        let outcome = tokio::try_join!(
+            self.receive(input, received, &heartbeat),
+            self.commit(sink, to_commit, committing),
+            self.acknowledge(output, to_acknowledge, &heartbeat),
+        );
+        if let Some(status) = outcome.as_ref().err().and_then(Failure::status) {
+            let _sent = self.send_acks(output, &[NO_PACKET], status).await;
+        }
+        outcome.map(drop)
+    }
+
+    async fn receive(
+        &self,
+        input: &mut (impl AsyncBufRead + Unpin),
+        received: mpsc::Sender<Packet>,
+        heartbeat: &Notify,
+    ) -> Result<()> {
+        while !within(self.idle_timeout, input.fill_buf())
+            .await?
+            .is_empty()
+        {
+            let packet = read_packet(input, self.crcs, &self.budget, self.stall_timeout).await?;
+            if packet.header.seqno == HEARTBEAT {
+                heartbeat.notify_one();
+                continue;
+            }
+            let is_last = packet.header.last_packet_in_block;
+            if received.send(packet).await.is_err() || is_last {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    async fn commit(
+        &self,
+        mut sink: impl Sink,
+        mut packets: mpsc::Receiver<Packet>,
+        committing: mpsc::Sender<Pending>,
+    ) -> Result<()> {
+        loop {
+            let Some(first) = packets.recv().await else {
+                return Ok(());
+            };
+            // A whole batch is reserved at once. Streams that competed packet by packet would commit tiny batches.
+            let mut reserved = self.budget.for_commit(BATCH_LEN + FREE_LEN).await;
+            let (mut batch, mut permits) = (Batch::default(), Vec::new());
+            self.add(first, &mut sink, &mut batch, &mut permits).await?;
+            let slot = loop {
+                let due_at = batch.due_at;
+                let ready = async {
+                    // Even a timer that has expired would wait for its next tick.
+                    if let Some(due_at) = due_at.filter(|at| *at > Instant::now()) {
+                        tokio::time::sleep_until(due_at).await;
+                    }
+                    committing.reserve().await
+                };
+                let packet = tokio::select! {
+                    biased;
+                    packet = packets.recv(), if !batch.is_full() => packet,
+                    slot = ready => break slot,
+                };
+                let Some(packet) = packet else {
+                    return Ok(());
+                };
+                self.add(packet, &mut sink, &mut batch, &mut permits)
+                    .await?;
+            };
+            let Ok(slot) = slot else {
+                return Ok(());
+            };
+            permits.extend(reserved.split(batch.len.min(reserved.num_permits())));
+            let durable = sink.start_commit();
+            // The memory is returned when the commit ends, whether or not the client is still there.
+            let commit = tokio::spawn(async move {
+                let _permits = permits;
+                durable.await
+            });
+            let seqnos = batch.seqnos;
+            slot.send(Pending { seqnos, commit });
+        }
+    }
+
+    /// Appends the new bytes of a packet. Clients send the start of a piece again after a flush, and all that was not
+    /// acknowledged after a failure.
+    async fn add(
+        &self,
+        packet: Packet,
+        sink: &mut impl Sink,
+        batch: &mut Batch,
+        permits: &mut Vec<Permit>,
+    ) -> Result<()> {
+        let offset = self.block_start + packet.header.offset_in_block as u64;
+        let Some(known) = sink.end().checked_sub(offset) else {
+            return Err(Failure::invalid(format!(
+                "a packet starts at offset {offset} of the file, after its end at {}",
+                sink.end()
+            )));
+        };
+        if known < packet.data.len() as u64 {
+            sink.append(packet.data.slice(known as usize..)).await?;
+        }
+        permits.extend(packet.permit);
+        batch.add(&packet.header, self.crcs.piece_len, Instant::now());
+        Ok(())
+    }
+
+    /// Acknowledges packets in order. Heartbeats overtake them, so that a slow commit is not taken for a dead gateway.
+    async fn acknowledge(
+        &self,
+        output: &mut (impl AsyncWrite + Unpin),
+        mut commits: mpsc::Receiver<Pending>,
+        heartbeat: &Notify,
+    ) -> Result<()> {
+        let mut oldest = None;
+        loop {
+            let seqnos = tokio::select! {
+                biased;
+                () = heartbeat.notified() => vec![HEARTBEAT],
+                committed = next_committed(&mut commits, &mut oldest) => match committed? {
+                    Some(seqnos) => seqnos,
+                    None => return Ok(()),
+                },
+            };
+            self.send_acks(output, &seqnos, TransferStatus::Success)
+                .await?;
+        }
+    }
+
+    /// Sends `status` for this gateway, and success for the rest of the pipeline, at which the client may continue.
+    async fn send_acks(
+        &self,
+        output: &mut (impl AsyncWrite + Unpin),
+        seqnos: &[i64],
+        status: TransferStatus,
+    ) -> Result<()> {
+        let mut ack = PipelineAck {
+            reply: vec![TransferStatus::Success as i32; self.nodes],
+            ..PipelineAck::default()
+        };
+        ack.reply[0] = status as i32;
+        let mut bytes = Vec::new();
+        for seqno in seqnos {
+            ack.seqno = *seqno;
+            bytes.extend(ack.encode_length_delimited_to_vec());
+        }
+        within(self.stall_timeout, output.write_all(&bytes)).await
+    }
+}
+
+/// Waits for the oldest commit, and returns its packets. Cancel-safe, since the commit is kept in `oldest`.
+async fn next_committed(
+    commits: &mut mpsc::Receiver<Pending>,
+    oldest: &mut Option<Pending>,
+) -> Result<Option<Vec<i64>>> {
+    if oldest.is_none() {
+        *oldest = commits.recv().await;
+    }
+    if let Some(pending) = oldest.as_mut() {
+        (&mut pending.commit).await??;
+    }
+    Ok(oldest.take().map(|pending| pending.seqnos))
+}
