@@ -1,0 +1,51 @@
+//! Deletes files and trees.
+
+use super::{once, paths};
+use crate::call::Call;
+use crate::error::{Class, RemoteError, Result};
+use crate::proto::*;
+use quarry_common::Code;
+use quarry_common::wire::meta::{Removal, Step};
+
+pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<DeleteResponse> {
+    let shown = &request.src;
+    let path = paths::live_path(call, shown).await?;
+    if path == b"/" {
+        if !request.recursive && call.client.stat(&path).await?.size > 0 {
+            return Err(Class::PathIsNotEmptyDirectory.error("/ is not empty"));
+        }
+        return Ok(DeleteResponse { result: false });
+    }
+    let step = Step::Remove {
+        path: path.clone(),
+        what: match request.recursive {
+            true => Removal::Tree,
+            false => Removal::FileOrEmptyDirectory,
+        },
+        force: false,
+    };
+    let result = match once::transact(call, None, step).await {
+        Ok(()) => true,
+        Err(error) if error.code == Code::NotFound => false,
+        Err(error) if error.code == Code::TooBig && request.recursive => {
+            delete_large_tree(call, &path).await?;
+            true
+        }
+        // A transaction empties every directory first, so only snapshots can be left in one.
+        Err(error) if error.code == Code::NotEmpty && request.recursive => {
+            return Err(Class::Snapshot.error(format!("cannot delete {shown}: {error}")));
+        }
+        Err(error) => {
+            return Err(RemoteError::from(error).context(format!("cannot delete {shown}")));
+        }
+    };
+    Ok(DeleteResponse { result })
+}
+
+/// Deletes a tree that exceeds a transaction, in batches. It stays in place meanwhile: a retry then continues the work,
+/// a crash leaves nothing hidden behind, and `quarry undelete` finds the tree under its name.
+async fn delete_large_tree(call: &Call, path: &[u8]) -> Result<()> {
+    paths::if_present(call.client.remove_tree(path).await)?;
+    // Records the call, so that a retry does not delete a new tree of that name.
+    Ok(once::apply(call, Vec::new(), Vec::new()).await?)
+}

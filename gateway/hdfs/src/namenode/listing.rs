@@ -1,0 +1,146 @@
+//! Lists directories and their snapshots, a page at a time.
+
+use super::names::{from_hadoop, to_hadoop};
+use super::paths::{self, Found, Node};
+use super::snapshots::snapshot_status;
+use super::status::file_status;
+use crate::blocks;
+use crate::call::Call;
+use crate::error::{Class, Result};
+use crate::proto::*;
+use quarry_client::Client;
+use quarry_common::Code;
+use quarry_common::wire::meta::{Attr, FileKind};
+
+/// Entries per response, as in HDFS.
+const PAGE_ENTRIES: usize = 1_000;
+
+/// Entries with their names, and whether more follow.
+struct Page {
+    entries: Vec<(Vec<u8>, Attr)>,
+    more: bool,
+}
+
+pub(super) async fn get_listing(
+    call: &Call,
+    request: GetListingRequest,
+) -> Result<GetListingResponse> {
+    let after = std::str::from_utf8(&request.start_after).ok();
+    let after = after.and_then(from_hadoop).unwrap_or(request.start_after);
+    let dir_list = match paths::lookup(call, &request.src, true).await? {
+        None => None,
+        Some(Node::SnapshotFolder(directory)) => {
+            Some(list_snapshots(call, &directory.attr, &after).await?)
+        }
+        Some(Node::Entry(found)) => {
+            let page = match found.attr.kind {
+                FileKind::Directory => read_page(&found, after).await?,
+                // A file lists itself, without a name.
+                _ => Page {
+                    entries: vec![(Vec::new(), found.attr.clone())],
+                    more: false,
+                },
+            };
+            Some(describe(call, &found.client, page, request.need_location).await?)
+        }
+    };
+    Ok(GetListingResponse { dir_list })
+}
+
+/// Reads the visible entries after a name. Only the last page can be empty, since clients continue from a page's last
+/// name.
+async fn read_page(directory: &Found, mut after: Vec<u8>) -> Result<Page> {
+    let (client, inode) = (&directory.client, directory.attr.inode);
+    loop {
+        let start = (!after.is_empty()).then_some(after.as_slice());
+        let page = client
+            .list_page(inode, start, PAGE_ENTRIES as u32, true)
+            .await?;
+        let mut entries = Vec::with_capacity(page.entries.len());
+        for entry in page.entries {
+            let Some(attr) = entry.attr else {
+                let path = to_hadoop(&directory.path);
+                let text = format!("Permission denied: listing {path} needs execute permission");
+                return Err(Class::AccessControl.error(text));
+            };
+            let attr = match attr.kind {
+                FileKind::Symlink => link_target(directory, &entry.name).await?,
+                _ => Some(attr),
+            };
+            match attr.filter(|attr| paths::is_visible(attr.kind)) {
+                Some(attr) => entries.push((entry.name, attr)),
+                None => after = entry.name,
+            }
+        }
+        if !entries.is_empty() || !page.more {
+            let more = page.more;
+            return Ok(Page { entries, more });
+        }
+    }
+}
+
+/// Returns what a symbolic link leads to, unless that is out of reach or is a directory on the listed path. Recursive
+/// tools would loop through such a link.
+async fn link_target(directory: &Found, name: &[u8]) -> Result<Option<Attr>> {
+    let client = &directory.client;
+    let target = match client.stat(&paths::join(&directory.path, name)).await {
+        Err(error) if matches!(error.code, Code::AccessDenied | Code::NameTooLong) => None,
+        result => paths::if_present(result)?,
+    };
+    let Some(target) = target else {
+        return Ok(None);
+    };
+    let mut above = (target.kind == FileKind::Directory).then_some(directory.path.as_slice());
+    while let Some(path) = above {
+        let attr = paths::if_present(client.stat(path).await)?;
+        if attr.is_some_and(|attr| attr.inode == target.inode) {
+            return Ok(None);
+        }
+        above = paths::split(path).map(|(parent, _)| parent);
+    }
+    Ok(Some(target))
+}
+
+/// Converts a page. With locations, it may end earlier, to bound the number of blocks.
+async fn describe(
+    call: &Call,
+    client: &Client,
+    page: Page,
+    is_located: bool,
+) -> Result<DirectoryListing> {
+    let attrs: Vec<&Attr> = page.entries.iter().map(|(_, attr)| attr).collect();
+    let layouts = blocks::layouts(client, &attrs).await?;
+    let files: Vec<_> = attrs.into_iter().zip(layouts).collect();
+    let locations = match is_located && !files.is_empty() {
+        true => blocks::located_listing(call, client, &files).await?,
+        false => vec![None; files.len()],
+    };
+    let more = page.more || locations.len() < files.len();
+    let mut statuses = Vec::with_capacity(locations.len());
+    for (((name, _), (attr, layout)), locations) in page.entries.iter().zip(files).zip(locations) {
+        statuses.push(FileStatus {
+            path: to_hadoop(name).into_bytes(),
+            locations,
+            ..file_status(call, attr, layout)
+        });
+    }
+    Ok(DirectoryListing {
+        partial_listing: statuses,
+        // Clients only ask whether it is zero.
+        remaining_entries: more.into(),
+    })
+}
+
+async fn list_snapshots(call: &Call, directory: &Attr, after: &[u8]) -> Result<DirectoryListing> {
+    let mut snapshots = call.client.snapshots_of(directory.inode).await?;
+    snapshots.retain(|snapshot| snapshot.name.as_slice() > after);
+    snapshots.sort_unstable_by(|one, other| one.name.cmp(&other.name));
+    let mut statuses = Vec::new();
+    for snapshot in snapshots.iter().take(PAGE_ENTRIES) {
+        statuses.push(snapshot_status(call, directory, snapshot));
+    }
+    Ok(DirectoryListing {
+        partial_listing: statuses,
+        remaining_entries: (snapshots.len() > PAGE_ENTRIES).into(),
+    })
+}
