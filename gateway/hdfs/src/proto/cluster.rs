@@ -95,6 +95,14 @@ messages! {
     GetEnclosingRootResponse = "hdfs.GetEnclosingRootResponseProto" {
         1: optional string enclosing_root_path: String,
     }
+    ListEncryptionZonesRequest = "hdfs.ListEncryptionZonesRequestProto" {
+        1: required int64 id: i64,
+    }
+    ListEncryptionZonesResponse = "hdfs.ListEncryptionZonesResponseProto" {
+        2: required bool has_more: bool,
+    }
+    GetErasureCodingPoliciesRequest = "hdfs.GetErasureCodingPoliciesRequestProto" {}
+    GetErasureCodingPoliciesResponse = "hdfs.GetErasureCodingPoliciesResponseProto" {}
     GetDataEncryptionKeyRequest = "hdfs.GetDataEncryptionKeyRequestProto" {}
     GetDataEncryptionKeyResponse = "hdfs.GetDataEncryptionKeyResponseProto" {}
     GetDelegationTokenRequest = "common.GetDelegationTokenRequestProto" {

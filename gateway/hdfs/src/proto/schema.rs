@@ -9,6 +9,23 @@ pub struct Declaration {
     pub fields: &'static [(i32, &'static str, &'static str, &'static str)],
 }
 
+/// The longest list of messages that is decoded. An empty message takes two bytes on the wire and hundreds in memory, so
+/// the length of a request does not bound its memory.
+const LIST_LEN_MAX: usize = 4_096;
+
+#[expect(
+    deprecated,
+    reason = "prost has no other constructor, and its version is pinned"
+)]
+pub(super) fn check_room<T>(list: &[T]) -> Result<(), prost::DecodeError> {
+    match list.len() < LIST_LEN_MAX {
+        true => Ok(()),
+        false => Err(prost::DecodeError::new(format!(
+            "a list has more than {LIST_LEN_MAX} entries"
+        ))),
+    }
+}
+
 /// The type of a field, and its encoding, decoding and length, for each label of proto2.
 macro_rules! field {
     (type required $type:ty) => { $type };
@@ -25,6 +42,10 @@ macro_rules! field {
     (merge required $kind:ident $wire:expr, $value:expr, $($rest:expr),*) => { prost::encoding::$kind::merge($wire, $value, $($rest),*) };
     (merge optional $kind:ident $wire:expr, $value:expr, $($rest:expr),*) => {
         prost::encoding::$kind::merge($wire, $value.get_or_insert_default(), $($rest),*)
+    };
+    (merge repeated message $wire:expr, $value:expr, $($rest:expr),*) => {
+        $crate::proto::schema::check_room(($value).as_slice())
+            .and_then(|()| prost::encoding::message::merge_repeated($wire, $value, $($rest),*))
     };
     (merge $repeated:tt $kind:ident $($all:expr),*) => { prost::encoding::$kind::merge_repeated($($all),*) };
 

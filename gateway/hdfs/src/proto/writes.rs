@@ -110,9 +110,7 @@ messages! {
         5: repeated string storage_ids: String,
     }
     UpdatePipelineResponse = "hdfs.UpdatePipelineResponseProto" {}
-    ReportBadBlocksRequest = "hdfs.ReportBadBlocksRequestProto" {
-        1: repeated message blocks: LocatedBlock,
-    }
+    ReportBadBlocksRequest = "hdfs.ReportBadBlocksRequestProto" {}
     ReportBadBlocksResponse = "hdfs.ReportBadBlocksResponseProto" {}
     GetReplicaVisibleLengthRequest = "hdfs.GetReplicaVisibleLengthRequestProto" {
         1: required message block: ExtendedBlock,

@@ -1,0 +1,54 @@
+//! The context of one IPC call.
+
+use crate::auth::Proof;
+use crate::error::Result;
+use crate::gateway::Gateway;
+use quarry_client::Client;
+use quarry_common::ids::{Gid, Uid};
+use quarry_common::wire::meta::{CallKey, Caller};
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+/// Who makes a call, and which call it is.
+pub(crate) struct Call {
+    pub gateway: Arc<Gateway>,
+    /// Acts as the caller.
+    pub client: Client,
+    /// The name that the client has for itself. It differs from that of `caller.uid` for the fallback user.
+    pub user: Arc<str>,
+    pub caller: Caller,
+    /// The client id and call id, which a retry repeats.
+    pub key: CallKey,
+    pub is_retry: bool,
+    pub peer: SocketAddr,
+    pub proof: Proof,
+}
+
+impl Call {
+    /// Returns the name of an owner, or its number. The caller's own files carry the name that the caller has for
+    /// itself, because MapReduce and YARN refuse a staging directory of any other owner.
+    pub fn user_name(&self, uid: Uid) -> String {
+        match uid == self.caller.uid {
+            true => self.user.to_string(),
+            false => self.gateway.users.directory().user_name(uid),
+        }
+    }
+
+    /// Returns the name of a group, or its number.
+    pub fn group_name(&self, gid: Gid) -> String {
+        self.gateway.users.directory().group_name(gid)
+    }
+
+    /// The inverse of [`Call::user_name`].
+    pub async fn uid_of(&self, name: &str) -> Result<Uid> {
+        match name == &*self.user {
+            true => Ok(self.caller.uid),
+            false => self.gateway.users.uid_of(name).await,
+        }
+    }
+
+    /// The inverse of [`Call::group_name`].
+    pub async fn gid_of(&self, name: &str) -> Result<Gid> {
+        self.gateway.users.gid_of(name).await
+    }
+}

@@ -1,0 +1,115 @@
+//! The server side of Hadoop IPC, version 9: a handshake, and then overlapping calls.
+
+mod calls;
+mod frame;
+mod handshake;
+#[cfg(test)]
+mod tests;
+
+use crate::auth::DigestResponse;
+use crate::config::Limits;
+use crate::error::Result;
+use bytes::Bytes;
+use frame::Close;
+use quarry_common::task::Stop;
+use quarry_common::wire::meta::CallKey;
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt, BufReader};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+
+/// How long a closing connection waits for the peer to close its side. Closing with unread input sends a reset, which
+/// can destroy the last responses.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// A call that yields the encoded response message.
+pub(crate) type Execution = Pin<Box<dyn Future<Output = Result<Vec<u8>>> + Send>>;
+
+/// A parsed call.
+#[derive(Debug)]
+pub(crate) struct Request {
+    pub protocol: String,
+    pub method: String,
+    pub key: CallKey,
+    pub is_retry: bool,
+    /// The request message, without its length.
+    pub body: Bytes,
+}
+
+/// Authenticates the peer of one connection, and executes its calls.
+pub(crate) trait Backend {
+    type Session;
+
+    fn offers_simple(&self) -> bool;
+
+    async fn log_in_by_name(&self, name: &str) -> Result<Self::Session>;
+
+    /// Also returns the server's last DIGEST-MD5 message.
+    async fn log_in_by_token(&self, response: &DigestResponse) -> Result<(Self::Session, String)>;
+
+    /// Runs before each call. An error that is not transient closes the connection.
+    async fn check(&self, session: &mut Self::Session) -> Result<()>;
+
+    fn call(&self, session: &Self::Session, request: Request) -> Execution;
+}
+
+/// The budgets that all IPC connections share.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    limits: Limits,
+    stop: Stop,
+    /// Held only while a call executes, so that no peer can keep one.
+    calls: Semaphore,
+    request_memory: Arc<Semaphore>,
+    response_memory: Arc<Semaphore>,
+}
+
+impl Shared {
+    pub fn new(limits: Limits, stop: Stop) -> Shared {
+        Shared {
+            calls: Semaphore::new(limits.calls),
+            request_memory: Arc::new(Semaphore::new(limits.request_memory as usize)),
+            response_memory: Arc::new(Semaphore::new(limits.response_memory as usize)),
+            limits,
+            stop,
+        }
+    }
+}
+
+/// Serves a connection until it ends or the gateway stops. `established` is called once the peer is authenticated.
+pub(crate) async fn serve(
+    shared: &Arc<Shared>,
+    backend: &impl Backend,
+    (reader, mut writer): (impl AsyncRead + Unpin, impl AsyncWrite + Unpin),
+    established: impl FnOnce(),
+) -> io::Result<()> {
+    let mut reader = BufReader::new(reader);
+    let handshake = handshake::run(backend, &mut reader, &mut writer);
+    let session = tokio::select! {
+        session = timeout(shared.limits.handshake_timeout, handshake) => session?,
+        () = shared.stop.stopped() => return Ok(()),
+    };
+    let outcome = match session {
+        Ok(session) => {
+            established();
+            calls::run(shared, backend, session, &mut reader, &mut writer).await
+        }
+        Err(close) => Err(close),
+    };
+    let (last_frame, outcome) = match outcome {
+        Ok(()) => (Vec::new(), Ok(())),
+        Err(Close::Broken(error)) => return Err(error),
+        Err(Close::Fatal(fatal)) => (fatal.encode(), Err(io::Error::other(fatal.error.message))),
+    };
+    let closing = async {
+        writer.write_all(&last_frame).await?;
+        writer.shutdown().await?;
+        tokio::io::copy_buf(&mut reader, &mut tokio::io::sink()).await
+    };
+    // The connection ends either way.
+    let _ = timeout(LINGER, closing).await;
+    outcome
+}
