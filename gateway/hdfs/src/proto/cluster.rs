@@ -95,6 +95,8 @@ messages! {
     GetEnclosingRootResponse = "hdfs.GetEnclosingRootResponseProto" {
         1: optional string enclosing_root_path: String,
     }
+    GetSlowDatanodeReportRequest = "hdfs.GetSlowDatanodeReportRequestProto" {}
+    GetSlowDatanodeReportResponse = "hdfs.GetSlowDatanodeReportResponseProto" {}
     ListEncryptionZonesRequest = "hdfs.ListEncryptionZonesRequestProto" {
         1: required int64 id: i64,
     }
