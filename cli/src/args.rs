@@ -121,6 +121,8 @@ subcommands! {
     dataserver::Dataserver => std::convert::identity,
     #[cfg(feature = "servers")]
     config::Config => std::convert::identity,
+    #[cfg(feature = "hdfs")]
+    gateway::Gateway => std::convert::identity,
     status::Status => run_client,
     user::User => run_client,
     group::Group => run_client,

@@ -26,6 +26,8 @@ pub mod df;
 pub mod disk;
 pub mod du;
 pub mod find;
+#[cfg(feature = "hdfs")]
+pub mod gateway;
 pub mod get;
 pub mod group;
 pub mod head;

@@ -1,5 +1,8 @@
 //! The async runtime for commands that act as clients of a cluster.
 
+#[cfg(any(feature = "servers", feature = "hdfs"))]
+pub mod service;
+
 use anyhow::Result;
 use std::time::Duration;
 

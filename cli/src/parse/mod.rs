@@ -1,6 +1,7 @@
 //! Parsers for command-line values: addresses, snapshot selectors, modes, paths and patterns.
 
-#[cfg(feature = "servers")]
+#[cfg(any(feature = "servers", feature = "hdfs"))]
+#[cfg_attr(not(feature = "servers"), allow(dead_code))]
 pub mod address;
 pub mod at;
 pub mod exclude;

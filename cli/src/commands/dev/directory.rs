@@ -47,6 +47,7 @@ const OUT_AFTER_SECONDS: u64 = 20;
 /// meta-1.log ...      log of each server, also data-1.log ... (--processes)
 /// seed.toml           cluster seed for the metaservers (--processes)
 /// seed.toml.begun-1   bootstrap marker: prevents a second bootstrap if the state is missing
+/// hdfs-address        address of the running HDFS gateway (--hdfs)
 /// making              exists while the directory is being created
 /// authority.pem       the cluster's certificate authority
 /// client.toml         the admin's client file
@@ -136,6 +137,11 @@ impl DevDir {
     /// The supervisor's control socket.
     pub fn control(&self) -> PathBuf {
         self.dir.join("control")
+    }
+
+    /// The file with the address of the running HDFS gateway.
+    pub fn hdfs_address(&self) -> PathBuf {
+        self.dir.join("hdfs-address")
     }
 
     /// Returns ` --dir DIR` (with the leading space) for suggested commands, or an empty string for

@@ -3,6 +3,7 @@
 mod actions;
 mod control;
 mod directory;
+mod hdfs;
 mod lock;
 mod log;
 mod processes;
@@ -16,6 +17,7 @@ use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use directory::DevDir;
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 
 /// Run a local cluster for development and testing
@@ -66,6 +68,13 @@ pub struct Start {
     /// server that exits unexpectedly is reported but not restarted.
     #[arg(long, verbatim_doc_comment)]
     processes: bool,
+    /// Also run an HDFS gateway on this port of 127.0.0.1, such as 8020 (0: any free port)
+    ///
+    /// Every program on this machine can use it, without a token. Names that are
+    /// not ordinary users of the cluster act as the user 'hadoop', which is
+    /// created on first use and becomes the owner of /.
+    #[arg(long, value_name = "PORT", verbatim_doc_comment)]
+    hdfs: Option<u16>,
     /// Run in the background, logging to DIR/log, and return when the cluster is ready
     #[arg(long)]
     detach: bool,
@@ -159,9 +168,13 @@ impl Dev {
                 let mode = run::RunMode {
                     processes: self.start.processes,
                     detached: self.start.detached,
+                    hdfs: self
+                        .start
+                        .hdfs
+                        .map(|port| (Ipv4Addr::LOCALHOST, port).into()),
                 };
                 match self.start.detach {
-                    true => run::detach(context, &dev_dir, wanted, mode.processes),
+                    true => run::detach(context, &dev_dir, wanted, mode),
                     false => run::foreground(context, &dev_dir, wanted, mode),
                 }
             }

@@ -82,7 +82,7 @@ pub async fn run(
     dev_dir: &DevDir,
     topology: &Topology,
     file: ClientFile,
-    announce: impl FnOnce() -> Result<()>,
+    announce: impl AsyncFnOnce() -> Result<()>,
     stopped: Stopped,
 ) -> Result<()> {
     let calls = control::listen(dev_dir)?;
@@ -144,7 +144,7 @@ impl<'a> Processes<'a> {
     async fn serve(
         &mut self,
         file: ClientFile,
-        announce: impl FnOnce() -> Result<()>,
+        announce: impl AsyncFnOnce() -> Result<()>,
         mut calls: mpsc::Receiver<Call>,
         mut stopped: Stopped,
     ) -> Result<()> {
@@ -170,7 +170,7 @@ impl<'a> Processes<'a> {
                 () = tokio::time::sleep(POLL_INTERVAL), if takes_writes && announce.is_some() => {
                     let are_running = self.all.iter().all(|member| member.state() == State::Running);
                     if are_running && let Some(announce) = announce.take() {
-                        announce()?;
+                        announce().await?;
                     }
                 }
                 Some(call) = calls.recv() => {

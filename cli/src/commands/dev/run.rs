@@ -2,6 +2,7 @@
 
 use super::control::{Request, ask};
 use super::directory::{DevDir, RequestedTopology, Topology};
+use super::hdfs;
 use super::lock::{Holder, Lock, holder};
 use super::log::{log_len, log_tail};
 use super::processes;
@@ -18,6 +19,7 @@ use quarry_common::net::Endpoint;
 use quarry_dataserver::Dataserver;
 use quarry_metaserver::Metaserver;
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -36,6 +38,8 @@ pub struct RunMode {
     pub processes: bool,
     /// This process was started by `--detach`.
     pub detached: bool,
+    /// The address of the HDFS gateway, if there is one.
+    pub hdfs: Option<SocketAddr>,
 }
 
 /// Runs the cluster until SIGTERM or Ctrl-C.
@@ -58,6 +62,7 @@ pub fn foreground(
     };
     let topology = dev_dir.load_or_create(wanted)?;
     processes::wait_for_orphans(dev_dir, &topology)?;
+    hdfs::record_address(dev_dir, None)?;
     // Held until everything has ended.
     let lock = &mut lock;
     server::run(async move |stopped: Stopped| {
@@ -72,7 +77,22 @@ pub fn foreground(
             let stored = [ClientFile::identity_file(&path)];
             tokio::spawn(Renewer::new(endpoint, stored, dev_dir.authority(&topology)?).run());
         }
-        let ready = || {
+        // The gateway stops first, while the servers can still answer its last calls.
+        let (started, mut gateway) = tokio::sync::oneshot::channel::<Stopped>();
+        let stopped: Stopped = Box::pin(async move {
+            stopped.await;
+            if let Ok(stop_gateway) = gateway.try_recv() {
+                stop_gateway.await;
+            }
+        });
+        let ready = async || {
+            let mut mode = mode;
+            if let Some(listen) = mode.hdfs {
+                let (address, stop) = Box::pin(hdfs::start(file.clone(), listen)).await?;
+                started.send(stop).ok();
+                mode.hdfs = Some(address);
+                hdfs::record_address(dev_dir, mode.hdfs)?;
+            }
             let place = publish(dev_dir, &file)?;
             lock.set_ready()?;
             let pid = std::process::id();
@@ -83,7 +103,10 @@ pub fn foreground(
                 let ran = processes::run(dev_dir, &topology, file.clone(), ready, stopped);
                 Box::pin(ran).await
             }
-            false => run_in_process(dev_dir, &topology, file.clone(), ready, stopped).await,
+            false => {
+                let ran = run_in_process(dev_dir, &topology, file.clone(), ready, stopped);
+                Box::pin(ran).await
+            }
         };
         ran?;
         if !mode.detached && !context.json {
@@ -98,14 +121,14 @@ async fn run_in_process(
     dev_dir: &DevDir,
     topology: &Topology,
     file: ClientFile,
-    announce: impl FnOnce() -> Result<()>,
+    announce: impl AsyncFnOnce() -> Result<()>,
     mut stopped: Stopped,
 ) -> Result<()> {
     let servers = tokio::select! {
         started = Box::pin(start(dev_dir, topology, file)) => started?,
         () = &mut stopped => return Err(Interrupted.into()),
     };
-    announce()?;
+    announce().await?;
     stopped.await;
     stop(servers).await
 }
@@ -223,6 +246,7 @@ fn announcement_json(
         "client_file": dev_dir.client_file(),
         "found_without_name": matches!(found, ClientFileLocation::Default(_)),
         "log": mode.detached.then(|| dev_dir.log()),
+        "hdfs": mode.hdfs.map(|address| format!("hdfs://{address}")),
     })
 }
 
@@ -277,6 +301,7 @@ fn announcement(
     text.push_str(&format!(
         "  try          echo hello | {command} put - /hello.txt && {command} cat /hello.txt\n"
     ));
+    text.extend(mode.hdfs.map(hdfs::announcement));
     let place = dev_dir.dir_flag();
     if mode.processes {
         text.push_str(&format!(
@@ -317,7 +342,7 @@ pub fn detach(
     context: &Context,
     dev_dir: &DevDir,
     wanted: RequestedTopology,
-    processes: bool,
+    asked: RunMode,
 ) -> Result<()> {
     dev_dir.make()?;
     let mut child = None;
@@ -333,8 +358,10 @@ pub fn detach(
                 let mode = RunMode {
                     processes: ask(dev_dir, &Request::Status)?.is_some(),
                     detached: true,
+                    hdfs: hdfs::recorded_address(dev_dir),
                 };
-                if processes && !mode.processes {
+                hdfs::check_running(dev_dir, asked.hdfs, mode.hdfs)?;
+                if asked.processes && !mode.processes {
                     bail!(
                         "the cluster in {} is already running in one process ({pid}): stop it \
                          first with 'quarry dev stop{}'",
@@ -349,7 +376,7 @@ pub fn detach(
                 if let Some(topology) = dev_dir.topology()? {
                     dev_dir.check(&topology, wanted)?;
                 }
-                child = Some(spawn(dev_dir, wanted, processes)?);
+                child = Some(spawn(dev_dir, wanted, asked)?);
             }
             Holder::Nobody | Holder::Unknown | Holder::Process { .. } => {}
         }
@@ -372,7 +399,7 @@ pub fn detach(
     }
 }
 
-fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, processes: bool) -> Result<Child> {
+fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, mode: RunMode) -> Result<Child> {
     let path = dev_dir.log();
     let log = std::fs::OpenOptions::new()
         .append(true)
@@ -393,8 +420,11 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, processes: bool) -> Result
     if let Some(count) = wanted.disks {
         command.arg("--disks").arg(count.to_string());
     }
-    if processes {
+    if mode.processes {
         command.arg("--processes");
+    }
+    if let Some(address) = mode.hdfs {
+        command.arg("--hdfs").arg(address.port().to_string());
     }
     command
         .stdin(Stdio::null())
@@ -443,6 +473,7 @@ mod tests {
         let mode = RunMode {
             processes: true,
             detached: true,
+            hdfs: Some(([127, 0, 0, 1], 8020).into()),
         };
         let object = announcement_json(&dev_dir, &topology(), &found, 7, mode);
         assert_eq!(object["pid"], 7);
@@ -458,6 +489,7 @@ mod tests {
             "dev stop --dir /d",
             "/d/log",
             "process 7",
+            "fs.defaultFS=hdfs://127.0.0.1:8020",
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }

@@ -1,6 +1,6 @@
 //! `quarry user`: manages users and issues their client files.
 
-mod ids;
+pub mod ids;
 pub mod show;
 
 use crate::context::Context;
