@@ -362,7 +362,8 @@ public class Scenarios {
   void aFloodOfConnectionsLeavesRoomForOthers() throws Exception {
     List<Socket> flood = new ArrayList<>();
     try {
-      for (int i = 0; i < 5000; i++) {
+      // More than a gateway accepts from one address.
+      for (int i = 0; i < 1500; i++) {
         flood.add(send(new byte[0], "127.0.0.3"));
       }
       // A new client, so that it needs new connections.

@@ -1,0 +1,3 @@
+//! Hadoop's command line tools, and HDFS clients in other languages.
+
+mod long;
