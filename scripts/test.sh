@@ -36,8 +36,12 @@ quarry_tool cargo-nextest 0.9.132
 if $needs_binary; then
   # An S3 server, and a second implementation of restore.
   scripts/backup-tools.sh >/dev/null
-  # pjdfstest and fsx, if their tests may be selected.
-  if [ $profile = full ]; then scripts/suites.sh >/dev/null; fi
+  scripts/hadoop.sh install
+  # pjdfstest, fsx and other HDFS clients, if their tests may be selected.
+  if [ $profile = full ]; then
+    scripts/suites.sh >/dev/null
+    scripts/hadoop.sh clients >/dev/null
+  fi
   cargo build --locked --workspace --bins
 fi
 

@@ -1,11 +1,14 @@
-"""Uses the Rust client hdfs-native, through its Python binding, on the file system whose URL is the argument."""
+"""Uses the Rust client hdfs-native, through its Python binding, on hdfs://quarry."""
 
+import os
 import random
 import sys
 
 from hdfs_native import Client, WriteOptions
 
-client = Client(sys.argv[1])
+# This client uses a token only if its configuration says that security is on.
+security = "kerberos" if "HADOOP_TOKEN_FILE_LOCATION" in os.environ else "simple"
+client = Client("hdfs://quarry", {"hadoop.security.authentication": security})
 data = random.Random(1).randbytes(3_000_000)
 
 client.mkdirs("/native/sub", 0o755, True)

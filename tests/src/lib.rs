@@ -11,6 +11,7 @@ pub mod compare;
 pub mod decoders;
 pub mod drill;
 pub mod generator;
+pub mod hdfs;
 pub mod hosts;
 pub mod load;
 pub mod model;

@@ -14,6 +14,7 @@ mod drills;
 mod failover;
 mod flipped_bits;
 mod gc;
+mod hdfs;
 mod hostile_streams;
 mod joining;
 mod lossy_network;

@@ -4,6 +4,7 @@ mod contract;
 mod protocols;
 mod scenarios;
 mod tools;
+mod trust;
 
 use anyhow::{Result, ensure};
 use quarry_tests::run::ok;

@@ -1,7 +1,9 @@
+//! `hdfs dfs`, distcp and checksums against a real HDFS, and the Go and Rust clients.
+
 use crate::hdfs::run_suite;
 use anyhow::{Context, Result, ensure};
 use quarry_tests::cluster::start_and_wait;
-use quarry_tests::hdfs::{Gateway, Hadoop, Site, checkout};
+use quarry_tests::hdfs::{Gateway, Hadoop, Site, USER, checkout};
 use quarry_tests::run::{feed, ok};
 use rand::RngCore;
 use std::fs;
@@ -43,6 +45,18 @@ fn random_file(path: &Path, len: usize) -> Result<Vec<u8>> {
 /// The working directory of Hadoop's programs.
 fn local(site: &Site, name: &str) -> PathBuf {
     site.hadoop.conf_dir().with_file_name(name)
+}
+
+/// Starts a gateway that refuses SIMPLE. Returns it with a configuration and a token file for its clients.
+fn tokens_only(site: &Site) -> Result<(Gateway, Hadoop, PathBuf)> {
+    let gateway = Gateway::start(site.dev.quarry(["gateway", "hdfs"]), "127.0.0.1:8030")?;
+    let hadoop = Hadoop::new(&site.scratch.path().join("tokens"), &[gateway.address()])?;
+    let token_file = local(site, "token");
+    let mut issue = site
+        .dev
+        .quarry(["gateway", "hdfs", "token", "--user", USER]);
+    ok(issue.arg("--out").arg(&token_file))?;
+    Ok((gateway, hadoop, token_file))
 }
 
 /// Runs `hdfs dfs` commands. Each step has the arguments, the exit code, and text that the output must contain.
@@ -142,14 +156,12 @@ fn the_hdfs_shell_works() -> Result<()> {
     ensure!(site.dev.ok(["cat", "/d/big"])?.stdout == big);
 
     // With a token file, at a gateway that refuses SIMPLE, Hadoop reads what Quarry's own client wrote.
-    let dev = &site.dev;
-    ok(dev.quarry(["put"]).arg(local(&site, "big")).arg("/native"))?;
-    let gateway = Gateway::start(dev.quarry(["gateway", "hdfs"]), "127.0.0.1:8030")?;
-    let token_file = local(&site, "token");
-    ok(dev
-        .quarry(["gateway", "hdfs", "token", "--user", "hadoop", "--out"])
-        .arg(&token_file))?;
-    let hadoop = Hadoop::new(&site.scratch.path().join("tokens"), &[gateway.address()])?;
+    ok(site
+        .dev
+        .quarry(["put"])
+        .arg(local(&site, "big"))
+        .arg("/native"))?;
+    let (_gateway, hadoop, token_file) = tokens_only(&site)?;
     let mut cat = hadoop.java("org.apache.hadoop.fs.FsShell");
     cat.args(["-cat", "/native"]);
     ensure!(!cat.output()?.status.success());
@@ -223,7 +235,7 @@ fn the_go_client_works() -> Result<()> {
     };
     let text = |args: &[&str]| Ok::<_, anyhow::Error>(String::from_utf8(hdfs(args)?)?);
     // More than one block of the default size.
-    let big = random_file(&local(&site, "big"), 135_000_001)?;
+    let big = random_file(&local(&site, "big"), 70_000_001)?;
 
     hdfs(&["mkdir", "-p", "/go/sub"])?;
     hdfs(&["put", "big", "/go/sub/a"])?;
@@ -231,7 +243,7 @@ fn the_go_client_works() -> Result<()> {
     ensure!(hdfs(&["cat", "/go/b"])? == big);
     ensure!(hdfs(&["tail", "-c", "1001", "/go/b"])? == big[big.len() - 1001..]);
     ensure!(text(&["checksum", "/go/b"])?.contains(" /go/b"));
-    ensure!(text(&["du", "-s", "/go"])?.starts_with("135000001 "));
+    ensure!(text(&["du", "-s", "/go"])?.starts_with("70000001 "));
     ensure!(text(&["df"])?.contains("Available"));
 
     hdfs(&["truncate", "1000", "/go/b"])?;
@@ -249,6 +261,17 @@ fn the_go_client_works() -> Result<()> {
 fn the_rust_client_works() -> Result<()> {
     let site = Site::start(3)?;
     let script = checkout().join("tests/hdfs/native_client.py");
-    let mut python = site.hadoop.command(&client_program("python")?);
-    ok(python.arg(script).arg("hdfs://quarry")).map(drop)
+    let python = client_program("python")?;
+    ok(site.hadoop.command(&python).arg(&script))?;
+
+    let (_gateway, hadoop, token_file) = tokens_only(&site)?;
+    let mut with_token = hadoop.command(&python);
+    with_token.env("HADOOP_TOKEN_FILE_LOCATION", token_file);
+    ok(with_token.arg(&script)).map(drop)
+}
+
+#[test]
+fn writers_with_unusual_settings_work() -> Result<()> {
+    let site = Site::start(3)?;
+    run_suite(site.hadoop.java("Suite").arg("Writers"), 5, &[])
 }
