@@ -126,6 +126,14 @@ pub(super) async fn get_datanode_report(
     Ok(GetDatanodeReportResponse { di })
 }
 
+/// `hdfs dfsadmin -report` fails without this call. Gateways do not rate each other, so none is listed.
+pub(super) async fn get_slow_datanode_report(
+    _: &Call,
+    _: GetSlowDatanodeReportRequest,
+) -> Result<GetSlowDatanodeReportResponse> {
+    Ok(GetSlowDatanodeReportResponse {})
+}
+
 /// Every read already sees all acknowledged changes.
 pub(super) async fn msync(_: &Call, _: MsyncRequest) -> Result<MsyncResponse> {
     Ok(MsyncResponse {})

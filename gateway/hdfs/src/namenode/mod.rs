@@ -88,6 +88,7 @@ table! {
         "getFsReplicatedBlockStats" => cluster::get_fs_replicated_block_stats,
         "getFsECBlockGroupStats" => cluster::get_fs_ec_block_group_stats,
         "getDatanodeReport" => cluster::get_datanode_report,
+        "getSlowDatanodeReport" => cluster::get_slow_datanode_report,
         "msync" => cluster::msync,
         "getHAServiceState" => cluster::get_ha_service_state,
         "getServiceStatus" => cluster::get_service_status,
