@@ -1,3 +1,4 @@
+# shellcheck shell=bash
 # Scenarios of targets.rs. Each function runs as root in an empty directory, with `set -e`. $QUARRY is the program, and
 # $R is an empty directory of the cluster.
 
@@ -27,7 +28,7 @@ back_up() {
 
 # Prints all metadata of a tree.
 describe() (
-    cd "$1"
+    cd "$1" || return
     find . -printf '%p %y %m %U:%G %T@ %l\n' -type f -printf '%n %s\n' | sort
     find . -print0 | sort -z | xargs -0 getfattr -h -d -m - -e hex
 )
@@ -112,9 +113,9 @@ an_ordinary_user_restores_read_only_trees_twice() {
         grep 'security.note' said
         quarry get -r /home/reader/out $round
         for copy in out $round; do
-            diff -r src $copy
-            [ "$(stat -c %a $copy $copy/dir $copy/dir/{file,closed} | xargs)" = '555 555 444 0' ]
-            getfattr -n user.origin $copy/dir $copy/dir/{file,closed}
+            diff -r src "$copy"
+            [ "$(stat -c %a "$copy" "$copy/dir" "$copy"/dir/{file,closed} | xargs)" = '555 555 444 0' ]
+            getfattr -n user.origin "$copy/dir" "$copy"/dir/{file,closed}
         done
         rm out/top out/dir/file
         quarry rm /home/reader/out/top /home/reader/out/dir/file
@@ -245,12 +246,14 @@ a_repository_is_neither_backed_up_into_itself_nor_restored_over() {
 }
 
 names_that_look_remote_are_not_created_but_still_open() {
+    # shellcheck disable=SC2088
     for name in ann@nas:backups '~/backups' 'C:\backups'; do
         fails "use ./" quarry backup init "$name"
         quarry backup init "./$name"
         quarry backup create "$R" "$name"
     done
     fails 'another machine' quarry backup restore ann@nas:backups nas:/restored
+    # shellcheck disable=SC2088
     fails 'not expanded' quarry backup drill --scratch '~/scratch' ann@nas:backups
     fails 'unsupported location' quarry schedule add "$R" --every 1d --backup sftp://nas/backups
 }
