@@ -21,7 +21,7 @@ pub(crate) struct Found {
     pub attr: Attr,
 }
 
-/// What a path leads to.
+/// The result of resolving a path.
 pub(super) enum Node {
     Entry(Found),
     /// The `.snapshot` folder of this directory.

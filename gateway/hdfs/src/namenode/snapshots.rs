@@ -161,7 +161,7 @@ pub(super) async fn get_snapshot_listing(
     })
 }
 
-/// Lists the caller's directories that have snapshots, or everybody's for a superuser.
+/// Lists the caller's directories that have snapshots, or all of them for a superuser.
 pub(super) async fn get_snapshottable_dir_listing(
     call: &Call,
     _: GetSnapshottableDirListingRequest,
