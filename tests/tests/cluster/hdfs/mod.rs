@@ -1,6 +1,7 @@
 //! The HDFS gateway, judged by Hadoop's own clients. The Java sources are in `tests/hdfs`.
 
 mod contract;
+mod namespace;
 mod protocols;
 mod scenarios;
 mod tools;
