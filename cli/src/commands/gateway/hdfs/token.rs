@@ -52,6 +52,13 @@ impl Token {
             };
             let lifetime = self.valid.unwrap_or(TOKEN_LIFETIME);
             let token = DelegationToken::issue(client, &user, lifetime).await?;
+            let accounts = client.accounts().await?;
+            if accounts.user(&user).is_some_and(|user| user.admin) {
+                value::note(&format!(
+                    "{user} is an admin, whose token only a gateway that runs as an admin \
+                     accepts: name an ordinary user with --user"
+                ));
+            }
             Ok((token, live_addresses(client).await?))
         };
         let (token, live) = context.with_client(issue).await?;
