@@ -37,10 +37,11 @@ if $needs_binary; then
   # An S3 server, and a second implementation of restore.
   scripts/backup-tools.sh >/dev/null
   scripts/hadoop.sh install
-  # pjdfstest, fsx and other HDFS clients, if their tests may be selected.
+  # pjdfstest, fsx, Spark and other HDFS clients, if their tests may be selected.
   if [ $profile = full ]; then
     scripts/suites.sh >/dev/null
     scripts/hadoop.sh clients >/dev/null
+    scripts/pyspark.sh >/dev/null
   fi
   cargo build --locked --workspace --bins
 fi

@@ -1,6 +1,8 @@
 //! The HDFS gateway, judged by Hadoop's own clients. The Java sources are in `tests/hdfs`.
 
+mod commands;
 mod contract;
+mod long;
 mod namespace;
 mod protocols;
 mod scenarios;
