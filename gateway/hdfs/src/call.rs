@@ -9,7 +9,7 @@ use quarry_common::wire::meta::{CallKey, Caller};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Who makes a call, and which call it is.
+/// The caller and the identity of a call.
 pub(crate) struct Call {
     pub gateway: Arc<Gateway>,
     /// Acts as the caller.

@@ -40,7 +40,7 @@ pub struct Simple {
     pub fallback_user: Option<String>,
 }
 
-/// What one peer, and all peers together, may consume. Start from [`Limits::default`].
+/// Resource limits for one peer and for all together. Start from [`Limits::default`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Limits {

@@ -1,4 +1,4 @@
-//! Who a client is: SIMPLE authentication, delegation tokens, and the MAC of block tokens.
+//! Authentication: SIMPLE, delegation tokens, and the MAC of block tokens.
 
 mod calls;
 mod digest;

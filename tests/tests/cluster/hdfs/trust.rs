@@ -1,4 +1,4 @@
-//! Who a Hadoop client can be at a gateway, and what a misbehaving peer can do to the others.
+//! Authentication of Hadoop clients at a gateway, and their isolation from misbehaving peers.
 
 use anyhow::{Context, Result, ensure};
 use quarry_tests::hdfs::{Gateway, SIMPLE, Site};
