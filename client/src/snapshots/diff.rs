@@ -62,8 +62,7 @@ struct Side {
 
 impl Side {
     /// The paths of those that are below the directory.
-    async fn paths(&self, inodes: impl IntoIterator<Item = InodeId>) -> Result<Paths> {
-        let inodes: Vec<InodeId> = inodes.into_iter().collect();
+    async fn paths(&self, inodes: Vec<InodeId>) -> Result<Paths> {
         let some = inodes.chunks(PATHS_AT_ONCE).map(<[InodeId]>::to_vec);
         let some: Vec<Vec<InodeId>> = some.collect();
         let found = each(some, |some| {
@@ -86,8 +85,9 @@ impl Side {
 
     /// What names lead to, of those whose directories are below the directory.
     async fn look_up(&self, names: &BTreeSet<Name>, dirs: &Paths) -> Result<BTreeMap<Name, Attr>> {
-        let there = names.iter().filter(|(dir, _)| dirs.contains_key(dir));
-        let found = each(there.cloned(), |(dir, name)| {
+        let is_there = |name: &&Name| dirs.contains_key(&name.0);
+        let there: Vec<Name> = names.iter().filter(is_there).cloned().collect();
+        let found = each(there, |(dir, name)| {
             let client = self.client.clone();
             async move {
                 match client.lookup(dir, &name).await {
@@ -159,7 +159,7 @@ fn is_gone(error: &Error) -> bool {
 }
 
 /// Does something to each of several things, some at a time. The results come in any order.
-async fn each<T, R, F>(things: impl IntoIterator<Item = T>, work: impl Fn(T) -> F) -> Result<Vec<R>>
+async fn each<T, R, F>(things: Vec<T>, work: impl Fn(T) -> F) -> Result<Vec<R>>
 where
     R: Send + 'static,
     F: Future<Output = Result<R>> + Send + 'static,
@@ -411,8 +411,8 @@ impl Comparison {
         names: &BTreeSet<Name>,
     ) -> Result<Vec<Difference>> {
         let dirs: BTreeSet<InodeId> = names.iter().map(|(dir, _)| *dir).collect();
-        let old_dirs = self.old.paths(dirs.iter().copied()).await?;
-        let new_dirs = self.new.paths(dirs).await?;
+        let old_dirs = self.old.paths(dirs.iter().copied().collect()).await?;
+        let new_dirs = self.new.paths(dirs.into_iter().collect()).await?;
         let mut was = self.old.look_up(names, &old_dirs).await?;
         let mut is = self.new.look_up(names, &new_dirs).await?;
         // Most were changed, and lead where they led.
@@ -566,9 +566,10 @@ impl Comparison {
         });
         let (mut modified, others): (Vec<_>, Vec<_>) =
             both.partition(|(old, new)| is_modified(old, new));
-        let unsure = others
+        let unsure: Vec<_> = others
             .into_iter()
-            .filter(|(old, new)| new.has_xattrs && old.ctime != new.ctime);
+            .filter(|(old, new)| new.has_xattrs && old.ctime != new.ctime)
+            .collect();
         let with_others = each(unsure, |(old, new)| {
             let (was, is) = (self.old.client.clone(), self.new.client.clone());
             async move {
@@ -577,7 +578,9 @@ impl Comparison {
             }
         });
         modified.extend(with_others.await?.into_iter().flatten());
-        let paths = self.new.paths(modified.iter().map(|(old, _)| old.inode));
+        let paths = self
+            .new
+            .paths(modified.iter().map(|(old, _)| old.inode).collect());
         let mut paths = paths.await?;
         // The metaserver tells the path by the first name of a file, which may be elsewhere.
         let unfound = modified.iter().filter(|(_, new)| {

@@ -8,7 +8,6 @@ use super::snapshots;
 use crate::call::Call;
 use crate::error::Result;
 use crate::proto::*;
-use quarry_common::Error;
 
 /// Returns the changes from the earlier state to the later one, and whether `from` is the earlier. An empty name stands
 /// for the present.
@@ -25,12 +24,7 @@ async fn compare(call: &Call, path: &str, from: &str, to: &str) -> Result<(Repor
         (None, Some(to)) => (to, None, false),
         _ => return Ok((Report::new(), true)),
     };
-    let (client, older, newer) = (call.client.clone(), older.clone(), newer.cloned());
-    // The future of `Client::diff` is not `Send`, so it gets a thread of its own.
-    let runtime = tokio::runtime::Handle::current();
-    let diff = move || runtime.block_on(Box::pin(client.diff(&older, newer.as_ref())));
-    let differences = tokio::task::spawn_blocking(diff).await;
-    let differences = differences.map_err(|error| Error::bug(error.to_string()))??;
+    let differences = Box::pin(call.client.diff(older, newer)).await?;
     Ok((report::build(&differences), is_forward))
 }
 
