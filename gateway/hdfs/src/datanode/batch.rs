@@ -24,17 +24,24 @@ const PAUSE_AFTER_WHOLE_PIECES: Duration = Duration::from_millis(2);
 /// The longest that a packet waits for its commit to start, however steadily others follow.
 const AGE_MAX: Duration = Duration::from_secs(1);
 
+/// A client that stops after fewer full packets is taken to be slow, not to have filled its window.
+const WINDOW_MIN: usize = 4;
+
 /// The packets since the last commit.
 #[derive(Debug, Default)]
 pub(super) struct Batch {
-    pub seqnos: Vec<i64>,
+    seqnos: Vec<i64>,
     /// The bytes of their data.
     pub len: usize,
     /// Whether the latest packet ends the block.
-    pub is_last: bool,
+    is_last: bool,
     began_at: Option<Instant>,
     /// When the commit starts unless another packet arrives. `None` for an empty batch.
     pub due_at: Option<Instant>,
+    /// Whether that is after [`PAUSE_AFTER_FULL`].
+    waits_long: bool,
+    /// The number of packets after which the client last stopped. Some send only a few before they wait.
+    window: Option<usize>,
 }
 
 impl Batch {
@@ -47,13 +54,27 @@ impl Batch {
         let is_flush = header.sync_block == Some(true) || !len.is_multiple_of(piece_len);
         let pause = if is_flush || self.is_full() {
             Duration::ZERO
-        } else if FULL_PACKET_LENS.contains(&header.data_len) {
+        } else if FULL_PACKET_LENS.contains(&header.data_len)
+            && self.window != Some(self.seqnos.len())
+        {
             PAUSE_AFTER_FULL
         } else {
             PAUSE_AFTER_WHOLE_PIECES
         };
         let latest = *self.began_at.get_or_insert(now) + AGE_MAX;
         self.due_at = Some(latest.min(now + pause));
+        self.waits_long = pause == PAUSE_AFTER_FULL && now + pause <= latest;
+    }
+
+    /// Starts the next batch, and returns the sequence numbers of this one.
+    pub fn finish(&mut self) -> Vec<i64> {
+        let count = self.seqnos.len();
+        let stopped_after = (self.waits_long && count >= WINDOW_MIN).then_some(count);
+        let next = Batch {
+            window: stopped_after.or(self.window),
+            ..Batch::default()
+        };
+        std::mem::replace(self, next).seqnos
     }
 
     /// Whether the batch takes no more packets.
@@ -87,6 +108,19 @@ mod tests {
             let mut batch = Batch::default();
             batch.add(&header(len, is_sync), 512, now);
             assert_eq!(batch.due_at, Some(now + pause), "{len}");
+        }
+    }
+
+    #[test]
+    fn a_client_with_a_small_window_waits_long_only_once() {
+        let (mut batch, now) = (Batch::default(), Instant::now());
+        let short = PAUSE_AFTER_WHOLE_PIECES;
+        for pause in [PAUSE_AFTER_FULL, short, short] {
+            for _ in 0..6 {
+                batch.add(&header(65_536, false), 512, now);
+            }
+            assert_eq!(batch.due_at, Some(now + pause));
+            assert_eq!(batch.finish().len(), 6);
         }
     }
 

@@ -18,7 +18,10 @@ const READ_AHEAD_LEN: usize = 64 << 20;
 /// For packets above [`FREE_LEN`], which only clients with unusual settings send.
 const LARGE_PACKETS_LEN: usize = 48 << 20;
 
-/// Bytes of the budget, which are returned on drop.
+/// Large commits in flight. Their chunks share a few connections, and dozens of them would starve each other.
+pub(super) const UPLOADS_MAX: usize = 8;
+
+/// A share of the budget, which is returned on drop.
 pub(super) type Permit = OwnedSemaphorePermit;
 
 /// A handle to the budget.
@@ -27,6 +30,7 @@ pub(super) struct Budget {
     uncommitted: Arc<Semaphore>,
     read_ahead: Arc<Semaphore>,
     large_packets: Arc<Semaphore>,
+    uploads: Arc<Semaphore>,
 }
 
 impl Default for Budget {
@@ -35,6 +39,7 @@ impl Default for Budget {
             uncommitted: Arc::new(Semaphore::new(UNCOMMITTED_LEN)),
             read_ahead: Arc::new(Semaphore::new(READ_AHEAD_LEN)),
             large_packets: Arc::new(Semaphore::new(LARGE_PACKETS_LEN)),
+            uploads: Arc::new(Semaphore::new(UPLOADS_MAX)),
         }
     }
 }
@@ -49,6 +54,14 @@ impl Budget {
     pub async fn for_packet(&self, len: usize) -> Option<Permit> {
         match len > FREE_LEN {
             true => Some(acquire(&self.large_packets, len).await),
+            false => None,
+        }
+    }
+
+    /// Waits until a commit of `len` bytes may start. Small ones, such as the flushes of a log, never wait.
+    pub async fn for_upload(&self, len: usize) -> Option<Permit> {
+        match len > FREE_LEN {
+            true => Some(acquire(&self.uploads, 1).await),
             false => None,
         }
     }

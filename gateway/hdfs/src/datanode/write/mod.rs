@@ -65,12 +65,12 @@ impl Sink for LeasedWriter {
         self.offset()
     }
 
-    async fn append(&mut self, data: Bytes) -> quarry_common::Result<()> {
-        self.write(data).await
-    }
-
-    fn start_commit(&mut self) -> Committing {
+    async fn start_commit(&mut self, pieces: Vec<Bytes>) -> quarry_common::Result<Committing> {
+        for piece in pieces {
+            self.write(piece).await?;
+        }
         let mut commit = self.commit();
-        Box::pin(async move { commit.wait().await.map(drop) })
+        let committing: Committing = Box::pin(async move { commit.wait().await.map(drop) });
+        Ok(committing)
     }
 }

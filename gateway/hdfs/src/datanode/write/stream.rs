@@ -29,10 +29,19 @@ pub(super) trait Sink {
     /// The file offset of the next byte.
     fn end(&self) -> u64;
 
-    fn append(&mut self, data: Bytes) -> impl Future<Output = quarry_common::Result<()>> + Send;
+    /// Appends data and starts to commit it.
+    fn start_commit(
+        &mut self,
+        pieces: Vec<Bytes>,
+    ) -> impl Future<Output = quarry_common::Result<Committing>> + Send;
+}
 
-    /// Starts to commit all that was appended.
-    fn start_commit(&mut self) -> Committing;
+/// The new data of a batch. It stays in the gateway until the commit starts, so a slow client occupies no dataserver.
+struct Buffered {
+    pieces: Vec<Bytes>,
+    /// The file offset of the next byte.
+    end: u64,
+    permits: Vec<Permit>,
 }
 
 /// The packets of a commit in flight.
@@ -104,14 +113,19 @@ impl Stream {
         mut packets: mpsc::Receiver<Packet>,
         committing: mpsc::Sender<Pending>,
     ) -> Result<()> {
+        let mut batch = Batch::default();
         loop {
             let Some(first) = packets.recv().await else {
                 return Ok(());
             };
             // A whole batch is reserved at once. Streams that competed packet by packet would commit tiny batches.
             let mut reserved = self.budget.for_commit(BATCH_LEN + FREE_LEN).await;
-            let (mut batch, mut permits) = (Batch::default(), Vec::new());
-            self.add(first, &mut sink, &mut batch, &mut permits).await?;
+            let mut buffered = Buffered {
+                pieces: Vec::new(),
+                end: sink.end(),
+                permits: Vec::new(),
+            };
+            self.add(first, &mut batch, &mut buffered)?;
             let slot = loop {
                 let due_at = batch.due_at;
                 let ready = async {
@@ -129,44 +143,41 @@ impl Stream {
                 let Some(packet) = packet else {
                     return Ok(());
                 };
-                self.add(packet, &mut sink, &mut batch, &mut permits)
-                    .await?;
+                self.add(packet, &mut batch, &mut buffered)?;
             };
             let Ok(slot) = slot else {
                 return Ok(());
             };
+            let mut permits = buffered.permits;
             permits.extend(reserved.split(batch.len.min(reserved.num_permits())));
-            let durable = sink.start_commit();
-            // The memory is returned when the commit ends, whether or not the client is still there.
+            drop(reserved);
+            permits.extend(self.budget.for_upload(batch.len).await);
+            let durable = sink.start_commit(buffered.pieces).await?;
+            // The permits are returned when the commit ends, whether or not the client is still there.
             let commit = tokio::spawn(async move {
                 let _permits = permits;
                 durable.await
             });
-            let seqnos = batch.seqnos;
+            let seqnos = batch.finish();
             slot.send(Pending { seqnos, commit });
         }
     }
 
-    /// Appends the new bytes of a packet. Clients send the start of a piece again after a flush, and all that was not
+    /// Keeps the new bytes of a packet. Clients send the start of a piece again after a flush, and all that was not
     /// acknowledged after a failure.
-    async fn add(
-        &self,
-        packet: Packet,
-        sink: &mut impl Sink,
-        batch: &mut Batch,
-        permits: &mut Vec<Permit>,
-    ) -> Result<()> {
+    fn add(&self, packet: Packet, batch: &mut Batch, buffered: &mut Buffered) -> Result<()> {
         let offset = self.block_start + packet.header.offset_in_block as u64;
-        let Some(known) = sink.end().checked_sub(offset) else {
+        let Some(known) = buffered.end.checked_sub(offset) else {
             return Err(Failure::invalid(format!(
                 "a packet starts at offset {offset} of the file, after its end at {}",
-                sink.end()
+                buffered.end
             )));
         };
         if known < packet.data.len() as u64 {
-            sink.append(packet.data.slice(known as usize..)).await?;
+            buffered.pieces.push(packet.data.slice(known as usize..));
+            buffered.end = offset + packet.data.len() as u64;
         }
-        permits.extend(packet.permit);
+        buffered.permits.extend(packet.permit);
         batch.add(&packet.header, self.crcs.piece_len, Instant::now());
         Ok(())
     }

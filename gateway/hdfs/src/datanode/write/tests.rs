@@ -1,5 +1,5 @@
 use super::stream::{Committing, Sink, Stream};
-use crate::datanode::budget::Budget;
+use crate::datanode::budget::{Budget, FREE_LEN, UPLOADS_MAX};
 use crate::datanode::failure::{Failure, Result};
 use crate::datanode::packet::{Crcs, HEARTBEAT, frame};
 use crate::datanode::wire::read_message;
@@ -26,20 +26,17 @@ impl Sink for FakeFile {
         BLOCK_START + self.data.lock().unwrap().len() as u64
     }
 
-    async fn append(&mut self, data: Bytes) -> quarry_common::Result<()> {
-        self.data.lock().unwrap().extend_from_slice(&data);
-        Ok(())
-    }
-
-    fn start_commit(&mut self) -> Committing {
+    async fn start_commit(&mut self, pieces: Vec<Bytes>) -> quarry_common::Result<Committing> {
+        self.data.lock().unwrap().extend(pieces.concat());
         let commits = self.commits.clone();
-        Box::pin(async move {
+        let committing: Committing = Box::pin(async move {
             let permit = commits.acquire().await;
             permit
                 .map_err(|_| Error::new(Code::Stale, "fenced"))?
                 .forget();
             Ok(())
-        })
+        });
+        Ok(committing)
     }
 }
 
@@ -51,6 +48,10 @@ struct Writer {
 
 impl Writer {
     fn start(commits: usize) -> Writer {
+        Writer::sharing(Budget::default(), commits)
+    }
+
+    fn sharing(budget: Budget, commits: usize) -> Writer {
         let (socket, other) = tokio::io::duplex(1 << 20);
         let file = FakeFile {
             data: Arc::default(),
@@ -60,7 +61,7 @@ impl Writer {
             block_start: BLOCK_START,
             crcs: Crcs::DEFAULT,
             nodes: 3,
-            budget: Budget::default(),
+            budget,
             idle_timeout: Duration::from_secs(300),
             stall_timeout: Duration::from_secs(60),
         };
@@ -165,4 +166,23 @@ async fn a_client_that_stalls_in_a_packet_has_the_rest_acknowledged_and_is_dropp
         writer.stream.await.unwrap(),
         Err(Failure::Connection(_))
     ));
+}
+
+#[tokio::test(start_paused = true)]
+async fn large_commits_take_turns_and_small_ones_pass_them() {
+    let (budget, mut writers) = (Budget::default(), Vec::new());
+    for _ in 0..=UPLOADS_MAX {
+        let mut writer = Writer::sharing(budget.clone(), 0);
+        writer.send(0, 0, &vec![7; FREE_LEN + 1]).await;
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        writers.push(writer);
+    }
+    let mut log = Writer::sharing(budget, 1);
+    log.send(0, 0, b"abc").await;
+    log.expect_ack(0).await;
+    assert_eq!(writers[UPLOADS_MAX].file.end(), BLOCK_START);
+    for at in [0, UPLOADS_MAX] {
+        writers[at].file.commits.add_permits(1);
+        writers[at].expect_ack(0).await;
+    }
 }
