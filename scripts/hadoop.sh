@@ -46,7 +46,7 @@ download_jars() {
 
 compile_classes() {
   javac -J-XX:TieredStopAtLevel=1 -J-XX:+UseSerialGC -proc:none -cp "$jars/*" -d "$1" "$sources"/*.java
-  cp "$sources/log4j.properties" "$1"
+  cp "$sources"/{core-site.xml,log4j.properties} "$1"
 }
 
 build_clients() {
@@ -71,7 +71,7 @@ install() {
   command -v javac >/dev/null || quarry_install openjdk-17-jdk-headless >&2
   jars=$cache/jars-$(digest "$sources/pom.xml")
   once "$jars" download_jars
-  classes=$cache/classes-$(digest "$sources"/{pom.xml,log4j.properties,*.java})
+  classes=$cache/classes-$(digest "$sources"/{pom.xml,core-site.xml,log4j.properties,*.java})
   once "$classes" compile_classes
   classpath="${HADOOP_CONF_DIR:+$HADOOP_CONF_DIR:}$classes:$jars/*${HADOOP_CLASSPATH:+:$HADOOP_CLASSPATH}"
 }
