@@ -111,7 +111,8 @@ measure() {
   system=$1
   dfsio write
   dfsio read
-  for operation in create_write open_read rename delete; do nnbench $operation; done
+  # Both delete and rename use up the files. The second create_write is the one reported.
+  for operation in create_write open_read delete create_write rename; do nnbench $operation; done
   terasort
 }
 
