@@ -28,9 +28,10 @@ trap finish EXIT
 files=$(find "$tree" -xdev \( -type f -o -type l \) | wc -l)
 bytes=$(find "$tree" -xdev -type f -printf '%s\n' | awk '{s+=$1} END {printf "%.0f", s}')
 echo "storing $tree: $files files and links, $((bytes >> 20)) MiB, three copies of each" >&2
-t0=$(date +%s.%N); "$quarry" put -r "$tree/." /tree; t1=$(date +%s.%N)
+# Set-ID bits arrive only with their owners.
+t0=$(date +%s.%N); "$quarry" put -a "$tree/." /tree; t1=$(date +%s.%N)
 echo "reading it back" >&2
-"$quarry" get -r /tree "$scratch/"; t2=$(date +%s.%N)
+"$quarry" get -a /tree "$scratch/"; t2=$(date +%s.%N)
 echo "comparing" >&2
 differences=$(rsync -rlptDHcni --no-devices --no-specials --delete "$tree/" "$scratch/tree/" | head -20)
 if [ -n "$differences" ]; then

@@ -481,7 +481,11 @@ async fn an_entry_that_can_not_be_applied_ends_the_process() {
     )
     .await;
     let error = raft.propose(Bytes::from("fail")).await.unwrap_err();
-    assert_eq!(error.code, Code::Stopping, "{error}");
+    // The proposal may notice the end of the leadership first.
+    assert!(
+        matches!(error.code, Code::Stopping | Code::Disconnected),
+        "{error}"
+    );
     assert!(seen.lock().unwrap()[0].text.contains("told to fail"));
 }
 

@@ -56,8 +56,10 @@ fn real_files(to: &Path, count: usize) -> Result<()> {
         })
         .collect();
     fs::write(&list, lines)?;
+    // Without --owners, the set-ID bits of a file arrive only if its owner and group stay the same.
     let script = format!(
-        "cd / && xargs -0 -a '{}' cp -a --parents -t '{}'",
+        "cd / && xargs -0 -a '{0}' cp -a --parents -t '{1}' \
+         && find '{1}' -type f -perm /6000 ! \\( -uid 0 -gid 0 \\) -exec chmod ug-s {{}} +",
         list.display(),
         to.display()
     );
