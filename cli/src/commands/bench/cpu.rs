@@ -160,9 +160,15 @@ mod tests {
 
     #[test]
     fn time_that_was_used_is_counted() {
-        let start = std::time::Instant::now();
+        let used = || {
+            let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
+            time.tv_sec as f64 + time.tv_nsec as f64 / 1e9
+        };
         let before = seconds_of(std::process::id());
-        while start.elapsed().as_millis() < 100 {}
-        assert!(seconds_of(std::process::id()) > before);
+        let start = used();
+        while used() - start < 0.1 {}
+        // User and system time are each rounded down to a tick.
+        let counted = seconds_of(std::process::id()) - before;
+        assert!(counted > 0.1 - 3.0 / TICKS, "{counted} s");
     }
 }
