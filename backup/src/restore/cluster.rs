@@ -68,8 +68,15 @@ impl Cluster {
         loop {
             let mut there = HashMap::new();
             for name in CONFIGURATIONS.map(str::as_bytes) {
-                let found = self.client.lookup(at.inode, name).await.ok();
-                there.extend(found.map(|attr| (name.to_vec(), attr)));
+                match self.client.lookup(at.inode, name).await {
+                    Ok(attr) => there.extend([(name.to_vec(), attr)]),
+                    Err(error)
+                        if matches!(
+                            error.code,
+                            Code::NotFound | Code::NotDirectory | Code::AccessDenied
+                        ) => {}
+                    Err(error) => return Err(error.context(escaped(path))),
+                }
             }
             let checked = check_is_not_repository(blobs, self, &folder(&at, there)).await;
             checked.map_err(|error| error.context(escaped(path)))?;
