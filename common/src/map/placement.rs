@@ -5,23 +5,79 @@ use super::fixed_log::neg_log2;
 use super::topology::{DiskState, Pool, Topology};
 use crate::ids::{DiskId, PgId, PoolId};
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
+
+/// A disk that may be chosen, with its failure domains.
+#[derive(Clone, Copy)]
+struct Candidate<'a> {
+    disk: DiskId,
+    state: DiskState,
+    weight: u32,
+    host: &'a str,
+    rack: &'a str,
+}
+
+impl Candidate<'_> {
+    fn of(topology: &Topology, id: DiskId) -> Option<Candidate<'_>> {
+        let disk = topology.disks.get(&id)?;
+        let server = topology.servers.get(&disk.server)?;
+        Some(Candidate {
+            disk: id,
+            state: disk.state,
+            weight: disk.weight.max(1),
+            host: &server.host,
+            rack: &server.rack,
+        })
+    }
+}
 
 /// A disk's claim on a group: the disk with the greatest `weight / -log(uniform)` comes first.
 struct Claim<'a> {
-    disk: DiskId,
-    weight: u64,
+    candidate: Candidate<'a>,
     neg_log: u64,
-    host: &'a str,
-    rack: &'a str,
 }
 
 impl Claim<'_> {
     fn order(&self, other: &Claim) -> Ordering {
         // weight / neg_log, greatest first, without division.
-        let ours = u128::from(self.weight) * u128::from(other.neg_log);
-        let theirs = u128::from(other.weight) * u128::from(self.neg_log);
-        theirs.cmp(&ours).then(self.disk.cmp(&other.disk))
+        let ours = u128::from(self.candidate.weight) * u128::from(other.neg_log);
+        let theirs = u128::from(other.candidate.weight) * u128::from(self.neg_log);
+        let by_id = self.candidate.disk.cmp(&other.candidate.disk);
+        theirs.cmp(&ours).then(by_id)
     }
+}
+
+/// The members that have been chosen so far.
+struct Chosen<'a> {
+    members: Vec<Candidate<'a>>,
+    replicas: usize,
+}
+
+impl<'a> Chosen<'a> {
+    /// Takes the candidates in `state` that `allowed` accepts, in order, while positions are free.
+    fn take(
+        &mut self,
+        candidates: &[Candidate<'a>],
+        state: DiskState,
+        allowed: impl Fn(&[Candidate], &Candidate) -> bool,
+    ) {
+        for candidate in candidates {
+            if self.members.len() >= self.replicas {
+                return;
+            }
+            if candidate.state == state && allowed(&self.members, candidate) {
+                self.members.push(*candidate);
+            }
+        }
+    }
+}
+
+fn on_new_host(members: &[Candidate], candidate: &Candidate) -> bool {
+    members.iter().all(|member| member.host != candidate.host)
+}
+
+fn is_new_disk(members: &[Candidate], candidate: &Candidate) -> bool {
+    members.iter().all(|member| member.disk != candidate.disk)
 }
 
 /// A number per (pool, group, disk), uniform over 64 bits, pinned for ever.
@@ -33,17 +89,19 @@ fn draw(pool: PoolId, pg: PgId, disk: DiskId) -> u64 {
     xxhash_rust::xxh3::xxh3_64(&bytes)
 }
 
-/// The target members of one group, one position a replica, head first.
+/// The target members of one group, one position per replica, head first.
 ///
-/// Disks that are *in* are taken in their rendezvous order, no two of one host, and the last
-/// position from a second rack where all others are in one. Where hosts run out, further disks of
-/// the same hosts follow (*crowded*); where disks run out, positions stay `None`. Disks that the
-/// balancer's exceptions name come first.
+/// The disks that the group's exception names are considered first, then all others in rendezvous order. Disks that are
+/// *in* are taken, no two of one host, and the last position from a second rack if all others are in one. If hosts run
+/// out, draining disks of further hosts follow, and then further disks of the same hosts (*crowded*). If disks run out,
+/// positions stay `None`.
+///
+/// This hashes every disk, unless the exception fills all positions.
 pub fn target(topology: &Topology, id: PoolId, pool: &Pool, pg: PgId) -> Vec<Option<DiskId>> {
     target_among(topology, id, pool, pg, &|_| true)
 }
 
-/// As [`target`], among the disks that are `usable`: who takes the place of those that are down.
+/// Like [`target`], among the disks that are `usable`. This finds the substitutes for disks that are down.
 pub fn target_among(
     topology: &Topology,
     id: PoolId,
@@ -51,56 +109,80 @@ pub fn target_among(
     pg: PgId,
     usable: &dyn Fn(DiskId) -> bool,
 ) -> Vec<Option<DiskId>> {
-    let replicas = pool.redundancy.members();
-    let mut claims: Vec<Claim> = topology
-        .disks
-        .iter()
-        .filter(|(id_of_disk, disk)| disk.state == DiskState::In && usable(**id_of_disk))
-        .filter_map(|(id_of_disk, disk)| {
-            let server = topology.servers.get(&disk.server)?;
-            Some(Claim {
-                disk: *id_of_disk,
-                weight: u64::from(disk.weight.max(1)),
-                neg_log: neg_log2(draw(id, pg, *id_of_disk)),
-                host: &server.host,
-                rack: &server.rack,
-            })
-        })
-        .collect();
-    claims.sort_by(Claim::order);
+    fill_positions(topology, (id, pool), pg, &[], &[], usable)
+}
 
-    let mut chosen: Vec<&Claim> = Vec::with_capacity(replicas);
-    for disk in pool.exceptions.get(&pg.0).into_iter().flatten() {
-        chosen.extend(claims.iter().find(|claim| claim.disk == *disk));
+/// Like [`target_among`] for the positions that the disks in `kept` leave free. It considers `preferred` first.
+pub fn fill_positions(
+    topology: &Topology,
+    (id, pool): (PoolId, &Pool),
+    pg: PgId,
+    kept: &[DiskId],
+    preferred: &[DiskId],
+    usable: &dyn Fn(DiskId) -> bool,
+) -> Vec<Option<DiskId>> {
+    let replicas = pool.redundancy.members();
+    let known = |disk: &DiskId| Candidate::of(topology, *disk);
+    let eligible = |disk: &DiskId| known(disk).filter(|_| usable(*disk));
+    let has_other_rack = |rack: &str| {
+        let elsewhere = |other: Candidate| other.state == DiskState::In && other.rack != rack;
+        // Servers are fewer, and decide the common case of a single rack.
+        topology.servers.values().any(|server| server.rack != rack)
+            && topology.disks.keys().filter_map(eligible).any(elsewhere)
+    };
+    let spreads = |members: &[Candidate], candidate: &Candidate| {
+        let is_last = !members.is_empty() && members.len() + 1 == replicas;
+        let one_rack = is_last && members.iter().all(|member| member.rack == candidate.rack);
+        on_new_host(members, candidate) && !(one_rack && has_other_rack(candidate.rack))
+    };
+    let mut chosen = Chosen {
+        members: kept.iter().filter_map(known).collect(),
+        replicas,
+    };
+    let named = pool.exceptions.get(&pg.0).into_iter().flatten();
+    let mut order: Vec<Candidate> = preferred.iter().chain(named).filter_map(eligible).collect();
+    chosen.take(&order, DiskState::In, spreads);
+    if chosen.members.len() < replicas {
+        let all = topology.disks.keys().filter_map(eligible);
+        let mut claims: Vec<Claim> = all
+            .map(|candidate| Claim {
+                candidate,
+                neg_log: neg_log2(draw(id, pg, candidate.disk)),
+            })
+            .collect();
+        claims.sort_by(Claim::order);
+        let ranked_from = order.len();
+        order.extend(claims.iter().map(|claim| claim.candidate));
+        chosen.take(&order[ranked_from..], DiskState::In, spreads);
+        // Without this a group could shrink, count as clean, and lose the replica on the draining disk.
+        chosen.take(&order, DiskState::Draining, on_new_host);
+        chosen.take(&order, DiskState::In, is_new_disk);
+        chosen.take(&order, DiskState::Draining, is_new_disk);
     }
-    chosen.truncate(replicas);
-    let racks = |chosen: &[&Claim], more: &str| chosen.iter().any(|claim| claim.rack != more);
-    for claim in &claims {
-        if chosen.len() == replicas {
-            break;
-        }
-        if chosen.iter().any(|other| other.host == claim.host) {
-            continue;
-        }
-        let last = !chosen.is_empty() && chosen.len() + 1 == replicas;
-        let one_rack = last && chosen.iter().all(|other| other.rack == chosen[0].rack);
-        let other_rack = claims.iter().any(|other| other.rack != claim.rack);
-        if one_rack && other_rack && !racks(&chosen, claim.rack) {
-            continue;
-        }
-        chosen.push(claim);
-    }
-    for claim in &claims {
-        if chosen.len() == replicas {
-            break;
-        }
-        if chosen.iter().all(|other| other.disk != claim.disk) {
-            chosen.push(claim);
-        }
-    }
-    let mut members: Vec<_> = chosen.iter().map(|claim| Some(claim.disk)).collect();
+    let members = chosen.members.iter().map(|member| Some(member.disk));
+    let mut members: Vec<_> = members.collect();
     members.resize(replicas, None);
     members
+}
+
+/// The exceptions of `pool` after its `pg_count` doubled. Each new group gets the target of its parent, so no data moves.
+pub fn exceptions_after_split(
+    topology: &Topology,
+    id: PoolId,
+    pool: &Pool,
+) -> BTreeMap<u32, Vec<DiskId>> {
+    let mut exceptions = pool.exceptions.clone();
+    for pg in 0..pool.pg_count {
+        let mut disks = pool.exceptions.get(&pg).cloned().unwrap_or_default();
+        // Hashing would fill the gaps of the exception differently for the child.
+        for disk in target(topology, id, pool, PgId(pg)).into_iter().flatten() {
+            if !disks.contains(&disk) {
+                disks.push(disk);
+            }
+        }
+        exceptions.insert(pg + pool.pg_count, disks);
+    }
+    exceptions
 }
 
 #[cfg(test)]
@@ -108,7 +190,6 @@ mod tests {
     use super::*;
     use crate::ids::{OpenNumber, ServerId};
     use crate::map::{Disk, FailureDomain, Redundancy, Server};
-    use std::collections::BTreeMap;
 
     fn cluster(hosts: u32, disks_per_host: u32, racks: u32) -> (Topology, Pool) {
         let mut topology = Topology::default();
@@ -263,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn exceptions_come_first_and_what_can_not_be_used_of_them_is_replaced() {
+    fn exceptions_come_first_and_their_unusable_disks_are_replaced() {
         let (topology, mut pool) = cluster(6, 1, 1);
         pool.exceptions
             .insert(7, vec![DiskId(4), DiskId(0), DiskId(5)]);
@@ -273,5 +354,53 @@ mod tests {
         let rest = target_among(&topology, PoolId(1), &pool, PgId(7), &usable);
         assert_eq!(rest[..2], [Some(DiskId(4)), Some(DiskId(5))]);
         assert!(rest[2].is_some_and(|disk| disk != DiskId(0)));
+    }
+
+    fn pinned(topology: &Topology, pool: &Pool, disks: &[u32]) -> Vec<u32> {
+        let pool = Pool {
+            exceptions: [(7, disks.iter().copied().map(DiskId).collect())].into(),
+            ..pool.clone()
+        };
+        let members = target(topology, PoolId(1), &pool, PgId(7));
+        members.iter().flatten().map(|disk| disk.0).collect()
+    }
+
+    #[test]
+    fn an_exception_cannot_break_the_host_and_rack_rules() {
+        // Disks 2h and 2h + 1 are on host h, and the even hosts share a rack.
+        let (mut topology, pool) = cluster(6, 2, 2);
+        assert_eq!(pinned(&topology, &pool, &[0, 1, 2, 4]), [0, 2, 4]);
+        assert_eq!(pinned(&topology, &pool, &[0, 4, 8, 6]), [0, 4, 6]);
+        assert_eq!(pinned(&topology, &pool, &[0, 0, 99, 2, 4]), [0, 2, 4]);
+        for state in [DiskState::Out, DiskState::Draining] {
+            topology.disks.get_mut(&DiskId(2)).unwrap().state = state;
+            let members = pinned(&topology, &pool, &[0, 2, 4]);
+            assert_eq!(members[..2], [0, 4]);
+            assert!(members[2] != 2 && members[2] / 2 % 2 == 1, "{members:?}");
+        }
+    }
+
+    #[test]
+    fn a_draining_disk_stays_in_the_target_if_no_other_host_is_left() {
+        let (mut topology, pool) = cluster(3, 2, 1);
+        for disk in [4, 5] {
+            topology.disks.get_mut(&DiskId(disk)).unwrap().state = DiskState::Draining;
+        }
+        assert_eq!(pinned(&topology, &pool, &[4, 0, 2, 1]), [0, 2, 4]);
+        assert_eq!(pinned(&topology, &pool, &[5, 0, 2, 1]), [0, 2, 5]);
+    }
+
+    #[test]
+    fn after_a_split_both_halves_have_the_target_of_their_parent() {
+        let (mut topology, mut pool) = cluster(5, 2, 2);
+        pool.pg_count = 64;
+        pool.exceptions = (0..32)
+            .map(|pg| (pg, [0, 2, 4].map(DiskId).into()))
+            .collect();
+        topology.disks.get_mut(&DiskId(2)).unwrap().state = DiskState::Out;
+        let before = table(&topology, &pool);
+        pool.exceptions = exceptions_after_split(&topology, PoolId(1), &pool);
+        pool.pg_count = 128;
+        assert_eq!(table(&topology, &pool), [before.clone(), before].concat());
     }
 }

@@ -15,7 +15,8 @@ static UNPLACED: Row = Row {
     holders: Vec::new(),
 };
 
-fn row_of(map: &ClusterMap, id: PoolId, pg: PgId) -> &Row {
+/// The row of a group, which is empty until the group is placed.
+pub(super) fn row_of(map: &ClusterMap, id: PoolId, pg: PgId) -> &Row {
     let row = map.rows.get(&id).and_then(|table| table.get(pg.0 as usize));
     row.unwrap_or(&UNPLACED)
 }
@@ -84,8 +85,8 @@ pub(super) fn tally(
     counts
 }
 
-/// On how many disks that are up each chunk of a group is at least: the fewest over all epochs of the disks that cover one.
-fn copies(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
+/// The fewest replicas that a chunk of a group has on disks that are up: the minimum over all epochs of the disks that cover it.
+pub(super) fn copies(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
     let holders = row.holders.iter().map(|holder| holder.disk);
     let disks: BTreeSet<DiskId> = row
         .chain()
