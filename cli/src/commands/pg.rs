@@ -1,4 +1,6 @@
-//! `quarry pg list`: shows placement groups with their members and holders.
+//! `quarry pg`: shows placement groups with their members and holders, and splits them.
+
+mod split;
 
 use crate::context::Context;
 use crate::output::table::Table;
@@ -9,7 +11,7 @@ use quarry_common::map::{EpochRange, Holder, MemberState};
 use quarry_common::wire::meta::PgStatus;
 use serde_json::{Value, json};
 
-/// Inspect placement groups (PGs)
+/// Inspect or split placement groups (PGs)
 #[derive(Debug, clap::Args)]
 pub struct Pg {
     #[command(subcommand)]
@@ -28,6 +30,11 @@ enum Action {
         #[arg(long)]
         unclean: bool,
     },
+    /// Double the number of PGs of a pool
+    ///
+    /// The cluster does this by itself as it grows. A split moves no data and does not disturb clients, but it cannot
+    /// be undone.
+    Split(split::Split),
 }
 
 impl Pg {
@@ -36,7 +43,10 @@ impl Pg {
     /// # Errors
     /// A request to the cluster fails.
     pub async fn run(self, context: &Context) -> Result<()> {
-        let Action::List { pool, unclean } = self.action;
+        let (pool, unclean) = match self.action {
+            Action::List { pool, unclean } => (pool, unclean),
+            Action::Split(split) => return split.run(context).await,
+        };
         let found = context
             .ask(async |client| {
                 let pools = match pool {

@@ -82,10 +82,12 @@ impl Client {
             let from = all.last().map_or(PgId(0), |last| PgId(last.pg.0 + 1));
             let page = self.pgs(pool, from).await?;
             let pg_count = self.map().pool(pool).map_or(0, |pool| pool.pg_count);
+            // The cached map may be from before a split, so a full page is never taken for the last.
+            let is_full = page.len() == quarry_common::limits::PAGE_ENTRIES_MAX;
             let done = page.is_empty();
             all.extend(page);
             let last = all.last().map_or(0, |last| last.pg.0 + 1);
-            if done || last >= pg_count {
+            if done || (last >= pg_count && !is_full) {
                 return Ok(all);
             }
         }

@@ -22,6 +22,7 @@ pub mod publish;
 mod shared_files;
 pub mod snapshots;
 pub mod space;
+mod split;
 mod transact;
 pub mod undelete;
 mod unnamed;

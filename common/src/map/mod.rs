@@ -8,6 +8,8 @@ pub mod fixed_log;
 pub mod placement;
 pub mod row;
 pub mod topology;
+#[cfg(test)]
+mod update_tests;
 
 pub use crate::deprecated::map::*;
 pub use row::{EpochRange, Holder, Member, MemberState, Row};
@@ -57,12 +59,18 @@ pub struct MapUpdate {
 /// Rows in one page of an update: about half a megabyte.
 pub const ROWS_PER_PAGE: usize = 8_192;
 
+/// Members and holder ranges in one page of an update, at most 1.6 MB. Only rows with many holders reach it.
+const ENTRIES_PER_PAGE: usize = 8 * ROWS_PER_PAGE;
+
+/// The encoded length of a topology that still fits into one message with a full page of rows.
+pub const TOPOLOGY_LEN_MAX: usize = 2 << 20;
+
 impl ClusterMap {
     /// What someone who has the map of epoch `since` lacks, from row `from` on.
     pub fn update_since(&self, since: Epoch, from: Option<(PoolId, PgId)>) -> MapUpdate {
         let start = from.unwrap_or_default();
         let mut rows = Vec::new();
-        let mut next = None;
+        let (mut entries, mut next) = (0, None);
         'pools: for (pool, table) in self.rows.range(start.0..) {
             let first = if *pool == start.0 {
                 start.1.0 as usize
@@ -74,10 +82,12 @@ impl ClusterMap {
                     continue;
                 }
                 let place = (*pool, PgId(at as u32));
-                if rows.len() == ROWS_PER_PAGE {
+                if rows.len() == ROWS_PER_PAGE || entries >= ENTRIES_PER_PAGE {
                     next = Some(place);
                     break 'pools;
                 }
+                let ranges = row.holders.iter().map(|holder| holder.covers.len());
+                entries += row.members.len() + ranges.sum::<usize>();
                 rows.push((place.0, place.1, row.clone()));
             }
         }
@@ -97,6 +107,7 @@ impl ClusterMap {
     pub fn apply(&mut self, update: MapUpdate) -> Result<()> {
         if let Some(topology) = update.topology {
             self.topology = topology;
+            self.inherit_rows();
         }
         for (pool, pg, row) in update.rows {
             let pg_count = self.topology.pools.get(&pool).map(|pool| pool.pg_count);
@@ -113,6 +124,22 @@ impl ClusterMap {
             self.epoch = update.epoch;
         }
         Ok(())
+    }
+
+    /// Gives each group that a split has created the row of its parent.
+    ///
+    /// A pool can split after the last of its rows was sent, while the pages of another pool follow. Its new rows then
+    /// come only with the next update.
+    fn inherit_rows(&mut self) {
+        for (id, pool) in &self.topology.pools {
+            if let Some(table) = self.rows.get_mut(id) {
+                while (1..pool.pg_count as usize).contains(&table.len()) {
+                    table.extend_from_within(..);
+                }
+                // A restored checkpoint can have fewer groups.
+                table.truncate(pool.pg_count as usize);
+            }
+        }
     }
 
     /// The pool of that number.

@@ -7,11 +7,11 @@
 pub mod pending_delete;
 mod schedule;
 
-use self::schedule::{Schedule, Step};
+use self::schedule::{Group, Schedule, Step};
 use crate::disk::{ChunkState, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
-use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::pg_of;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
@@ -201,7 +201,7 @@ impl Collector {
     }
 
     /// The groups of which the disk has chunks; `None` before the first map.
-    async fn groups(&self) -> Result<Option<Vec<(PoolId, PgId)>>> {
+    async fn groups(&self) -> Result<Option<Vec<Group>>> {
         let map = self.node.membership.map();
         if map.epoch == Epoch::ZERO {
             return Ok(None);
@@ -216,7 +216,7 @@ impl Collector {
                 let bad = bad.filter(|name| name.pool == pool);
                 let mut groups = BTreeSet::from_iter(disk.groups(pool, pg_count)?);
                 groups.extend(bad.map(|name| pg_of(name.chunk, pg_count)));
-                all.extend(groups.into_iter().map(|pg| (pool, pg)));
+                all.extend(groups.into_iter().map(|pg| (pool, (pg, pg_count))));
             }
             Ok(Some(all))
         })
@@ -226,12 +226,11 @@ impl Collector {
     /// Tells the metaservers of a page of a group, and deletes what they want deleted; where the next page begins.
     async fn ask_page(
         &mut self,
-        (pool, pg): (PoolId, PgId),
+        (pool, pg): Group,
         from: Option<ChunkId>,
     ) -> Result<Option<ChunkId>> {
-        let pg_count = self.node.membership.map().pool(pool)?.pg_count;
         let page = blocking(&self.disk, move |disk| {
-            disk.group(pool, (pg, pg_count), from, GC_CHUNKS_MAX)
+            disk.group(pool, pg, from, GC_CHUNKS_MAX)
         })
         .await?;
         let complete = |state| match state {

@@ -8,6 +8,10 @@ use std::time::{Duration, Instant};
 /// The longest delay before an aborted pass restarts.
 const AGAIN_AFTER: Duration = Duration::from_secs(60);
 
+/// A placement group with the `pg_count` of its pool at the start of the pass. After a split the number alone would
+/// stand for only half of its chunks.
+pub type Group = (PoolId, (PgId, u32));
+
 /// Schedules periodic passes over a disk's placement groups. Any error aborts the pass, which
 /// restarts.
 #[derive(Debug)]
@@ -19,7 +23,7 @@ pub struct Schedule {
 
 #[derive(Debug)]
 struct Pass {
-    groups: VecDeque<(PoolId, PgId)>,
+    groups: VecDeque<Group>,
     from: Option<ChunkId>,
 }
 
@@ -34,8 +38,8 @@ pub enum Step {
     Ask {
         /// Its pool.
         pool: PoolId,
-        /// The group.
-        pg: PgId,
+        /// The group, and the `pg_count` that it belongs to.
+        pg: (PgId, u32),
         /// Where the page begins.
         from: Option<ChunkId>,
     },
@@ -68,7 +72,7 @@ impl Schedule {
     }
 
     /// The disk has these groups; `None` if there is no map yet, which says nothing: then it is asked again.
-    pub fn handle_groups(&mut self, groups: Option<Vec<(PoolId, PgId)>>, now: Instant) {
+    pub fn handle_groups(&mut self, groups: Option<Vec<Group>>, now: Instant) {
         let Some(groups) = groups else {
             return;
         };
@@ -118,7 +122,7 @@ mod tests {
     fn ask(pg: u32, from: Option<u64>) -> Step {
         Step::Ask {
             pool: POOL,
-            pg: PgId(pg),
+            pg: (PgId(pg), 8),
             from: from.map(ChunkId),
         }
     }
@@ -127,7 +131,7 @@ mod tests {
         let now = Instant::now();
         let mut schedule = Schedule::new(HOUR, now);
         assert_eq!(schedule.step(now), Step::Begin);
-        let groups = vec![(POOL, PgId(3)), (POOL, PgId(5))];
+        let groups = vec![(POOL, (PgId(3), 8)), (POOL, (PgId(5), 8))];
         schedule.handle_groups(Some(groups), now);
         (schedule, now)
     }
@@ -153,7 +157,7 @@ mod tests {
         let mut schedule = Schedule::new(HOUR, now);
         schedule.handle_groups(None, now);
         assert_eq!(schedule.step(now), Step::Begin);
-        schedule.handle_groups(Some(vec![(POOL, PgId(3))]), now);
+        schedule.handle_groups(Some(vec![(POOL, (PgId(3), 8))]), now);
         assert_eq!(schedule.step(now), ask(3, None));
     }
 

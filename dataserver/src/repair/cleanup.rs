@@ -44,11 +44,13 @@ fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&
     (is_clean && own.state != DiskState::Out && !comes_back()).then_some(row)
 }
 
-/// Whether a licence is still that of the newest map that is known.
-fn still_holds(membership: &Membership, (pool, pg): Group, licensed: &Row) -> bool {
+/// Whether the newest known map still has the chunk in this group, and the row that permitted its deletion.
+///
+/// The row alone is not enough. A map whose pages were read across a split has the parent's old row under the same
+/// number, while the chunk may belong to a child of which this disk is a member.
+fn still_holds(membership: &Membership, (pool, pg): Group, chunk: ChunkId, permit: &Row) -> bool {
     let map = membership.map();
-    let row = map.rows.get(&pool).and_then(|rows| rows.get(pg.0 as usize));
-    row == Some(licensed) && membership.check_lease().is_ok()
+    map.locate(pool, chunk).ok() == Some((pg, permit)) && membership.check_lease().is_ok()
 }
 
 /// Whether a member's copy makes ours superfluous. `prefix` gives the CRC of the first bytes of ours.
@@ -207,10 +209,10 @@ async fn clean_up_group(
                 continue;
             }
             let (own, node, row) = (disk.clone(), Arc::clone(node), row.clone());
-            let delete =
-                move || own.delete(pool, chunk, || still_holds(&node.membership, group, &row));
+            let is_permitted = move || still_holds(&node.membership, group, chunk, &row);
+            let delete = move || own.delete(pool, chunk, is_permitted);
             if !blocking(delete).await? {
-                // The licence is over.
+                // The permit has ended.
                 return Ok(left);
             }
             left.deleted += 1;

@@ -131,6 +131,9 @@ impl Core {
     pub fn handle_map(&mut self, map: &ClusterMap) {
         let mut before = std::mem::take(&mut self.fills);
         for (pool, rows) in &map.rows {
+            let Ok(pg_count) = map.pool(*pool).map(|pool| pool.pg_count) else {
+                continue;
+            };
             for (pg, row) in rows.iter().enumerate() {
                 let group = (*pool, PgId(pg as u32));
                 let own = row
@@ -145,9 +148,14 @@ impl Core {
                     continue;
                 }
                 let known = before.remove(&group);
-                // Other members: what was listed under former ones does not count any more.
-                let known = known.filter(|known| known.epoch == row.epoch);
-                let mut fill = known.unwrap_or_else(|| Backfill::new(row.epoch, own.since));
+                // A listing counts only under the same members, and only if it covered the whole group.
+                let known =
+                    known.filter(|known| known.epoch == row.epoch && known.pg_count <= pg_count);
+                let new = || Backfill::new((group.1, pg_count), row.epoch, own.since);
+                let mut fill = known.unwrap_or_else(new);
+                if fill.pg_count < pg_count {
+                    fill.narrow(pg_count);
+                }
                 fill.live = complete(row);
                 fill.own = covers(row, self.disk);
                 fill.sources = sources(map, row, self.disk, group.1);
@@ -186,6 +194,8 @@ impl Core {
                     on_its_way: false,
                 } if asks < ASKS_MAX && fill.lacking.is_empty() && fill.ask_at <= now => {
                     asks += 1;
+                    // After a split the leader refuses a cursor that lies in the sibling group.
+                    let from = from.filter(|chunk| fill.contains(*chunk));
                     let (epoch, on_its_way) = (fill.epoch, true);
                     fill.step = Step::Asking { from, on_its_way };
                     actions.push(Action::Ask { group, epoch, from });
@@ -436,8 +446,10 @@ impl Core {
         };
         for (committed, _) in chunks.iter().filter(|(_, has)| !has) {
             let CommittedChunk { chunk, len, crc } = *committed;
-            fill.lacking
-                .insert(chunk, MissingChunk::new(len, crc, true));
+            if fill.contains(chunk) {
+                let missing = MissingChunk::new(len, crc, true);
+                fill.lacking.insert(chunk, missing);
+            }
         }
         if next.is_some() {
             fill.step = Step::Asking {

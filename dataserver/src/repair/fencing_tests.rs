@@ -305,3 +305,46 @@ async fn trace_r_forget_and_two_forget() {
     let (mut hop, point) = received(1, &[]);
     assert_eq!(acknowledged(&d1, &mut hop, point, &[]), []);
 }
+
+/// A split keeps the epoch of a row, so a source lists whatever the number stands for in its own map. That always includes
+/// the child that keeps the number, which is all that a completion report for that number can count for.
+#[tokio::test]
+async fn a_listing_across_a_split_covers_the_child_that_keeps_the_number() {
+    use quarry_common::map::pg_of;
+    let source = Source::start(0);
+    let disk = source.node.disks.get(source.disk).unwrap();
+    for chunk in (0..20).map(ChunkId) {
+        let (data, crc) = (Bytes::from_static(b"x"), Crc::of(b"x"));
+        disk.write_small(POOL, chunk, data, crc).await.unwrap();
+    }
+    let list = async |pg: PgId, from: Option<ChunkId>| {
+        let wanted = ListChunks {
+            disk: source.disk,
+            pool: POOL,
+            groups: vec![(pg, Epoch(2))],
+            from: from.map(|chunk| (pg, chunk)),
+        };
+        let page = list::page(&source.node, wanted).await?;
+        assert_eq!(page.next, None);
+        let chunks = page.chunks.iter().map(|(_, listed)| listed.chunk);
+        Result::Ok(chunks.collect::<Vec<ChunkId>>())
+    };
+    let mut known = map(2, &[0, 1], Some(3), None);
+    source.heartbeat(known.clone());
+    let parent = list(PG, None).await.unwrap();
+    assert_eq!(parent.len(), 20);
+    // It waits for a map that has the new child, instead of listing nothing.
+    let refused = list(PgId(1), None).await.unwrap_err();
+    assert_eq!(refused.code, Code::Overloaded);
+
+    known.topology.pools.get_mut(&POOL).unwrap().pg_count = 2;
+    known.rows.get_mut(&POOL).unwrap().extend_from_within(..);
+    source.heartbeat(known);
+    let (kept, left) = parent.split_at(parent.partition_point(|chunk| pg_of(*chunk, 2) == PG));
+    assert!(kept.len() > 1 && !left.is_empty());
+    assert_eq!(list(PG, None).await.unwrap(), kept);
+    assert_eq!(list(PgId(1), None).await.unwrap(), left);
+    // Cursors from a page of the parent.
+    assert_eq!(list(PG, Some(kept[1])).await.unwrap(), kept[1..]);
+    assert_eq!(list(PG, Some(left[0])).await.unwrap(), []);
+}

@@ -83,6 +83,7 @@ impl Service {
                 tracing::info!(metaserver = %id, "removed a metaserver");
                 Ok(AdminReply::Done)
             }
+            AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
             AdminOp::Members => Ok(self.members_known()),
             AdminOp::Metaservers => {
                 self.consensus.read_barrier().await?;

@@ -27,6 +27,7 @@ mod requests;
 mod rotation;
 mod schedules;
 mod sessions;
+mod split;
 mod status;
 mod survey;
 mod upgrade;

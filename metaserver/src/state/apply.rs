@@ -53,6 +53,7 @@ pub struct Machine {
     listener: Option<Arc<dyn Listener>>,
     /// The snapshots, as they were read last.
     snapshots: Mutex<Arc<Table>>,
+    topology_cache: Arc<map_state::TopologyCache>,
     /// What the last entry did, until it is written.
     ran: Mutex<Vec<AppliedCommand>>,
 }
@@ -87,6 +88,7 @@ impl Apply for Machine {
         let entry = Entry::decode(entry)?;
         let known = std::mem::take(&mut *self.snapshots());
         let mut txn = Txn::new(base).with_snapshots(known);
+        txn.topology_cache = Arc::clone(&self.topology_cache);
         txn.load_level()?;
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
         txn.version_lead = super::time::version_lead(base, last, entry.time_us)?;
@@ -343,6 +345,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
         Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),
         Action::Complete(reports) => map_state::complete(txn, &reports),
+        Action::Split(split) => map_state::split::apply(txn, split),
         Action::SetDisks(disks) => map_state::set_disks(txn, &disks),
         Action::NoteDown(disks) => map_state::downs::note(txn, &disks),
         Action::Merge { session, merged } => merge::merge(txn, session, &merged),

@@ -187,6 +187,8 @@ pub enum Action {
     Join(join::Change),
     /// Replaces capability and receipt keys. → `Nothing`
     Rotate(rotation::Change),
+    /// Doubles the placement groups of a pool. → `Nothing`
+    Split(super::map_state::split::Split),
 }
 
 impl Action {
@@ -197,6 +199,7 @@ impl Action {
                 FeatureLevel::V2
             }
             Action::Mutate { op, .. } | Action::MutateConfirmed { op, .. } => op.level(),
+            Action::Split(_) => FeatureLevel::V2,
             _ => FeatureLevel::V1,
         }
     }

@@ -6,6 +6,7 @@ use super::extents::span::{Span, window_start};
 use super::extents::{ScanBudget, TooMany, unchanged_since, visible};
 use super::history::{self, AtSnapshot, CoverId, Holders, Old, Table};
 use super::keys::{self, SystemKey};
+use super::map_state::TopologyCache;
 use super::op_error::{OpError, OpResult};
 use super::records::{
     AtimeRecord, DentryRecord, ExtentRecord, Flags, InodeRecord, NumberRecord, OrphanRecord, Record,
@@ -79,6 +80,8 @@ pub struct Txn<'a> {
     pub(super) answers: BTreeMap<SessionId, ReplyCache>,
     /// The topology as it is after the changes so far, once it was needed: see [`super::map_state`].
     pub(super) topology: Option<Arc<Topology>>,
+    /// Saves decoding the topology again for each entry.
+    pub(super) topology_cache: Arc<TopologyCache>,
     /// The snapshots after the changes so far, once they were needed, and as they were known last.
     snapshots: Option<Arc<Table>>,
     known_snapshots: Arc<Table>,
@@ -138,6 +141,7 @@ impl<'a> Txn<'a> {
             periods: BTreeMap::new(),
             answers: BTreeMap::new(),
             topology: None,
+            topology_cache: Arc::default(),
             snapshots: None,
             known_snapshots: Arc::default(),
             holders: BTreeMap::new(),

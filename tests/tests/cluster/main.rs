@@ -26,6 +26,7 @@ mod power_cut;
 mod same_host;
 mod snapshot_figures;
 mod snapshots;
+mod splitting;
 mod targets;
 mod trees;
 mod undelete;

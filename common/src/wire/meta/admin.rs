@@ -61,6 +61,13 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// Doubles the placement groups of a pool, unless it has more than `from` already. → `Done`
+    Split {
+        /// The pool.
+        pool: PoolId,
+        /// The `pg_count` that doubles.
+        from: u32,
+    },
 }
 
 impl AdminOp {
@@ -72,6 +79,7 @@ impl AdminOp {
             | AdminOp::Account(_)
             | AdminOp::Certificate(_)
             | AdminOp::Keys(_)
+            | AdminOp::Split { .. }
             | AdminOp::Gateway(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,

@@ -9,6 +9,7 @@ use quarry_common::wire::meta::admin::Keys;
 
 const POOL: PoolId = PoolId(1);
 const GROUP: Group = (POOL, PgId(0));
+const CHUNK: ChunkId = ChunkId(1);
 
 /// Four disks; the group's target is disks 1 to 3.
 fn map(epoch: u64, members: &[(u32, MemberState)]) -> ClusterMap {
@@ -130,7 +131,7 @@ fn trace_r_leaver() {
     // 6: heartbeat, the group is clean without disk 0.
     let licensed = membership.map();
     let licensed = cleanup_permit(&licensed, GROUP, DiskId(0)).unwrap();
-    assert!(still_holds(&membership, GROUP, licensed));
+    assert!(still_holds(&membership, GROUP, CHUNK, licensed));
     // 7 and 8: disk 0 is a member again, and knows it.
     let again = map(
         4,
@@ -138,11 +139,30 @@ fn trace_r_leaver() {
     );
     membership.take_over(Some(again), Keys::default(), now);
     // 12: it would delete what it has just reported.
-    assert!(!still_holds(&membership, GROUP, licensed));
+    assert!(!still_holds(&membership, GROUP, CHUNK, licensed));
     // Nor by the row that comes after, if it is not the very same.
     membership.take_over(Some(clean(5)), Keys::default(), now);
-    assert!(!still_holds(&membership, GROUP, licensed));
-    assert!(still_holds(&membership, GROUP, row(&clean(5))));
+    assert!(!still_holds(&membership, GROUP, CHUNK, licensed));
+    assert!(still_holds(&membership, GROUP, CHUNK, row(&clean(5))));
+}
+
+#[test]
+fn a_permit_from_before_a_split_does_not_cover_a_child_that_the_disk_has_joined() {
+    let before = clean(3);
+    let permit = cleanup_permit(&before, GROUP, DiskId(0)).unwrap();
+    // The first page of an update came before the split, and a later one after the new child had moved to disk 0.
+    let mut torn = before.clone();
+    torn.topology.pools.get_mut(&POOL).unwrap().pg_count = 2;
+    let moved = [(0, MemberState::Filling), (1, COMPLETE), (2, COMPLETE)];
+    let moved = row(&map(5, &moved)).clone();
+    torn.rows.get_mut(&POOL).unwrap().push(moved);
+    let membership = Membership::new(Keys::default());
+    let now = crate::node::membership::boot_time();
+    membership.take_over(Some(torn), Keys::default(), now);
+    let chunk_of = |pg| (0..).map(ChunkId).find(|chunk| pg_of(*chunk, 2) == pg);
+    let [stayed, left] = [PgId(0), PgId(1)].map(|pg| chunk_of(pg).unwrap());
+    assert!(still_holds(&membership, GROUP, stayed, permit));
+    assert!(!still_holds(&membership, GROUP, left, permit));
 }
 
 #[test]
@@ -150,7 +170,7 @@ fn without_a_lease_nothing_is_deleted() {
     let membership = Membership::new(Keys::default());
     let long_ago = crate::node::membership::boot_time() - quarry_common::limits::WRITE_LEASE;
     membership.take_over(Some(clean(3)), Keys::default(), long_ago);
-    assert!(!still_holds(&membership, GROUP, row(&clean(3))));
+    assert!(!still_holds(&membership, GROUP, CHUNK, row(&clean(3))));
 }
 
 #[tokio::test]

@@ -3,7 +3,7 @@
 use crate::repair::fetch::is_out;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId};
-use quarry_common::map::{ClusterMap, EpochRange, MemberState, Row, backfill};
+use quarry_common::map::{ClusterMap, EpochRange, MemberState, Row, backfill, pg_of};
 use quarry_common::wire::data::{ListedChunk, ReplicaInfo, ReplicaState};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -59,6 +59,9 @@ pub struct MissingChunk {
 /// A placement group that is being backfilled.
 #[derive(Debug)]
 pub struct Backfill {
+    pg: PgId,
+    /// The number of groups in the pool, which decides the chunks that `pg` stands for.
+    pub pg_count: u32,
     pub epoch: Epoch,
     pub since: Epoch,
     /// Members that have everything.
@@ -104,8 +107,10 @@ impl Source {
 }
 
 impl Backfill {
-    pub fn new(epoch: Epoch, since: Epoch) -> Backfill {
+    pub fn new((pg, pg_count): (PgId, u32), epoch: Epoch, since: Epoch) -> Backfill {
         Backfill {
+            pg,
+            pg_count,
             epoch,
             since,
             live: 0,
@@ -120,8 +125,25 @@ impl Backfill {
         }
     }
 
+    /// Whether a chunk belongs to the group. A page that was read before a split also has chunks of its sibling.
+    pub fn contains(&self, chunk: ChunkId) -> bool {
+        pg_of(chunk, self.pg_count) == self.pg
+    }
+
+    /// Continues as the child that keeps the group's number. Everything that was listed and copied for the parent
+    /// counts for it; the other children start their own backfill.
+    pub fn narrow(&mut self, pg_count: u32) {
+        self.pg_count = pg_count;
+        let pg = self.pg;
+        self.lacking
+            .retain(|chunk, _| pg_of(*chunk, pg_count) == pg);
+    }
+
     /// A source has a chunk; our own disk has `own` of it.
     pub fn take_listed(&mut self, listed: &ListedChunk, own: Option<ReplicaInfo>) {
+        if !self.contains(listed.chunk) {
+            return;
+        }
         let ReplicaInfo { len, crc, state } = listed.info;
         if state == ReplicaState::SetAside {
             // If it is referenced, the metaservers say so in the end.

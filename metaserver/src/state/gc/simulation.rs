@@ -40,6 +40,7 @@ struct Simulation {
     /// Every chunk that was ever doomed.
     dead: BTreeSet<ChunkId>,
     names: u32,
+    splits: u32,
 }
 
 const DISKS: u32 = 5;
@@ -64,6 +65,7 @@ impl Simulation {
             words: Vec::new(),
             dead: BTreeSet::new(),
             names: 0,
+            splits: 0,
         }
     }
 
@@ -358,6 +360,10 @@ impl Simulation {
             20 => self.ask(disk),
             21 => self.deliver(),
             22 => self.forget(),
+            23 if self.random.random_bool(0.1) && self.splits < 2 => {
+                self.world.split();
+                self.splits += 1;
+            }
             _ => self.move_group(),
         }
         self.check(&format!("step {step}"));
@@ -409,18 +415,19 @@ impl Simulation {
 
 #[test]
 fn no_referenced_chunk_is_doomed_and_in_the_end_nothing_else_stays() {
-    let (mut doomed, mut referenced) = (0, 0);
+    let (mut doomed, mut referenced, mut splits) = (0, 0, 0);
     for seed in 0..60 {
         let mut simulation = Simulation::new(seed);
         for _ in 0..250 {
             simulation.step();
         }
         simulation.settle();
+        splits += simulation.splits;
         doomed += simulation.dead.len();
         referenced += simulation.referenced().len();
     }
     assert!(
-        doomed > 500 && referenced > 200,
-        "{doomed} were doomed and {referenced} stayed: that tests little"
+        doomed > 500 && referenced > 200 && splits > 20,
+        "only {doomed} chunks were deleted, {referenced} stayed and {splits} splits happened"
     );
 }

@@ -9,9 +9,13 @@ mod homes;
 pub mod keys;
 pub mod place;
 pub mod register;
+pub mod split;
 #[cfg(test)]
 mod tests;
+mod topology_cache;
 pub mod users;
+
+pub(crate) use topology_cache::TopologyCache;
 
 use super::command::Reply;
 use super::data_records::{RowRecord, TopologyRecord};
@@ -82,9 +86,10 @@ pub fn topology(txn: &mut Txn<'_>) -> OpResult<Arc<Topology>> {
     if let Some(topology) = &txn.topology {
         return Ok(topology.clone());
     }
-    let record: Option<TopologyRecord> =
-        txn.get(Family::Map, &state_keys::map(MapKey::Topology))?;
-    let topology = Arc::new(record.unwrap_or_default().0);
+    let topology = match txn.get_bytes(Family::Map, &state_keys::map(MapKey::Topology))? {
+        Some(record) => txn.topology_cache.decode(record).map_err(OpError::Broken)?,
+        None => Arc::default(),
+    };
     txn.topology = Some(topology.clone());
     Ok(topology)
 }

@@ -7,3 +7,4 @@ mod disks;
 mod figures;
 mod metaservers;
 mod power;
+mod split;

@@ -3,6 +3,7 @@
 mod backfill;
 mod counterexamples;
 mod histories;
+mod splits;
 
 use super::*;
 use quarry_common::checksum::Crc;

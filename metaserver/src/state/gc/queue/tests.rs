@@ -259,3 +259,39 @@ fn the_queue_agrees_with_the_scan_in_random_histories() {
         assert_eq!(leader.queue.len(), 0, "seed {seed}");
     }
 }
+
+#[test]
+fn a_split_outdates_the_index_and_loses_no_pending_delete() {
+    let (mut leader, chunks) = Leader::new(3_000);
+    leader.mark(&chunks);
+    let (before, disk) = (leader.world.map(), DISKS[0]);
+    let all = leader.due(disk, ALL_DUE);
+    let first = leader
+        .queue
+        .due(&*leader.world.kv, &before, disk, ALL_DUE, None);
+    let cursor = first.unwrap().next;
+    assert!(cursor.is_some());
+    leader.world.split();
+    let (kv, after) = (&*leader.world.kv, leader.world.map());
+    assert!(!leader.queue.matches(&after));
+    leader.queue = DeleteQueue::load(kv, &after).unwrap();
+    // A cursor from before the split may skip groups, but only until the disk's next round.
+    let rest = leader.queue.due(kv, &after, disk, ALL_DUE, cursor).unwrap();
+    assert!(rest.chunks.iter().all(|(_, chunk)| all.contains(chunk)));
+    assert_eq!(leader.due(disk, ALL_DUE), all);
+    leader.round(ALL_DUE);
+    leader.round(ALL_DUE);
+    assert_eq!(leader.queue.len(), 0);
+}
+
+/// The split may have made the cursor of a running sweep skip groups.
+#[test]
+fn the_sweep_after_a_split_reads_every_group() {
+    let (mut leader, chunks) = Leader::new(500);
+    leader.mark(&chunks);
+    let since = leader.world.map().epoch;
+    leader.world.split();
+    leader.reads = AtomicUsize::new(0);
+    leader.sweep(since);
+    assert_eq!(*leader.reads.get_mut(), chunks.len());
+}

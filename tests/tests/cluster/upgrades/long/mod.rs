@@ -3,6 +3,7 @@
 mod clients;
 mod refusals;
 mod rolling;
+mod split;
 mod stored;
 
 use super::contents::Contents;
