@@ -86,6 +86,10 @@ pub use client::Client;
 pub use client::acls::{AclChange, AclEntry, Acls};
 pub use client::dir::Dir;
 pub use client::escape::escaped;
+pub use client::fsck::{
+    AffectedFile, BadReplica, CountProblem, FileState, FsckEvent, FsckOptions, FsckReport,
+    ProblemKind, UncheckedDisk,
+};
 pub use client::gateway::{Commit, HostShare, LeasedWriter};
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::lock::{LockLease, LockOptions, PathLock};

@@ -383,6 +383,7 @@ fn state_keys() -> Decoder {
         SystemKey::Released(at),
         SystemKey::Period(inode),
         SystemKey::Rotation,
+        SystemKey::CountCorrections,
     ];
     let system = system.map(|part| (format!("{part:?}"), keys::system(part)));
     let pinned = read_back.iter().chain(&system);

@@ -26,6 +26,7 @@ pub mod df;
 pub mod disk;
 pub mod du;
 pub mod find;
+pub mod fsck;
 #[cfg(feature = "hdfs")]
 pub mod gateway;
 pub mod get;

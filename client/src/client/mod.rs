@@ -11,6 +11,7 @@ mod counter;
 pub mod dir;
 pub mod escape;
 mod files;
+pub mod fsck;
 pub mod gateway;
 mod idle;
 mod in_doubt;

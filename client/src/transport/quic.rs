@@ -118,8 +118,20 @@ impl Transport for Quic {
     }
 
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
+        let needs = match request {
+            DataRequest::Inspect(_) => Revision::V2,
+            _ => Revision::V1,
+        };
         let request = Bytes::from(codec::encode(request));
         let call = move |peer: net::Peer| async move {
+            if peer.connection.revision() < needs {
+                let text = format!(
+                    "dataserver {} runs quarry {}, which does not support this request: upgrade it first",
+                    peer.connection.peer().id(),
+                    peer.connection.peer_build().version
+                );
+                return Err(Error::new(Code::NotSupported, text));
+            }
             let asked = peer.requests.call(request, timeout);
             let answer = peer.while_alive(DataRequest::ping(), asked).await?;
             codec::decode::<Result<DataReply>>("a dataserver reply", &answer)?

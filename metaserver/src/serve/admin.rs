@@ -30,6 +30,7 @@ impl Service {
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
+            AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))

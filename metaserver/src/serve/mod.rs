@@ -12,6 +12,7 @@ mod certificates;
 mod clock;
 mod connection;
 mod dataservers;
+mod fsck;
 mod gateways;
 mod gc;
 mod invalidation;
@@ -134,6 +135,7 @@ pub struct Service {
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
     gateways: Mutex<gateways::Gateways>,
+    recounts: fsck::Recounts,
     /// The state that the endpoint's admission rules were last read from.
     admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
     /// Wakes the placement controller.
@@ -167,6 +169,7 @@ impl Service {
             clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,
             gateways: Mutex::default(),
+            recounts: Default::default(),
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),

@@ -350,6 +350,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::NoteDown(disks) => map_state::downs::note(txn, &disks),
         Action::Merge { session, merged } => merge::merge(txn, session, &merged),
         Action::Whole(files) => merge::whole(txn, &files),
+        Action::CorrectCounts(list) => super::fsck::correct(txn, &list).map(|()| Reply::Nothing),
         Action::NoteRead { caller, read } => atimes::note(txn, &caller, &read),
         Action::BootstrapAt(begin, level) => map_state::bootstrap::bootstrap_at(txn, begin, level),
         Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),

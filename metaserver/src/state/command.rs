@@ -187,6 +187,8 @@ pub enum Action {
     Join(join::Change),
     /// Replaces capability and receipt keys. → `Nothing`
     Rotate(rotation::Change),
+    /// Corrects the counts that a recount found to be wrong. → `Nothing`
+    CorrectCounts(super::fsck::Corrections),
     /// Doubles the placement groups of a pool. → `Nothing`
     Split(super::map_state::split::Split),
 }
@@ -200,6 +202,7 @@ impl Action {
             }
             Action::Mutate { op, .. } | Action::MutateConfirmed { op, .. } => op.level(),
             Action::Split(_) => FeatureLevel::V2,
+            Action::CorrectCounts(_) => FeatureLevel::V2,
             _ => FeatureLevel::V1,
         }
     }

@@ -1,5 +1,6 @@
 //! A full consistency check of the state, for tests.
 
+use super::fsck::{Limits, Recount};
 use super::keys::{self, SessionKey};
 use super::locks;
 use super::records::{
@@ -24,7 +25,19 @@ pub(crate) fn faults(state: &dyn KvRead) -> Vec<String> {
     whole.check_contents(&mut faults);
     whole.check_usage(&mut faults);
     check_locks(state, &mut faults);
+    check_recount(state, &mut faults);
     faults
+}
+
+/// The recount of `quarry fsck` finds nothing, so every test of an operation also shows that it raises no false alarm.
+fn check_recount(state: &dyn KvRead, faults: &mut Vec<String>) {
+    let mut recount = Recount::new(Limits {
+        buckets: 1,
+        ..Limits::default()
+    });
+    let findings = recount.advance(state, &mut || true).unwrap().unwrap();
+    let wrong = findings.wrong.found.iter();
+    faults.extend(wrong.map(|wrong| format!("fsck reports {wrong:?}")));
 }
 
 /// No lock excludes another one, and sessions list and count theirs.

@@ -14,6 +14,7 @@ pub mod command;
 pub mod data_records;
 mod depth;
 pub mod extents;
+pub mod fsck;
 pub mod gateway;
 pub mod gc;
 pub mod history;

@@ -13,6 +13,7 @@ mod dev_processes;
 mod drills;
 mod failover;
 mod flipped_bits;
+mod fsck;
 mod gc;
 mod hdfs;
 mod hostile_streams;

@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request of `quarry fsck`. → `Fsck`
+    Fsck(super::fsck::FsckOp),
     /// Doubles the placement groups of a pool, unless it has more than `from` already. → `Done`
     Split {
         /// The pool.
@@ -81,6 +83,7 @@ impl AdminOp {
             | AdminOp::Keys(_)
             | AdminOp::Split { .. }
             | AdminOp::Gateway(_)
+            | AdminOp::Fsck(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -129,6 +132,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Fsck`.
+    Fsck(super::fsck::FsckReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -4,6 +4,7 @@ pub mod account;
 pub mod admin;
 pub mod attr;
 pub mod certificate;
+pub mod fsck;
 pub mod gateway;
 pub mod join;
 pub mod keys;

@@ -52,6 +52,8 @@ pub enum SystemKey {
     Period(InodeId),
     /// The progress of key rotation.
     Rotation,
+    /// How many times `quarry fsck` has corrected counts.
+    CountCorrections,
 }
 
 const LAST_VERSION: &[u8] = b"last_version";
@@ -78,6 +80,7 @@ const EXPIRY: &[u8] = b"expiry/";
 const PERIOD: &[u8] = b"period/";
 const ROTATION: &[u8] = b"rotation";
 const SPARE: &[u8] = b"spare/";
+const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
 
 /// `system`: what the state knows of itself.
 pub fn system(part: SystemKey) -> Vec<u8> {
@@ -107,6 +110,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::SnapshotsChanged => SNAPSHOTS_CHANGED.to_vec(),
         SystemKey::Released(at) => join(&[RELEASED, &at.0.to_be_bytes()]),
         SystemKey::Rotation => ROTATION.to_vec(),
+        SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),
     }
 }

@@ -1,0 +1,21 @@
+//! The metadata side of `quarry fsck`.
+//!
+//! [`Recount`] finds wrong counts, and [`correct`] is the command that fixes them. [`files_using`] finds the files that
+//! use given chunks. The readers work in steps: they call `more` after each record, and pause when it returns false.
+
+mod correct;
+mod files;
+mod paths;
+mod recount;
+mod tally;
+#[cfg(test)]
+mod tests;
+
+pub use correct::{Correction, Corrections, correct};
+pub use files::files_using;
+pub use recount::{Findings, Limits, Recount};
+
+/// The first key after `key`.
+fn after(key: &[u8]) -> Vec<u8> {
+    [key, &[0]].concat()
+}
