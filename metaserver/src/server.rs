@@ -1,9 +1,22 @@
 //! Starts, runs and stops a metaserver.
+//!
+//! This file checks the configuration and connects the parts. `supervisor` runs them, and starts them again when `alarm`
+//! reports a storage failure. Before each start `recovery` checks the files, and `standby` answers while it waits.
+//! `verifier` looks for damage in the background.
+
+mod alarm;
+mod lock;
+mod recovery;
+mod standby;
+mod supervisor;
+mod verifier;
+
+pub(crate) use lock::DirectoryLock;
 
 use crate::clock::ClusterClock;
 use crate::config::{ClusterSeed, MetaserverConfig};
-use crate::kv::{Kv, Rocks, RocksOptions, warning};
-use crate::raft::{Consensus, Network, Raft, RaftOptions};
+use crate::kv::{Kv, Rocks, RocksOptions, Watched, warning};
+use crate::raft::{Consensus, DAMAGED, Network, Raft, RaftOptions, SYNCED};
 use crate::serve::{
     BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, keep_time, lead,
 };
@@ -14,14 +27,17 @@ use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
-use quarry_common::task::Stop;
 use quarry_common::wire::Revision;
+use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use supervisor::{Running, Supervisor};
 use tokio::sync::watch;
+use verifier::Verifier;
 
 /// Replaying what a crash left in the log takes seconds; this is for a slow disk.
 const LEADING_WITHIN: Duration = Duration::from_secs(120);
@@ -29,25 +45,31 @@ const LEADING_WITHIN: Duration = Duration::from_secs(120);
 /// The interval at which a metaserver announces its new address.
 const ANNOUNCE_EVERY: Duration = Duration::from_secs(1);
 
+/// The interval at which the metaservers report to each other.
+const CHECK_PEERS_EVERY: Duration = Duration::from_secs(1);
+
 /// The interval between checks of the free space. A disk can fill in minutes.
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(5);
 
 /// The interval between warnings that space is low, or that this metaserver was removed.
 const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 
-/// A running metaserver.
+/// A running metaserver, on threads of its own. Dropping it stops it.
 pub struct Metaserver {
-    endpoint: Endpoint,
-    raft: Arc<Raft>,
-    stop: Stop,
+    address: SocketAddr,
+    supervisor: Supervisor,
 }
 
 impl Metaserver {
     /// Starts a metaserver on its state, and returns when it serves: a group of one when it leads, others when they
     /// take part. A new cluster begins with `seed`.
     ///
+    /// A metaserver whose disk is full waits for space, and one whose files are damaged waits until the others can rebuild
+    /// it. This also returns when such a wait begins. A later failure that it cannot recover from ends the process.
+    ///
     /// # Errors
-    /// `Configuration` for what an operator can mend: the port, the directory, the identity.
+    /// `Configuration` for a problem with the port, the directory or the identity. `ChecksumMismatch` if the files of the
+    /// only metaserver are damaged.
     pub async fn start(
         config: MetaserverConfig,
         identity: Arc<Identity>,
@@ -60,124 +82,187 @@ impl Metaserver {
         {
             seed.check().map_err(|error| error.context("the seed"))?;
         }
-        let timing = config.timing()?;
+        config.timing()?;
         create_directory(&config.dir)?;
         check_directory(&config.dir)?;
-        // The port first: a second metaserver on the same directory must not come near the state.
-        let endpoint = Endpoint::server(Arc::clone(&identity), config.listen, |_, _| true)?;
-        let address = match &config.advertise {
-            Some(address) => address.clone(),
-            None if config.listen.ip().is_unspecified() => {
-                let text = format!(
-                    "the metaserver listens on {}, which is not an address that other hosts can \
-                     connect to: set 'advertise'",
-                    config.listen
-                );
-                return Err(Error::new(Code::Configuration, text));
-            }
-            None => endpoint.local_addr()?.to_string(),
-        };
-
-        let options = RocksOptions {
-            cache_len: (config.cache_mib as usize) << 20,
-            ..RocksOptions::default()
-        };
-        let kv: Arc<dyn Kv> = Arc::new(Rocks::open(&config.dir.join("state"), options)?);
-        level::check_supported(&*kv, &config.dir)?;
-        check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
-        // Before the first connection, because the certificate may have expired while the server was off.
-        let signer = Authority::from_pem(&authority.to_pem())?;
-        let mut renewer = Renewer::new(endpoint.clone(), identity.file().cloned(), signer);
-        renewer.renew_if_due().await;
-        let founders = seed.iter().flat_map(|seed| seed.metaservers.clone());
-        let clock = Arc::new(ClusterClock::open(&*kv)?);
-        let entry_clock = Arc::clone(&clock);
-        let options = RaftOptions {
-            clock: Arc::new(move || entry_clock.entry_time().micros()),
-            network: Network::over(endpoint.offering(Revision::LATEST)),
-            told_of: founders.chain(config.metaservers).collect(),
-            timing,
-            ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
-        };
-        let told_of = options.told_of.len();
-        let invalidations = Arc::new(Invalidations::default());
-        let machine = Arc::new(Machine::heard_by(Arc::clone(&invalidations) as Arc<_>));
-        let raft = Arc::new(Raft::start(options, Arc::clone(&kv), machine).await?);
-        let settings = Settings {
-            dataservers_wanted: seed.as_ref().map_or(0, |seed| seed.dataservers as usize),
-            doom_grace: Duration::from_secs(config.doom_grace_seconds),
-            session_lease: Duration::from_secs(config.session_lease_seconds),
-            down_after: Duration::from_secs(config.down_after_seconds),
-            out_after: Duration::from_secs(config.out_after_seconds),
-            flap_wait: Duration::from_secs(config.flap_wait_seconds),
-            dir: config.dir.clone(),
-            program: config.program.clone(),
-        };
-        if !raft.is_initialised().await? {
-            match &seed {
-                Some(seed) => found(&raft, server, &address, seed).await?,
-                None if told_of > 0 => {
-                    tracing::info!("waiting for the other metaservers to connect")
-                }
-                None => return Err(no_seed(&config.dir)),
-            }
+        if config.advertise.is_none() && config.listen.ip().is_unspecified() {
+            let text = format!(
+                "the metaserver listens on {}, which is not an address that other hosts can \
+                 connect to: set 'advertise'",
+                config.listen
+            );
+            return Err(Error::new(Code::Configuration, text));
         }
-
-        let consensus: Arc<dyn Consensus> = Arc::clone(&raft) as Arc<dyn Consensus>;
-        let service = Service::new(
-            Arc::clone(&consensus),
-            kv,
+        let setup = Setup {
+            config,
             identity,
             authority,
-            endpoint.clone(),
-            settings,
-            invalidations,
-        );
-        let service = Arc::new(service.with_clock(clock));
-        service.update_admission()?;
-        let stop = Stop::new();
-        let following = crate::serve::follow_admission(Arc::clone(&service));
-        stop.spawn_cancellable("admission", following);
-        let (leads, mut led) = watch::channel(LeaderStatus::No);
-        let bootstrap_options = BootstrapOptions {
             seed,
-            address: address.clone(),
+            server,
+            has_run: false,
         };
-        stop.spawn(
-            "leading",
-            lead(Arc::clone(&service), bootstrap_options, leads, stop.clone()),
-        );
-        stop.spawn_cancellable("announcing", announce(Arc::clone(&consensus), address));
-        stop.spawn_cancellable("clock", keep_time(Arc::clone(&service)));
-        stop.spawn_cancellable("renewal", renewer.run());
-        stop.spawn_cancellable("room", monitor_disk_space(config.dir));
-        let accepting = accept_loop(service, Arc::clone(&raft), endpoint.clone(), stop.clone());
-        stop.spawn_cancellable("accept", accepting);
-        let metaserver = Metaserver {
-            endpoint,
-            raft,
-            stop,
-        };
-        if metaserver.raft.is_sole_voter().await?
-            && let Err(error) = wait_until_leading(&mut led).await
-        {
-            metaserver.stop().await?;
-            return Err(error);
-        }
-        Ok(metaserver)
+        let (supervisor, address) = Supervisor::start(setup).await?;
+        Ok(Metaserver {
+            address,
+            supervisor,
+        })
     }
 
     /// Where it listens.
     pub fn local_addr(&self) -> Result<SocketAddr> {
-        self.endpoint.local_addr()
+        Ok(self.address)
     }
 
     /// Stops: no new requests, then those under way, then the log and the state.
     pub async fn stop(self) -> Result<()> {
-        self.stop.stop().await;
-        self.endpoint.close("the metaserver is stopping").await;
-        self.raft.stop().await
+        self.supervisor.stop().await
     }
+}
+
+/// Everything that a metaserver starts from, apart from its files.
+struct Setup {
+    config: MetaserverConfig,
+    identity: Arc<Identity>,
+    authority: Authority,
+    seed: Option<ClusterSeed>,
+    server: ServerId,
+    /// Whether it has run in this process. An empty directory then means lost files, not a new metaserver.
+    has_run: bool,
+}
+
+impl Setup {
+    /// The metaservers that the seed and the configuration name.
+    fn configured_members(&self) -> BTreeMap<ServerId, String> {
+        let founders = self.seed.iter().flat_map(|seed| &seed.metaservers);
+        founders.chain(&self.config.metaservers).cloned().collect()
+    }
+
+    fn renewer(&self, endpoint: &Endpoint) -> Result<Renewer<Authority>> {
+        let signer = Authority::from_pem(&self.authority.to_pem())?;
+        let file = self.identity.file().cloned();
+        Ok(Renewer::new(endpoint.clone(), file, signer))
+    }
+}
+
+/// Opens the files and starts the tasks of a metaserver. Returns its status as the leader if it is the only voter.
+async fn launch(
+    setup: &Setup,
+    endpoint: &Endpoint,
+    running: &mut Running,
+) -> Result<Option<watch::Receiver<LeaderStatus>>> {
+    let (config, seed, server) = (setup.config.clone(), setup.seed.clone(), setup.server);
+    let (endpoint, identity) = (endpoint.clone(), Arc::clone(&setup.identity));
+    let authority = Authority::from_pem(&setup.authority.to_pem())?;
+    let address = config
+        .advertise
+        .clone()
+        .unwrap_or_else(|| config.listen.to_string());
+    let options = RocksOptions {
+        cache_len: (config.cache_mib as usize) << 20,
+        ..RocksOptions::default()
+    };
+    let rocks = Rocks::open(&config.dir.join("state"), options)?;
+    let alarm = Arc::clone(&running.alarm);
+    let read_failed = Arc::new(move |error: Error| alarm.read_failed(error));
+    let kv: Arc<dyn Kv> = Arc::new(Watched::new(rocks, read_failed));
+    level::check_supported(&*kv, &config.dir)?;
+    check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
+    // Before the first connection, because the certificate may have expired while the server was off.
+    let mut renewer = setup.renewer(&endpoint)?;
+    renewer.renew_if_due().await;
+    let clock = Arc::new(ClusterClock::open(&*kv)?);
+    let entry_clock = Arc::clone(&clock);
+    let alarm = Arc::clone(&running.alarm);
+    let options = RaftOptions {
+        clock: Arc::new(move || entry_clock.entry_time().micros()),
+        network: Network::over(endpoint.offering(Revision::LATEST)),
+        told_of: setup.configured_members(),
+        timing: config.timing()?,
+        fatal: Arc::new(move |error| alarm.raise(error)),
+        ..RaftOptions::new(&config.dir, server, ShardId::FIRST)
+    };
+    let told_of = options.told_of.len();
+    let invalidations = Arc::new(Invalidations::default());
+    let machine = Arc::new(Machine::heard_by(Arc::clone(&invalidations) as Arc<_>));
+    let raft = Arc::new(Raft::rejoin(options, Arc::clone(&kv), machine).await?);
+    running.alarm.attach(&raft);
+    running.raft = Some(Arc::clone(&raft));
+    let settings = Settings {
+        dataservers_wanted: seed.as_ref().map_or(0, |seed| seed.dataservers as usize),
+        doom_grace: Duration::from_secs(config.doom_grace_seconds),
+        session_lease: Duration::from_secs(config.session_lease_seconds),
+        down_after: Duration::from_secs(config.down_after_seconds),
+        out_after: Duration::from_secs(config.out_after_seconds),
+        flap_wait: Duration::from_secs(config.flap_wait_seconds),
+        dir: config.dir.clone(),
+        program: config.program.clone(),
+    };
+    if !raft.is_initialised().await? && !raft.is_rebuilding() {
+        match &seed {
+            Some(seed) => found(&raft, server, &address, seed).await?,
+            None if told_of > 0 => {
+                tracing::info!("waiting for the other metaservers to connect")
+            }
+            None => return Err(no_seed(&config.dir)),
+        }
+    }
+
+    let consensus: Arc<dyn Consensus> = Arc::clone(&raft) as Arc<dyn Consensus>;
+    let service = Service::new(
+        Arc::clone(&consensus),
+        kv,
+        identity,
+        authority,
+        endpoint.clone(),
+        settings,
+        invalidations,
+    );
+    let service = Arc::new(service.with_clock(clock));
+    service.update_admission()?;
+    let stop = running.stop.clone();
+    let following = crate::serve::follow_admission(Arc::clone(&service));
+    stop.spawn_cancellable("admission", following);
+    let (leads, led) = watch::channel(LeaderStatus::No);
+    let bootstrap_options = BootstrapOptions {
+        seed,
+        address: address.clone(),
+    };
+    stop.spawn(
+        "leading",
+        lead(Arc::clone(&service), bootstrap_options, leads, stop.clone()),
+    );
+    let worker = service
+        .workers
+        .register("announce address", Pace::Every(10 * ANNOUNCE_EVERY));
+    stop.spawn_cancellable(
+        "announcing",
+        announce(Arc::clone(&consensus), address, worker),
+    );
+    stop.spawn_cancellable("clock", keep_time(Arc::clone(&service)));
+    stop.spawn_cancellable("renewal", renewer.run_as_worker(service.workers.clone()));
+    stop.spawn_cancellable(
+        "reports",
+        crate::serve::report_workers(Arc::clone(&service)),
+    );
+    let worker = service
+        .workers
+        .register("disk space", Pace::Every(CHECK_SPACE_EVERY));
+    stop.spawn_cancellable("disk space", monitor_disk_space(config.dir, worker));
+    let worker = service
+        .workers
+        .register("peers", Pace::Every(CHECK_PEERS_EVERY));
+    let watching = Arc::clone(&raft);
+    stop.spawn_cancellable("peers", async move { watching.watch_peers(worker).await });
+    let verifier = Verifier::new(
+        setup.config.dir.clone(),
+        server,
+        &service.workers,
+        stop.clone(),
+    );
+    stop.spawn("verifier", verifier.run(Arc::clone(&running.alarm)));
+    let accepting = accept_loop(service, Arc::clone(&raft), endpoint.clone(), stop.clone());
+    stop.spawn_cancellable("accept", accepting);
+    Ok(raft.is_sole_voter().await?.then_some(led))
 }
 
 async fn wait_until_leading(led: &mut watch::Receiver<LeaderStatus>) -> Result<()> {
@@ -204,12 +289,11 @@ async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed)
         return Ok(());
     }
     if let Some(other) = raft.find_group().await {
-        let text = format!(
+        tracing::warn!(
             "this metaserver's directory is empty, but metaserver {other} already belongs to a \
-             Raft group: if this one lost its state, remove it with 'quarry metaserver remove \
-             {server}' and add a new one with 'quarry metaserver add'"
+             Raft group: rebuilding from the others"
         );
-        return Err(Error::new(Code::Configuration, text));
+        return Ok(());
     }
     let members = seed.metaservers.iter().map(|(id, at)| match *id == server {
         true => (*id, address.to_owned()),
@@ -218,24 +302,27 @@ async fn found(raft: &Raft, server: ServerId, address: &str, seed: &ClusterSeed)
     raft.init(&members.collect::<Vec<_>>()).await
 }
 
-/// Says that the disk of the directory is nearly full, again and again.
-async fn monitor_disk_space(dir: PathBuf) {
+/// Logs a warning every minute while the disk of the directory is nearly full.
+async fn monitor_disk_space(dir: PathBuf, worker: Worker) {
     loop {
+        worker.record(Ok(()));
         match warning(&dir) {
             Some(words) => {
                 tracing::warn!("{words}");
                 tokio::time::sleep(WARN_AGAIN_AFTER).await;
             }
-            None => tokio::time::sleep(CHECK_SPACE_EVERY).await,
+            None => worker.tick().await,
         }
     }
 }
 
 /// Tells the other metaservers where this one is reached, until they know.
-async fn announce(consensus: Arc<dyn Consensus>, address: String) {
+async fn announce(consensus: Arc<dyn Consensus>, address: String, worker: Worker) {
     loop {
-        match consensus.announce(&address).await {
-            Ok(()) => tokio::time::sleep(10 * ANNOUNCE_EVERY).await,
+        let announced = consensus.announce(&address).await;
+        worker.record(announced.as_ref().copied());
+        match announced {
+            Ok(()) => worker.tick().await,
             Err(error) if error.code == Code::WrongRole => {
                 tracing::warn!("{error}");
                 tokio::time::sleep(WARN_AGAIN_AFTER).await;
@@ -296,7 +383,15 @@ fn create_directory(dir: &Path) -> Result<()> {
 }
 
 /// The entries that a metaserver creates in its directory.
-const OWN: [&str; 4] = ["log", "new", "snapshots", "state"];
+const OWN: [&str; 7] = [
+    DAMAGED,
+    "log",
+    "members",
+    "new",
+    "snapshots",
+    "state",
+    SYNCED,
+];
 
 /// Whether a directory holds the state of a metaserver, or a part of it.
 pub fn has_state(dir: &Path) -> bool {
@@ -304,7 +399,7 @@ pub fn has_state(dir: &Path) -> bool {
         let mut entries = std::fs::read_dir(dir.join(part)).into_iter().flatten();
         entries.next().is_some()
     };
-    has_some("state") || has_some("log")
+    has_some("state") || has_some("log") || has_some(DAMAGED) || dir.join(SYNCED).exists()
 }
 
 /// Checks that a directory holds a metaserver's state, or nothing but keys, configuration and `lost+found`.

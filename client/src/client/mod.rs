@@ -16,6 +16,7 @@ pub mod gateway;
 mod idle;
 mod in_doubt;
 mod keys;
+mod leadership;
 pub mod locate;
 pub mod lock;
 pub mod namespace;

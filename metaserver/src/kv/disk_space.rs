@@ -47,7 +47,7 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
     let space = DiskSpace::of(dir).ok().filter(DiskSpace::is_little)?;
     Some(format!(
         "the disk of the metaserver directory '{}' is nearly full ({space}): free some space, or \
-         this metaserver will exit when the disk is full",
+         this metaserver will stop serving while the disk is full",
         dir.display()
     ))
 }
@@ -56,7 +56,9 @@ pub(crate) fn warning(dir: &Path) -> Option<String> {
 pub(crate) fn io_error(path: &Path, what: &str, error: io::Error) -> Error {
     let path = path.display();
     match error.kind() {
-        io::ErrorKind::StorageFull => full(format_args!("{path} {what}")),
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
+            full(format_args!("{path} {what}"))
+        }
         _ => {
             let remedy = remedy(&error.to_string());
             Error::new(Code::Io, format!("{path} {what}{remedy}")).with_source(error)
@@ -76,6 +78,10 @@ fn remedy(error: &str) -> &'static str {
             "; the file system is read-only: check it (dmesg) and remount it",
         ),
         (
+            "Cannot allocate memory",
+            "; give the metaserver more memory",
+        ),
+        (
             "Too many open files",
             "; raise the limit on open files (ulimit -n)",
         ),
@@ -90,11 +96,23 @@ pub(crate) fn rocks_error(name: &str, doing: &str, error: rocksdb::Error) -> Err
     match error.kind() {
         rocksdb::ErrorKind::Corruption => Error::new(Code::ChecksumMismatch, text),
         // It has no kind for that.
-        _ if text.contains("No space left on device") => full(format_args!("{name} {doing}")),
+        _ if text.contains("No space left on device") || text.contains("Disk quota exceeded") => {
+            full(format_args!("{name} {doing}"))
+        }
         _ => {
             let remedy = remedy(&text);
             Error::new(Code::Io, format!("{text}{remedy}"))
         }
+    }
+}
+
+/// Classifies a failure to read a metaserver's files: unless the system is the cause, a file is missing or unreadable.
+pub(crate) fn as_damage(error: Error) -> Error {
+    // The clone's text names the source.
+    let text = error.clone().text;
+    match error.code == Code::Io && remedy(&text).is_empty() {
+        true => Error::new(Code::ChecksumMismatch, text),
+        false => error,
     }
 }
 

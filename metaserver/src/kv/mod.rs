@@ -16,15 +16,18 @@ mod model;
 mod overlay;
 mod recent;
 mod rocks;
+mod watched;
 
 pub use batch::{Batch, Change};
-pub(crate) use disk_space::{DiskSpace, io_error, rocks_error, warning};
+pub(crate) use disk_space::{DiskSpace, as_damage, io_error, rocks_error, warning};
 pub use family::Family;
 pub use memory::Memory;
 pub use overlay::{Mark, Overlay};
 pub use recent::Recent;
 pub(crate) use rocks::copy_dir;
+pub(crate) use rocks::read_only::{current_generation, open_existing, open_read_only};
 pub use rocks::{Rocks, RocksOptions};
+pub(crate) use watched::Watched;
 
 use bytes::Bytes;
 use quarry_common::Result;

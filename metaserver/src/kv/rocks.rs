@@ -4,6 +4,8 @@
 //! next generation under a temporary name and renames it into place. The old one is removed when its last view is
 //! dropped. At startup the highest generation is current, and anything else is left over from a crash.
 
+pub(super) mod read_only;
+
 use super::{Batch, Family, Kv, KvRead, Visit, io_error, rocks_error};
 use bytes::Bytes;
 use quarry_common::durable::sync_directory;

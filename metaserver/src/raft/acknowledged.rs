@@ -13,6 +13,8 @@ const RESPONSIVE_FOR: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Acknowledged {
     members: Mutex<HashMap<NodeId, Acknowledgement>>,
+    /// The highest committed index that each member is known to have held, under any leader.
+    held: Mutex<HashMap<NodeId, u64>>,
     /// The first entry after each snapshot that is being sent or installed.
     transfers: Mutex<Vec<Weak<u64>>>,
 }
@@ -40,6 +42,30 @@ impl Acknowledged {
         }
         let at = Instant::now();
         members.insert(member, Acknowledgement { leader, last, at });
+    }
+
+    /// Records that `leader` has committed its log up to `commit`, and with it what `member` has acknowledged of that.
+    pub(super) fn note_commit(&self, member: NodeId, leader: Vote<NodeId>, commit: Option<LogId>) {
+        let last = {
+            let members = lock(&self.members);
+            let known = members.get(&member).filter(|known| known.leader == leader);
+            known.map(|known| known.last)
+        };
+        self.note_held(member, last.min(commit).map(|entry| entry.index));
+    }
+
+    /// Records that `member` has held the committed entries up to `index`.
+    pub(super) fn note_held(&self, member: NodeId, index: Option<u64>) {
+        if let Some(index) = index {
+            let mut held = lock(&self.held);
+            let highest = held.entry(member).or_default();
+            *highest = index.max(*highest);
+        }
+    }
+
+    /// The highest committed index that `member` is known to have held.
+    pub(super) fn held(&self, member: NodeId) -> Option<u64> {
+        lock(&self.held).get(&member).copied()
     }
 
     /// Whether a member has acknowledged an entry to this leader, which it now says it does not have.

@@ -2,9 +2,10 @@
 
 use super::types::Pending;
 use bytes::Bytes;
-use quarry_common::Error;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::{self as wire, RaftProgress};
+use quarry_common::{Code, Error};
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 
 /// The id and address of the leader.
@@ -17,7 +18,7 @@ pub struct Leader {
 }
 
 /// A member of a Raft group.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupMember {
     /// The metaserver.
     pub id: ServerId,
@@ -73,6 +74,23 @@ pub trait Consensus: Send + Sync + 'static {
     /// Why no leader can be elected, and the remedy, if this metaserver hears of none and knows the reason.
     fn election_obstacle(&self) -> Option<String> {
         None
+    }
+
+    /// One warning for each member that is damaged, being rebuilt or out of space.
+    fn warnings(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Steps down in favour of the voter `to`. Succeeds at once if that is this leader, and otherwise when this
+    /// metaserver has stepped down: another voter may still win the election.
+    ///
+    /// Fails with `NotLeader`, with `NotFound`, and with `Busy` or `NotSupported` if `to` cannot take over now.
+    fn transfer_leader(&self, _to: ServerId) -> Pending<'_, ()> {
+        let text = "this group cannot transfer its leadership";
+        Box::pin(std::future::ready(Err(Error::new(
+            Code::NotSupported,
+            text,
+        ))))
     }
 
     /// The term in which this metaserver leads, while it does: what is kept in memory about the cluster lives as

@@ -4,12 +4,13 @@ use super::acknowledged::Acknowledged;
 use super::barrier::{Barrier, pass_barrier};
 use super::batcher::{Batcher, Clock, Propose};
 use super::election::{
-    ElectionTimer, LeaderContact, LeadershipMonitor, MembershipCache, TermRecovery,
-    VoteEligibility, is_serving_leader, not_leader, redirect,
+    ElectionTimer, LeaderContact, Leadership, LeadershipMonitor, Loss, MembershipCache, Peers,
+    Rebuild, TermRecovery, VoteEligibility, is_serving_leader, not_leader, redirect,
 };
-use super::log::{Flushed, Growth, LogStore};
+use super::log::{Flushed, Growth, LogStore, Synced};
 use super::machine::Machine;
 use super::network::{Members, Network};
+use super::recovery::{Roster, check_ends};
 use super::retention::Retention;
 use super::snapshot::Snapshots;
 use super::timing::Timing;
@@ -21,7 +22,8 @@ use super::{Apply, Consensus, GroupMember, Leader, Metrics};
 use crate::kv::Kv;
 use bytes::Bytes;
 use openraft::error::{ClientWriteError, InitializeError, RaftError};
-use openraft::{BasicNode, RaftMetrics, SnapshotPolicy};
+use openraft::storage::RaftLogStorage;
+use openraft::{BasicNode, RaftMetrics, SnapshotPolicy, Vote};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::RaftProgress;
@@ -30,7 +32,7 @@ use rand::seq::IndexedRandom;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -100,6 +102,9 @@ pub struct Raft {
     pub(super) timer: Arc<ElectionTimer>,
     pub(super) arrivals: Arrivals,
     pub(super) retention: Arc<Retention>,
+    pub(super) acknowledged: Arc<Acknowledged>,
+    pub(super) peers: Peers,
+    pub(super) leadership: Weak<Leadership>,
     /// The term in which this metaserver leads, while it does.
     leading: watch::Receiver<Option<u64>>,
     /// Taken away by `stop`.
@@ -127,10 +132,29 @@ impl Raft {
         kv: Arc<dyn Kv>,
         apply: Arc<dyn Apply>,
     ) -> Result<Raft> {
+        Raft::open(options, kv, apply, false).await
+    }
+
+    /// Like [`Raft::start`], for files that may have been rolled back unnoticed: this member does not resume its last
+    /// leadership, and does not vote before [`Raft::watch_peers`] has asked the others about its log.
+    pub(crate) async fn rejoin(
+        options: RaftOptions,
+        kv: Arc<dyn Kv>,
+        apply: Arc<dyn Apply>,
+    ) -> Result<Raft> {
+        Raft::open(options, kv, apply, true).await
+    }
+
+    async fn open(
+        options: RaftOptions,
+        kv: Arc<dyn Kv>,
+        apply: Arc<dyn Apply>,
+        rejoins: bool,
+    ) -> Result<Raft> {
         let flushed = Arc::new(Flushed::default());
         let growth = Arc::new(Growth::new(options.snapshot_len));
         let (open, closed) = mpsc::channel(1);
-        let (log, machine) = blocking(|| {
+        let (mut log, machine) = blocking(|| {
             let snapshots = Snapshots::open(&options.dir.join("snapshots"))?;
             let machine = Machine::open(
                 kv,
@@ -151,10 +175,22 @@ impl Raft {
             )?;
             Ok::<_, Error>((log, machine))
         })?;
-        check_ends(&log, &machine, &options.dir)?;
         let end_at_start = log.last();
-        let is_empty = end_at_start.is_none() && machine.applied()?.is_none();
-        let eligibility = Arc::new(VoteEligibility::open(&options.dir, is_empty)?);
+        let eligibility = Arc::new(blocking(|| check_log(&log, &machine, &options.dir))?);
+        if rejoins && !eligibility.is_new() {
+            eligibility.await_check();
+        }
+        // openraft would lead again in the stored term. With an older copy of the log, it would then give the ids of
+        // entries that the others hold to different entries.
+        if (rejoins || eligibility.rebuild().is_some())
+            && let Some(vote) = log.vote()
+            && vote.committed
+            && vote.leader_id.node_id == node_id(options.server)
+        {
+            let candidate = Vote::new(vote.leader_id.term, vote.leader_id.node_id);
+            let saved = log.save_vote(&candidate).await;
+            saved.map_err(|error| failed(error.into()))?;
+        }
 
         let config = openraft_config(&options)?;
         let (id, timing) = (node_id(options.server), options.timing);
@@ -171,17 +207,20 @@ impl Raft {
             .await
             .map_err(failed)?;
         // Until it has done something openraft says of itself that it has seen no term: others would take that for an answer.
-        inner.with_raft_state(|_| ()).await.map_err(failed)?;
-        if machine.membership()?.membership().voter_ids().eq([id]) {
+        let is_sole_voter = is_sole_voter(&inner, id).await?;
+        if is_sole_voter && !eligibility.has_lost_entries() {
             // Nobody else can lead: there is no need to wait for a timeout.
             inner.trigger().elect().await.map_err(failed)?;
         }
         let stopped = CancellationToken::new();
         let (leads, leading) = watch::channel(None);
+        let leads = Arc::new(Leadership::new(leads));
+        let leadership = Arc::downgrade(&leads);
         // A new log is no reason to ask for votes either. But who begins a group may be restarted before the others were
         // there: its log then names the members, and only those whose log is as short vote for it.
-        let may_campaign =
-            !eligibility.is_new() || end_at_start.is_some_and(|last| last.index == 0);
+        let is_founder =
+            eligibility.rebuild().is_none() && end_at_start.is_some_and(|last| last.index == 0);
+        let may_campaign = !eligibility.is_new() || is_founder;
         let timer = Arc::new(ElectionTimer {
             inner: inner.clone(),
             network: network.clone(),
@@ -193,7 +232,12 @@ impl Raft {
             contact: Mutex::new(LeaderContact::new(timing)),
         });
         tokio::spawn(Arc::clone(&timer).run(stopped.clone()));
-        let retention = Retention::new(inner.clone(), acknowledged, Arc::clone(&growth), &options);
+        let retention = Retention::new(
+            inner.clone(),
+            Arc::clone(&acknowledged),
+            Arc::clone(&growth),
+            &options,
+        );
         let retention = Arc::new(retention);
         let purging = Arc::clone(&retention).run();
         tokio::spawn(stopped.clone().run_until_cancelled_owned(purging));
@@ -238,6 +282,9 @@ impl Raft {
             timer,
             arrivals: Arrivals::default(),
             retention,
+            acknowledged,
+            peers: Peers::new(options.dir),
+            leadership,
             leading,
             end_at_start,
             stopped,
@@ -282,12 +329,13 @@ impl Raft {
 
     /// As `is_alone`, asked through Raft's own queue: right even before it has said anything of itself.
     pub async fn is_sole_voter(&self) -> Result<bool> {
-        let own = node_id(self.server);
-        let asked = self.inner.with_raft_state(move |state| {
-            let members = state.membership_state.effective().membership();
-            members.voter_ids().eq([own])
-        });
-        asked.await.map_err(failed)
+        let is_sole_voter = is_sole_voter(&self.inner, node_id(self.server)).await?;
+        Ok(is_sole_voter && !self.is_rebuilding())
+    }
+
+    /// Whether this member has lost entries and has not caught up yet. The members in its log may be outdated.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.eligibility.has_lost_entries()
     }
 
     /// What openraft says now. Cheap.
@@ -297,7 +345,7 @@ impl Raft {
 
     /// Whether this metaserver is the only one that votes. One that votes can only be added by it, and can only
     /// lead without it after two more changes of members, which it has seen by then.
-    fn is_alone(&self) -> bool {
+    pub(crate) fn is_alone(&self) -> bool {
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow();
         let mut voters = metrics.membership_config.membership().voter_ids();
@@ -341,6 +389,12 @@ impl Raft {
             self.inner.trigger().snapshot().await.map_err(failed)?;
             metrics.changed().await.map_err(|_| stopping())?;
         }
+    }
+
+    /// Stops after a failure of the storage, without writing the state.
+    pub(crate) async fn halt(&self) -> Result<()> {
+        take(&self.machine);
+        self.shut_down().await
     }
 
     async fn shut_down(&self) -> Result<()> {
@@ -390,42 +444,35 @@ fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner).take()
 }
 
-/// Advice for a metaserver that has lost data.
-pub(super) const REPLACE: &str = "while the other metaservers are running, remove it with 'quarry metaserver remove ID' and \
-     add a new one with 'quarry metaserver add'; if it is the only one, restore it from a backup";
+async fn is_sole_voter(inner: &Inner, own: NodeId) -> Result<bool> {
+    let asked = inner.with_raft_state(move |state| {
+        let members = state.membership_state.effective().membership();
+        members.voter_ids().eq([own])
+    });
+    asked.await.map_err(failed)
+}
 
-/// Checks that log and state meet: nothing may be missing at the end of either.
-fn check_ends(log: &LogStore, machine: &Machine, dir: &Path) -> Result<()> {
+/// Checks that the log is complete, finds out whether it may vote, and starts to record its syncs.
+fn check_log(log: &LogStore, machine: &Machine, dir: &Path) -> Result<VoteEligibility> {
     let applied = machine.applied()?;
-    let index =
-        |id: Option<LogId>| id.map_or("nothing".to_owned(), |id| format!("entry {}", id.index));
-    let lost = |what: String| {
-        Err(Error::new(
-            Code::ChecksumMismatch,
-            format!(
-                "{what}; the metaserver in {} must not vote: {REPLACE}",
-                dir.display()
-            ),
-        ))
-    };
-    // The log is purged only up to what a flush of the state holds.
-    if applied < log.purged() {
-        return lost(format!(
-            "the state ends at {}, but the Raft log starts after {}: part of the state was lost",
-            index(applied),
-            index(log.purged())
-        ));
+    check_ends((log.purged(), log.last()), applied, machine.snapshot_end())?;
+    let synced = Synced::read(dir)?;
+    synced.check(log.last(), log.vote())?;
+    let eligibility = VoteEligibility::open(dir, log.last().is_none() && applied.is_none())?;
+    if synced.is_copy() && !eligibility.is_new() {
+        tracing::warn!(
+            "the files in {} are a copy and may be outdated: this metaserver votes after it has \
+             compared its log with the others",
+            dir.display()
+        );
+        eligibility.begin_rebuild(Rebuild {
+            loss: Loss::Copied,
+            roster: Roster::default(),
+        })?;
     }
-    // The log is synced before anything of it is applied. (Installing a snapshot replaces the
-    // state first; then the newest snapshot holds as much as the state.)
-    if log.last() < applied && machine.snapshot_end() < applied {
-        return lost(format!(
-            "the Raft log ends at {}, but the state ends at {}: part of the log was lost",
-            index(log.last()),
-            index(applied)
-        ));
-    }
-    Ok(())
+    // After the marker, because this replaces the evidence of a copy.
+    log.record_syncs(dir)?;
+    Ok(eligibility)
 }
 
 /// Submits entries to openraft.
@@ -478,8 +525,9 @@ pub(super) fn failed(error: openraft::error::Fatal<NodeId>) -> Error {
     match error {
         openraft::error::Fatal::Stopped => stopping(),
         openraft::error::Fatal::Panicked => Error::bug("Raft panicked"),
+        // The metaserver restarts, so its clients should retry.
         openraft::error::Fatal::StorageError(error) => Error::new(
-            Code::Io,
+            Code::Stopping,
             format!("Raft stopped after a fatal error: {error}"),
         )
         .with_source(error),
@@ -534,7 +582,15 @@ impl Consensus for Raft {
     }
 
     fn election_obstacle(&self) -> Option<String> {
-        self.timer.obstacle()
+        self.timer.obstacle().or_else(|| self.unfit_members())
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        self.member_warnings()
+    }
+
+    fn transfer_leader(&self, to: ServerId) -> Pending<'_, ()> {
+        Box::pin(self.hand_over(to))
     }
 
     fn leading(&self) -> watch::Receiver<Option<u64>> {

@@ -97,6 +97,11 @@ impl Machine {
             .and_then(|(meta, _)| meta.last_log_id)
     }
 
+    /// Applies the entry that follows the last applied one, outside of Raft.
+    pub(super) fn apply_entry(&self, entry: LogEntry) -> Result<()> {
+        self.shared.apply(entry).map(drop)
+    }
+
     /// An empty directory for a snapshot that arrives.
     pub(super) fn receive(&self) -> Result<SnapshotCopy> {
         self.shared.snapshots.receive()
@@ -228,7 +233,7 @@ fn applied_format(level: FeatureLevel) -> u8 {
     u8::try_from(level.0).unwrap_or(u8::MAX)
 }
 
-fn read_applied(kv: &dyn KvRead) -> Result<Option<LogId>> {
+pub(super) fn read_applied(kv: &dyn KvRead) -> Result<Option<LogId>> {
     let Some(record) = kv.get(Family::System, APPLIED)? else {
         return Ok(None);
     };

@@ -30,15 +30,7 @@ type Metrics = RaftMetrics<NodeId, BasicNode>;
 impl Raft {
     /// The members as this metaserver knows them.
     pub(super) fn members_now(&self) -> Vec<GroupMember> {
-        let metrics = self.metrics_now();
-        let membership = metrics.membership_config.membership();
-        let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
-        let member = |(id, node): (&NodeId, &BasicNode)| GroupMember {
-            id: server_id(*id),
-            address: node.addr.clone(),
-            votes: voters.contains(id),
-        };
-        membership.nodes().map(member).collect()
+        members_of(&self.metrics_now())
     }
 
     /// The index of the entry that says so.
@@ -47,8 +39,18 @@ impl Raft {
         metrics.membership_config.log_id().map(|id| id.index)
     }
 
-    /// Whether its log has not come to the entry that made this metaserver a member.
+    /// The members at the start of a rebuild, until the log has reached them.
+    fn members_ahead(&self) -> Option<Vec<GroupMember>> {
+        let roster = self.eligibility.rebuild()?.roster;
+        (roster.at > self.members_at_now()).then_some(roster.members)
+    }
+
+    /// Whether the members in the log are outdated, because it has not reached this metaserver's invitation or the start
+    /// of its rebuild.
     pub(super) fn is_on_the_way(&self) -> bool {
+        if self.members_ahead().is_some() {
+            return true;
+        }
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow();
         let membership = metrics.membership_config.membership();
@@ -59,6 +61,9 @@ impl Raft {
     /// The members as far as they are known: those of whom this metaserver was told when it was made, as long as its log is
     /// on the way to there. Members without it are from before it was invited, and may all be gone by now.
     pub(super) fn known(&self) -> Vec<GroupMember> {
+        if let Some(members) = self.members_ahead() {
+            return members;
+        }
         if !self.is_on_the_way() {
             return self.members_now();
         }
@@ -157,7 +162,9 @@ impl Raft {
             });
         }
         let mut standings = vec![(self.server, self.progress())];
-        standings.extend(asked.join_all().await.into_iter().flatten());
+        while let Some(answer) = asked.join_next().await {
+            standings.extend(answer.ok().flatten());
+        }
         standings.sort_by_key(|(id, _)| *id);
         standings
     }
@@ -180,7 +187,7 @@ impl Raft {
             .members_now()
             .into_iter()
             .find(|member| member.id == self.server);
-        if own.is_none_or(|own| own.address == address) {
+        if own.is_none_or(|own| own.address == address) && self.is_known_at(address) {
             return Ok(());
         }
         if self.is_leader() {
@@ -199,6 +206,13 @@ impl Raft {
             }
         }
         Err(last)
+    }
+
+    /// False if the others knew this metaserver at another address when its rebuild began. Its empty log cannot tell.
+    fn is_known_at(&self, address: &str) -> bool {
+        let members = self.members_ahead().unwrap_or_default();
+        let own = members.iter().find(|member| member.id == self.server);
+        own.is_none_or(|own| own.address == address)
     }
 
     /// Asks those of whom this metaserver was told whether they are in a group; who is first to say so.
@@ -328,6 +342,18 @@ impl Raft {
     }
 }
 
+/// The members that openraft reports.
+pub(super) fn members_of(metrics: &Metrics) -> Vec<GroupMember> {
+    let membership = metrics.membership_config.membership();
+    let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
+    let member = |(id, node): (&NodeId, &BasicNode)| GroupMember {
+        id: server_id(*id),
+        address: node.addr.clone(),
+        votes: voters.contains(id),
+    };
+    membership.nodes().map(member).collect()
+}
+
 fn has_caught_up(metrics: &Metrics, learner: NodeId) -> bool {
     let matching = metrics
         .replication
@@ -339,7 +365,7 @@ fn has_caught_up(metrics: &Metrics, learner: NodeId) -> bool {
     })
 }
 
-fn unknown(id: ServerId) -> Error {
+pub(super) fn unknown(id: ServerId) -> Error {
     Error::new(
         Code::NotFound,
         format!("there is no metaserver {id}: 'quarry metaserver status' lists them"),

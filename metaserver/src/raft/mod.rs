@@ -7,7 +7,7 @@
 //! `network` sends requests to the other members, `appender` entries and `transfer` snapshots. `members` changes the
 //! membership.
 //! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader. `timing`
-//! holds the timeouts, and `retention` purges the log.
+//! holds the timeouts, `retention` purges the log, and `recovery` handles damaged files.
 
 mod acknowledged;
 mod appender;
@@ -24,6 +24,7 @@ mod log;
 mod machine;
 mod members;
 mod network;
+mod recovery;
 mod retention;
 mod snapshot;
 #[cfg(test)]
@@ -37,7 +38,12 @@ pub use apply::Apply;
 pub use batcher::Clock;
 pub use consensus::{Consensus, GroupMember, Leader, Metrics, not_leader};
 pub use group::{Raft, RaftOptions};
+pub(crate) use log::SYNCED;
 pub use network::Network;
+pub(crate) use recovery::{
+    DAMAGED, Decision, Finding, Inspection, RESTORE, Rebuilder, set_snapshots_aside,
+};
+pub use recovery::{Replayed, replay};
 pub(crate) use timing::OPENRAFT_LEASE;
 pub use timing::Timing;
 pub(crate) use types::blocking;

@@ -130,6 +130,13 @@ impl Network {
             return Err(Error::new(Code::Disconnected, text));
         };
         let peer = peer?;
+        if peer.connection.revision() < call.revision() {
+            let text = format!(
+                "metaserver {to} runs quarry {}, which does not support this request: upgrade it first",
+                peer.connection.peer_build().version
+            );
+            return Err(Error::new(Code::NotSupported, text));
+        }
         let timeout = timeout + self.timing.allowance(peer.round_trip());
         let request = codec::encode(&RaftRequest { shard, call });
         let answer = peer.requests.call(request.into(), timeout).await;
@@ -289,7 +296,7 @@ impl RaftNetwork<Types> for Member {
         let cut_after = cut(&mut request);
         let (leader, before) = (request.vote, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
-        let timeout = option.hard_ttl();
+        let (timeout, commit) = (option.hard_ttl(), request.leader_commit);
         let reply = self.appender.append(request).await;
         let matched = match &reply {
             Ok(AppendEntriesResponse::Success) => last,
@@ -297,6 +304,7 @@ impl RaftNetwork<Types> for Member {
             _ => None,
         };
         self.acknowledged.note(self.node, leader, matched);
+        self.acknowledged.note_commit(self.node, leader, commit);
         match (reply, cut_after) {
             (Ok(AppendEntriesResponse::Success), Some(last)) => {
                 Ok(AppendEntriesResponse::PartialSuccess(Some(last)))

@@ -2,6 +2,7 @@
 //! [`group`].
 
 mod group;
+mod inspection;
 mod wires;
 
 use super::entry::{Entry, encode_answers};

@@ -28,7 +28,7 @@ pub(crate) type StorageError = openraft::StorageError<NodeId>;
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = quarry_common::Result<T>> + Send + 'a>>;
 
 /// Called with the reason when this metaserver must not go on: its log cannot be written or
-/// its state can not be applied. Does not return outside tests.
+/// its state cannot be applied. If it returns, Raft stops and acknowledges nothing more.
 pub type Fatal = Arc<dyn Fn(&Error) + Send + Sync>;
 
 /// Ends the process at once, without any clean-up: what is in memory may be wrong, and what is

@@ -4,12 +4,14 @@
 //! [`SnapshotHead`] followed, for each file, by a [`FileHead`], the file's bytes and a [`FileEnd`]. After the last file
 //! the receiver replies with a [`SnapshotAnswer`]. All headers are bulk stream messages.
 
+use super::election::Report;
 use super::types::{LogId, NodeId, SnapshotMeta, Types};
 use openraft::Vote;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use quarry_common::Result;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::RaftProgress;
 use serde::{Deserialize, Serialize};
 
@@ -42,6 +44,20 @@ pub(crate) enum RaftCall {
         /// A leader whose machine has told the asker that it does not run.
         gone: Option<NodeId>,
     },
+    /// Its condition, and what it knows about the caller's log. Reply: `Report`.
+    Report,
+    /// The caller led with this vote, and has stepped down in favour of the receiver. Reply: `Done`.
+    TakeOver(Vote<NodeId>),
+}
+
+impl RaftCall {
+    /// The oldest protocol revision whose metaservers can decode this request.
+    pub(crate) fn revision(&self) -> Revision {
+        match self {
+            RaftCall::Report | RaftCall::TakeOver(_) => Revision::V2,
+            _ => Revision::V1,
+        }
+    }
 }
 
 /// The replies between members.
@@ -60,10 +76,12 @@ pub(crate) enum RaftReply {
     },
     /// To `Standing`.
     Standing(RaftProgress),
-    /// To `Moved`.
+    /// To `Moved` and `TakeOver`.
     Done,
     /// To `WouldVote`.
     WouldVote(bool),
+    /// To `Report`.
+    Report(Box<Report>),
 }
 
 /// The header that precedes the files of a snapshot.

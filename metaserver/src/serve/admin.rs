@@ -45,6 +45,7 @@ impl Service {
                 let mut warnings = self.health().refused(Instant::now());
                 warnings.extend(self.certificate_warnings(peer, &servers)?);
                 warnings.extend(kv::warning(&self.settings.dir));
+                warnings.extend(self.consensus.warnings());
                 warnings.extend(self.failed_schedules()?);
                 warnings.extend(self.endpoint.incompatible_servers());
                 warnings.extend(self.clock_warnings(&servers)?);
@@ -85,6 +86,11 @@ impl Service {
                 Ok(AdminReply::Done)
             }
             AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
+            AdminOp::TransferLeader(id) => {
+                self.check_admin(peer)?;
+                self.consensus.transfer_leader(id).await?;
+                Ok(AdminReply::Done)
+            }
             AdminOp::Members => Ok(self.members_known()),
             AdminOp::Metaservers => {
                 self.consensus.read_barrier().await?;

@@ -388,7 +388,7 @@ fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
     let value = "x".repeat(60_000);
     let ended = || -> Result<Option<String>> {
         let log = fs::read_to_string(cluster.folder("metaserver-1").join("log"))?;
-        let mut ends = log.lines().filter(|line| line.contains("cannot continue"));
+        let mut ends = log.lines().filter(|line| line.contains("is out of space"));
         Ok(ends.next().map(str::to_owned))
     };
     let mut words = None;
@@ -406,14 +406,14 @@ fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
         }
     }
     let words = words.context("1 MiB took 24 MB")?;
-    for part in [args[1], "its disk is full", "MiB are free", "start this"] {
+    for part in [args[1], "its disk is full", "MiB are free", "by itself"] {
         ensure!(words.contains(part), "{part} in {words}");
     }
     ensure!(!words.contains("No space left"), "{words}");
-    cluster.kill("metaserver-1")?;
+    // The same process serves again.
     fs::remove_file(&in_the_way)?;
-    cluster.start_with("metaserver-1", &args)?;
     cluster.ok(["mkdir", "/d/e"])?;
+    cluster.stop("metaserver-1")?;
     Ok(())
 }
 

@@ -21,6 +21,7 @@ mod joining;
 mod lossy_network;
 mod manual;
 mod merging;
+mod metaserver_recovery;
 mod mounts;
 mod networks;
 mod power_cut;

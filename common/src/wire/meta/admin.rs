@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// Makes the leader step down in favour of this metaserver, unless it is that one. → `Done`
+    TransferLeader(ServerId),
     /// A request of `quarry fsck`. → `Fsck`
     Fsck(super::fsck::FsckOp),
     /// Doubles the placement groups of a pool, unless it has more than `from` already. → `Done`
@@ -80,6 +82,7 @@ impl AdminOp {
             | AdminOp::Upgrade(_)
             | AdminOp::Account(_)
             | AdminOp::Certificate(_)
+            | AdminOp::TransferLeader(_)
             | AdminOp::Keys(_)
             | AdminOp::Split { .. }
             | AdminOp::Gateway(_)

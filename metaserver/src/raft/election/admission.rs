@@ -157,6 +157,13 @@ impl Raft {
                 self.move_member(peer, address).await?;
                 Ok(RaftReply::Done)
             }
+            // No membership check: a damaged metaserver learns from the reply whether it is still a member.
+            RaftCall::Report => Ok(RaftReply::Report(Box::new(self.report_to(peer)))),
+            RaftCall::TakeOver(vote) => {
+                self.check_member(peer)?;
+                self.take_over(peer, vote).await?;
+                Ok(RaftReply::Done)
+            }
         }
     }
 
@@ -230,7 +237,7 @@ impl Raft {
 
     fn is_known(&self, peer: ServerId) -> bool {
         if self.is_on_the_way() {
-            return self.told_of.contains_key(&peer);
+            return self.known().iter().any(|member| member.id == peer);
         }
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow();

@@ -3,37 +3,100 @@
 //! An empty directory may belong to a new member, or to one that lost its disk and whose acknowledgements others rely
 //! on. So a metaserver that starts with an empty log, for any reason, votes only in the group's first election, and
 //! then not until its log holds every committed entry. The marker file `DIR/new` preserves this across restarts.
+//! A log that was copied or rolled back is marked in the same way.
 
+use crate::kv::io_error;
+use crate::raft::recovery::Roster;
+use crate::raft::recovery::small_file::{self, Stored};
 use crate::raft::types::{LogId, NodeId, Types};
 use openraft::Vote;
 use openraft::raft::AppendEntriesRequest;
 use quarry_common::durable::{replace, sync_directory};
 use quarry_common::{Code, Error, Result};
+use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The file that marks a new log.
+/// The file that marks a new log. It is empty, or holds a [`Rebuild`]. The first release only checks that it exists.
 const NEW: &str = "new";
+
+/// Why a log may lack entries that it once held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(in crate::raft) enum Loss {
+    /// The files were damaged, and have been set aside.
+    Damaged,
+    /// Another member has seen the log hold more.
+    RolledBack,
+    /// The files are a copy, which may or may not be current.
+    Copied,
+}
+
+/// A rebuild in progress.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::raft) struct Rebuild {
+    pub(in crate::raft) loss: Loss,
+    /// The members when it began, if another member has reported them.
+    pub(in crate::raft) roster: Roster,
+}
+
+impl Rebuild {
+    /// Marks the log in `dir` as new, durably.
+    pub(in crate::raft) fn store(&self, dir: &Path) -> Result<()> {
+        small_file::write(&dir.join(NEW), self)
+    }
+}
+
+/// The longest log and the highest term among all other voters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Floor {
+    pub(super) end: Option<LogId>,
+    pub(super) term: u64,
+}
 
 /// Whether this metaserver's log is complete enough to vote with.
 pub(in crate::raft) struct VoteEligibility {
     dir: PathBuf,
+    /// Changes only while `details` is locked.
     is_new: AtomicBool,
+    /// False from the start until the other members have had the chance to report a rollback.
+    is_checked: AtomicBool,
+    details: Mutex<Details>,
+}
+
+/// What is known about a new log.
+#[derive(Default)]
+struct Details {
+    rebuild: Option<Rebuild>,
+    floor: Option<Floor>,
 }
 
 impl VoteEligibility {
     /// Reads the marker of the log in `dir`, and creates it if the log is empty.
     pub(in crate::raft) fn open(dir: &Path, is_empty: bool) -> Result<VoteEligibility> {
         let path = dir.join(NEW);
-        let mut is_new = path.exists();
-        if is_empty && !is_new {
-            replace(&path, b"").map_err(|error| failed(&path, "cannot be created", error))?;
-            is_new = true;
-        }
+        let (is_new, rebuild) = match small_file::read(&path)? {
+            Stored::Valid(rebuild) => (true, Some(rebuild)),
+            Stored::Invalid => (true, None),
+            Stored::Missing if is_empty => {
+                replace(&path, b"").map_err(|error| io_error(&path, "cannot be created", error))?;
+                (true, None)
+            }
+            Stored::Missing => (false, None),
+        };
         Ok(VoteEligibility {
             dir: dir.to_owned(),
             is_new: AtomicBool::new(is_new),
+            is_checked: AtomicBool::new(true),
+            details: Mutex::new(Details {
+                rebuild,
+                floor: None,
+            }),
         })
+    }
+
+    fn details(&self) -> MutexGuard<'_, Details> {
+        self.details.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether the log is new: it may lack what this metaserver has acknowledged.
@@ -41,19 +104,70 @@ impl VoteEligibility {
         self.is_new.load(Ordering::Acquire)
     }
 
+    /// The rebuild in progress. `None` also for the new log of a new member.
+    pub(in crate::raft) fn rebuild(&self) -> Option<Rebuild> {
+        self.is_new().then(|| self.details().rebuild.clone())?
+    }
+
+    /// Whether the log is known to have lost entries, so that the members in it may be outdated.
+    pub(in crate::raft) fn has_lost_entries(&self) -> bool {
+        self.rebuild()
+            .is_some_and(|rebuild| rebuild.loss != Loss::Copied)
+    }
+
+    /// Stops voting until the log has caught up.
+    ///
+    /// # Errors
+    /// Fails if the marker cannot be written. The log then counts as new until the next start.
+    pub(in crate::raft) fn begin_rebuild(&self, rebuild: Rebuild) -> Result<()> {
+        let mut details = self.details();
+        self.is_new.store(true, Ordering::Release);
+        details.floor = None;
+        details.rebuild.insert(rebuild).store(&self.dir)
+    }
+
+    /// Withholds all votes until [`VoteEligibility::mark_checked`].
+    pub(in crate::raft) fn await_check(&self) {
+        self.is_checked.store(false, Ordering::Release);
+    }
+
+    /// Records that the other members have been asked about this log.
+    pub(super) fn mark_checked(&self) {
+        self.is_checked.store(true, Ordering::Release);
+    }
+
+    pub(super) fn is_checked(&self) -> bool {
+        self.is_checked.load(Ordering::Acquire)
+    }
+
+    /// Lets a new log vote for candidates that reach `floor`. Returns false if it has caught up meanwhile.
+    pub(super) fn set_floor(&self, floor: Floor) -> bool {
+        let mut details = self.details();
+        details.floor = self.is_new().then_some(floor);
+        details.floor.is_some()
+    }
+
+    /// Whether a leader's term is at least the floor's.
+    pub(super) fn is_above_floor(&self, leader: &Vote<NodeId>) -> bool {
+        let floor = self.details().floor;
+        floor.is_some_and(|floor| leader.leader_id.term >= floor.term)
+    }
+
     /// Checks that this metaserver may vote for a candidate whose log ends at `candidate`.
     ///
     /// # Errors
     /// `Overloaded` (retry later) until the log has caught up.
     pub(in crate::raft) fn check_vote(&self, candidate: Option<LogId>) -> Result<()> {
+        let details = self.details();
         // In the first election a candidate's log holds only the membership entry.
-        let is_first = candidate.is_some_and(|last| last.index == 0);
-        if !self.is_new() || is_first {
+        let is_first = details.rebuild.is_none() && candidate.is_some_and(|last| last.index == 0);
+        let reaches_floor = details.floor.is_some_and(|floor| candidate >= floor.end);
+        if self.is_checked() && (!self.is_new() || is_first || reaches_floor) {
             return Ok(());
         }
         Err(Error::new(
             Code::Overloaded,
-            "this metaserver started with an empty log: it cannot vote until it has caught up with a leader",
+            "this metaserver may have lost entries: it cannot vote until it has caught up with a leader",
         ))
     }
 
@@ -73,17 +187,20 @@ impl VoteEligibility {
     /// # Errors
     /// Fails if the marker cannot be removed.
     pub(in crate::raft) fn mark_caught_up(&self) -> Result<bool> {
+        let mut details = self.details();
         if !self.is_new() {
             return Ok(false);
         }
         let path = self.dir.join(NEW);
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(failed(&path, "cannot be removed", error));
+                return Err(io_error(&path, "cannot be removed", error));
             }
             _ => {}
         }
-        sync_directory(&self.dir).map_err(|error| failed(&self.dir, "cannot be synced", error))?;
+        sync_directory(&self.dir)
+            .map_err(|error| io_error(&self.dir, "cannot be synced", error))?;
+        *details = Details::default();
         self.is_new.store(false, Ordering::Release);
         Ok(true)
     }
@@ -114,10 +231,6 @@ impl Appended {
                 && self.last.is_some_and(|last| last.index >= commit.index)
         })
     }
-}
-
-fn failed(path: &Path, what: &str, error: std::io::Error) -> Error {
-    Error::new(Code::Io, format!("{} {what}", path.display())).with_source(error)
 }
 
 #[cfg(test)]

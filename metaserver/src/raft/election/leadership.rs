@@ -8,13 +8,54 @@ use crate::raft::log::Growth;
 use crate::raft::timing::Timing;
 use crate::raft::types::{Fatal, LogId, NodeId, Types, server_id};
 use openraft::{BasicNode, RaftMetrics, ServerState};
-use quarry_common::Error;
+use quarry_common::{Code, Error};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Monitors openraft's metrics. It ends the process if openraft fails, triggers a snapshot when the log has grown, and
+/// Publishes the term in which this metaserver serves as the leader.
+pub(in crate::raft) struct Leadership {
+    term: watch::Sender<Option<u64>>,
+    is_paused: AtomicBool,
+}
+
+/// Keeps a leader from serving until it is dropped.
+pub(super) struct Paused<'a>(&'a Leadership);
+
+impl Leadership {
+    pub(in crate::raft) fn new(term: watch::Sender<Option<u64>>) -> Leadership {
+        let is_paused = AtomicBool::new(false);
+        Leadership { term, is_paused }
+    }
+
+    fn publish(&self, term: Option<u64>) {
+        // The flag is read under the channel's lock, so that no term is published after a pause has begun.
+        self.term.send_if_modified(|published| {
+            let term = term.filter(|_| !self.is_paused.load(Ordering::Acquire));
+            std::mem::replace(published, term) != term
+        });
+    }
+
+    /// Stops serving. Returns `None` if there is a pause already.
+    pub(super) fn pause(&self) -> Option<Paused<'_>> {
+        if self.is_paused.swap(true, Ordering::AcqRel) {
+            return None;
+        }
+        self.publish(None);
+        Some(Paused(self))
+    }
+}
+
+impl Drop for Paused<'_> {
+    /// A metaserver that still leads serves again after its next heartbeat.
+    fn drop(&mut self) {
+        self.0.is_paused.store(false, Ordering::Release);
+    }
+}
+
+/// Monitors openraft's metrics. It reports a failure of openraft, triggers a snapshot when the log has grown, and
 /// publishes when this metaserver gains or loses the leadership.
 pub(in crate::raft) struct LeadershipMonitor {
     pub(in crate::raft) inner: openraft::Raft<Types>,
@@ -22,7 +63,7 @@ pub(in crate::raft) struct LeadershipMonitor {
     pub(in crate::raft) eligibility: Arc<VoteEligibility>,
     pub(in crate::raft) timer: Arc<ElectionTimer>,
     pub(in crate::raft) end_at_start: Option<LogId>,
-    pub(in crate::raft) leads: watch::Sender<Option<u64>>,
+    pub(in crate::raft) leads: Arc<Leadership>,
     pub(in crate::raft) fatal: Fatal,
     pub(in crate::raft) stopped: CancellationToken,
 }
@@ -49,7 +90,12 @@ impl LeadershipMonitor {
                     match state {
                         Ok(()) if changed.is_ok() => {}
                         Err(error) if !self.stopped.is_cancelled() => {
-                            (self.fatal)(&failed(error));
+                            let mut error = failed(error);
+                            // Clients retry elsewhere, but for this metaserver its storage has failed.
+                            if error.code == Code::Stopping {
+                                error.code = Code::Io;
+                            }
+                            (self.fatal)(&error);
                             break;
                         }
                         Ok(()) | Err(_) => break,
@@ -64,11 +110,11 @@ impl LeadershipMonitor {
                             }
                         }
                     }
-                    self.leads.send_if_modified(|leads| std::mem::replace(leads, term) != term);
+                    self.leads.publish(term);
                 }
             }
         }
-        self.leads.send_replace(None);
+        self.leads.publish(None);
     }
 }
 

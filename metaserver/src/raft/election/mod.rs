@@ -7,7 +7,8 @@
 //!    openraft. Otherwise a removed or faulty metaserver could depose the leader or corrupt the log.
 //! 2. **A log that started empty does not vote** until it has caught up with a leader, except in the group's first
 //!    election ([`eligibility`]). An empty directory may be a replaced disk. Its vote could elect a leader that lacks
-//!    entries that this metaserver had acknowledged, and committed entries would be lost.
+//!    entries that this metaserver had acknowledged, and committed entries would be lost. The same holds for a log
+//!    that was copied, or that the other members know to be rolled back ([`peers`]).
 //! 3. **Such a log follows a leader only after asking the other voters for their terms** ([`term_recovery`]). It has
 //!    forgotten its own term, so a deposed leader that returns could otherwise form a majority with it and overwrite
 //!    committed entries.
@@ -20,10 +21,11 @@
 //!    redirects its clients, which would otherwise keep waiting for a partitioned leader.
 //!
 //! The times are the defaults of `raft::timing`. [`distance`] reports members that are too far apart for them.
+//! [`handover`] transfers the leadership on request.
 //!
 //! Three related rules are enforced elsewhere:
 //!
-//! - A metaserver with a damaged log or state refuses to start (`raft::log`, `raft::group`), for the reason of rule 2.
+//! - A metaserver with a damaged log or state starts over with an empty log (`raft::recovery`), to which rule 2 applies.
 //! - A leader steps down when a follower lacks entries that it had acknowledged (`raft::network`). The next leader does
 //!   not count the old acknowledgements.
 //! - A metaserver that can send but not receive closes its connections after 0.8 s (`raft::network`). Otherwise its
@@ -32,12 +34,19 @@
 mod admission;
 mod distance;
 mod eligibility;
+mod handover;
 mod leadership;
+mod peers;
 mod term_recovery;
 mod timer;
 
 pub(super) use admission::MembershipCache;
-pub(super) use eligibility::VoteEligibility;
-pub(super) use leadership::{LeadershipMonitor, is_serving_leader, not_leader, redirect};
-pub(super) use term_recovery::TermRecovery;
+pub(super) use eligibility::{Loss, Rebuild, VoteEligibility};
+pub(super) use leadership::{
+    Leadership, LeadershipMonitor, is_serving_leader, not_leader, redirect,
+};
+#[cfg(test)]
+pub(super) use peers::testing;
+pub(super) use peers::{Peers, Report, Reports, ask_reports};
+pub(super) use term_recovery::{TermRecovery, replies_needed};
 pub(super) use timer::{ElectionTimer, LeaderContact};

@@ -16,6 +16,7 @@
 //! ([`super::eligibility::VoteEligibility::mark_caught_up`]). So following a leader whose log is new cannot undo
 //! anything that was acknowledged.
 
+use super::eligibility::Loss;
 use crate::raft::Raft;
 use crate::raft::types::NodeId;
 use crate::raft::wire::{RaftCall, RaftReply};
@@ -33,7 +34,7 @@ const TERM_QUERY_TIMEOUT: Duration = Duration::from_millis(500);
 pub(in crate::raft) struct TermRecovery(tokio::sync::Mutex<Option<Vote<NodeId>>>);
 
 /// How many other members must reply for every majority to include one of them.
-fn replies_needed(members: usize) -> usize {
+pub(in crate::raft) fn replies_needed(members: usize) -> usize {
     let majority = members / 2 + 1;
     members - majority + 1
 }
@@ -48,8 +49,16 @@ impl Raft {
         leader: ServerId,
         vote: &Vote<NodeId>,
     ) -> Result<()> {
-        // A vote of a leader is stored only after this check.
-        if !self.eligibility.is_new() || self.metrics_now().vote == *vote {
+        if !self.eligibility.is_new() {
+            return Ok(());
+        }
+        // A log that started empty stores a leader's vote only after this check. An older copy holds an older vote.
+        let loss = self.eligibility.rebuild().map(|rebuild| rebuild.loss);
+        if matches!(loss, None | Some(Loss::Damaged)) && self.metrics_now().vote == *vote {
+            return Ok(());
+        }
+        // Every voter has reported its term.
+        if self.eligibility.is_above_floor(vote) {
             return Ok(());
         }
         let Ok(mut accepted) = self.term_recovery.0.try_lock() else {
@@ -94,7 +103,8 @@ impl Raft {
                 return Ok(());
             }
         }
-        match is_first_leader {
+        // A member that is being rebuilt has had a leader before.
+        match is_first_leader && self.eligibility.rebuild().is_none() {
             true => Ok(()),
             false => Err(not_yet(format!(
                 "cannot follow a leader until {needed} others with established logs have \
@@ -107,7 +117,7 @@ impl Raft {
 fn not_yet(what: String) -> Error {
     Error::new(
         Code::Overloaded,
-        format!("this metaserver started with an empty log and {what}"),
+        format!("this metaserver may have lost entries and {what}"),
     )
 }
 

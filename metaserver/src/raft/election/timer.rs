@@ -283,7 +283,7 @@ impl ElectionTimer {
 
     /// Returns `None` if this metaserver leads, is not a voter or may not campaign.
     fn candidacy(&self) -> Option<Candidacy> {
-        if !self.may_campaign.load(Ordering::Acquire) {
+        if !self.may_campaign.load(Ordering::Acquire) || !self.eligibility.is_checked() {
             return None;
         }
         let metrics = self.inner.metrics();
@@ -354,7 +354,7 @@ impl ElectionTimer {
     }
 
     /// Requests votes and waits for the election to end.
-    async fn campaign(&self) {
+    pub(super) async fn campaign(&self) {
         let mut metrics = self.inner.metrics();
         let before = metrics.borrow().current_term;
         tracing::info!("no contact with a leader: starting an election");

@@ -2,15 +2,20 @@
 //!
 //! It has two column families: `entries` (index → [`record`]) and `meta` (owner, vote, purged). Opening reads the whole
 //! log and fails on damage or a gap, because a metaserver that has lost acknowledged entries must not vote
-//! (Protocol-Aware Recovery, FAST '18).
+//! (Protocol-Aware Recovery, FAST '18). [`synced`] detects the loss of its end.
 
 mod record;
+mod stored;
+mod synced;
 mod tail;
 #[cfg(test)]
 mod tests;
 mod writer;
 
-use super::group::REPLACE;
+pub(super) use stored::StoredLog;
+pub(crate) use synced::SYNCED;
+pub(super) use synced::Synced;
+
 use super::types::{Fatal, LogEntry, LogId, NodeId, Open, StorageError, Types, any, blocking};
 use crate::kv::rocks_error;
 use openraft::storage::LogFlushed;
@@ -26,7 +31,8 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use synced::SyncedFile;
 use tail::Tail;
 use tokio::sync::Notify;
 use writer::{Change, Durability, Writer};
@@ -130,6 +136,7 @@ struct Shared {
     ends: Mutex<Ends>,
     /// The vote that is on disk.
     given: Mutex<Option<Vote<NodeId>>>,
+    synced: OnceLock<Arc<SyncedFile>>,
     tail: Mutex<Tail>,
     flushed: Arc<Flushed>,
     growth: Arc<Growth>,
@@ -160,18 +167,28 @@ impl LogStore {
         open: Open,
     ) -> Result<LogStore> {
         let name = format!("the Raft log {}", dir.display());
-        let db = open_db(dir)
+        let (options, families) = db_options();
+        let db = DB::open_cf_descriptors(&options, dir, families)
             .map_err(|error| refused(&name, rocks_error("it", "cannot be opened", error)))?;
         let db = Arc::new(db);
-        let ends = check(&db, &name, owner).map_err(|error| refused(&name, error))?;
-        let given = read_meta(&db, VOTE).map_err(|error| refused(&name, error))?;
+        let stored = StoredLog::of(&db, &name).map_err(|error| refused(&name, error))?;
+        stored.check_owner(owner)?;
+        if stored.owner.is_none() {
+            write_owner(&db, &name, owner)?;
+        }
+        let ends = Ends {
+            purged: stored.purged,
+            last: stored.last,
+            owed: None,
+        };
         let writer = Writer::start(Arc::clone(&db), name.clone(), fatal)?;
         let shared = Shared {
             db,
             name,
             writer,
             ends: Mutex::new(ends),
-            given: Mutex::new(given),
+            given: Mutex::new(stored.vote),
+            synced: OnceLock::new(),
             tail: Mutex::default(),
             flushed,
             growth,
@@ -180,6 +197,23 @@ impl LogStore {
         Ok(LogStore {
             shared: Arc::new(shared),
         })
+    }
+
+    /// From now on, records in `dir` how far the log is synced.
+    pub(super) fn record_syncs(&self, dir: &Path) -> Result<()> {
+        let file = SyncedFile::create(dir, self.last(), self.vote())?;
+        self.shared.synced.get_or_init(|| Arc::new(file));
+        Ok(())
+    }
+
+    /// The stored vote.
+    pub(super) fn vote(&self) -> Option<Vote<NodeId>> {
+        *self.shared.given()
+    }
+
+    /// Some entries from `index` on; at least one if there is one.
+    pub(super) fn entries_from(&self, index: u64) -> Result<Vec<LogEntry>> {
+        self.shared.read(index, u64::MAX, RAFT_ENTRY_LEN_MAX)
     }
 
     /// The last entry that was purged.
@@ -208,13 +242,11 @@ impl LogEnd {
     }
 }
 
-/// The remedy stands in the error, since a damaged log is not repaired but replaced.
+/// Names the log in an error, and the consequence of damage.
 fn refused(name: &str, error: Error) -> Error {
     let remedy = match error.code {
-        Code::ChecksumMismatch => {
-            format!("; a metaserver that has lost part of its log must not vote: {REPLACE}")
-        }
-        _ => String::new(),
+        Code::ChecksumMismatch => "; a metaserver that has lost part of its log must not vote",
+        _ => "",
     };
     let Error { code, text, source } = error;
     Error {
@@ -224,7 +256,7 @@ fn refused(name: &str, error: Error) -> Error {
     }
 }
 
-fn open_db(dir: &Path) -> Result<DB, rocksdb::Error> {
+fn db_options() -> (Options, [ColumnFamilyDescriptor; 3]) {
     let mut family = Options::default();
     family.set_compression_type(DBCompressionType::Lz4);
     family.set_write_buffer_size(64 << 20);
@@ -248,55 +280,15 @@ fn open_db(dir: &Path) -> Result<DB, rocksdb::Error> {
     db.set_max_log_file_size(16 << 20);
     let families =
         [ENTRIES, META, "default"].map(|name| ColumnFamilyDescriptor::new(name, family.clone()));
-    DB::open_cf_descriptors(&db, dir, families)
+    (db, families)
 }
 
-/// Reads the whole log once and returns its ends.
-fn check(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<Ends> {
-    match read_meta::<(ServerId, ShardId)>(db, OWNER)? {
-        Some(found) if found == owner => {}
-        Some((server, shard)) => {
-            return Err(Error::new(
-                Code::Configuration,
-                format!(
-                    "it belongs to metaserver {server}, shard {shard}, but this is metaserver \
-                     {}, shard {}: every server needs its own directory",
-                    owner.0, owner.1
-                ),
-            ));
-        }
-        None => {
-            let record = codec::encode_record(META_VERSION, &owner);
-            let mut options = rocksdb::WriteOptions::default();
-            options.set_sync(true);
-            db.put_cf_opt(column(db, META)?, OWNER, record, &options)
-                .map_err(|error| rocks_error(name, "cannot be written", error))?;
-        }
-    }
-    let purged = read_meta::<LogId>(db, PURGED)?;
-    let mut last = purged;
-    let mut entries = db.raw_iterator_cf(column(db, ENTRIES)?);
-    entries.seek(record::key(purged.map_or(0, |purged| purged.index + 1)));
-    while let Some((key, value)) = entries.item() {
-        let entry = record::decode(key, value)?;
-        let expected = last.map_or(0, |last| last.index + 1);
-        if entry.log_id.index != expected {
-            return Err(record::damaged(format!(
-                "found entry {} where entry {expected} was expected",
-                entry.log_id.index
-            )));
-        }
-        last = Some(entry.log_id);
-        entries.next();
-    }
-    entries
-        .status()
-        .map_err(|error| rocks_error(name, "cannot be read", error))?;
-    Ok(Ends {
-        purged,
-        last,
-        owed: None,
-    })
+fn write_owner(db: &DB, name: &str, owner: (ServerId, ShardId)) -> Result<()> {
+    let record = codec::encode_record(META_VERSION, &owner);
+    let mut options = rocksdb::WriteOptions::default();
+    options.set_sync(true);
+    db.put_cf_opt(column(db, META)?, OWNER, record, &options)
+        .map_err(|error| rocks_error(name, "cannot be written", error))
 }
 
 fn column<'a>(db: &'a DB, name: &str) -> Result<&'a ColumnFamily> {
@@ -335,6 +327,15 @@ impl Shared {
 
     fn given(&self) -> MutexGuard<'_, Option<Vote<NodeId>>> {
         self.given.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The change that updates `DIR/synced` after a write.
+    fn then_record(
+        &self,
+        update: impl FnOnce(&SyncedFile) -> Result<()> + Send + 'static,
+    ) -> Option<Change> {
+        let synced = Arc::clone(self.synced.get()?);
+        Some(Change::Then(Box::new(move || update(&synced))))
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
@@ -462,7 +463,11 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             true => Durability::WithTheNext,
             false => Durability::Now,
         };
-        let changes = vec![put_meta(VOTE, vote)];
+        let mut changes = vec![put_meta(VOTE, vote)];
+        if !is_given {
+            let vote = *vote;
+            changes.extend(self.shared.then_record(move |file| file.voted(vote)));
+        }
         let written = self.shared.writer.write(changes, durability).await;
         written.map_err(|error| StorageIOError::write_vote(any(error)))?;
         *self.shared.given() = Some(*vote);
@@ -487,7 +492,7 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
         self.shared.settle().await?;
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         let mut len = 0;
-        let changes = entries
+        let mut changes: Vec<Change> = entries
             .iter()
             .map(|entry| {
                 let record = record::encode(entry);
@@ -498,6 +503,9 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
                 }
             })
             .collect();
+        if let Some(last) = entries.last().map(|entry| entry.log_id) {
+            changes.extend(self.shared.then_record(move |file| file.appended(last)));
+        }
         if let Err(error) = self.shared.writer.write(changes, Durability::Now).await {
             callback.log_io_completed(Err(error.clone().into()));
             return Err(StorageIOError::write_logs(any(error)).into());
@@ -517,13 +525,6 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
         self.shared.settle().await?;
-        let changes = vec![Change::DeleteEntries {
-            from: log_id.index,
-            to: u64::MAX,
-        }];
-        let written = self.shared.writer.write(changes, Durability::Now).await;
-        written.map_err(|error| StorageIOError::write_logs(any(error)))?;
-        self.shared.tail().truncate(log_id.index);
         let before = match log_id.index.checked_sub(1) {
             Some(before) => {
                 let found = self.shared.entries(before, log_id.index, usize::MAX);
@@ -531,8 +532,24 @@ impl openraft::storage::RaftLogStorage<Types> for LogStore {
             }
             None => None,
         };
-        let mut ends = self.shared.ends();
-        ends.last = before.map(|entry| entry.log_id).or(ends.purged);
+        let last = before.map(|entry| entry.log_id).or(self.purged());
+        let failed = |error| StorageError::from(StorageIOError::write_logs(any(error)));
+        // First the record, or a crash would leave it ahead of the log.
+        if let Some(lower) = self.shared.then_record(move |file| file.truncating(last)) {
+            let lowered = self
+                .shared
+                .writer
+                .write(vec![lower], Durability::WithTheNext);
+            lowered.await.map_err(failed)?;
+        }
+        let changes = vec![Change::DeleteEntries {
+            from: log_id.index,
+            to: u64::MAX,
+        }];
+        let written = self.shared.writer.write(changes, Durability::Now).await;
+        written.map_err(failed)?;
+        self.shared.tail().truncate(log_id.index);
+        self.shared.ends().last = last;
         Ok(())
     }
 

@@ -244,6 +244,7 @@ async fn a_vote_is_synced_before_it_is_given_and_its_echo_with_the_next_entry() 
             name: "the Raft log".to_owned(),
             ends: Mutex::default(),
             given: Mutex::default(),
+            synced: OnceLock::new(),
             tail: Mutex::default(),
             flushed: Arc::default(),
             growth: Arc::new(Growth::new(u64::MAX)),

@@ -28,6 +28,8 @@ pub(super) enum Change {
         key: &'static [u8],
         record: Vec<u8>,
     },
+    /// Runs after the other changes have been written, and before the writer answers.
+    Then(Box<dyn FnOnce() -> Result<()> + Send>),
 }
 
 /// When a change must be durable.
@@ -119,6 +121,7 @@ fn write(db: &DB, name: &str, group: &mut [Job]) -> Result<()> {
     let meta = db.cf_handle(META).ok_or_else(missing)?;
     let is_synced = group.iter().any(|job| job.durability == Durability::Now);
     let mut batch = WriteBatch::default();
+    let mut afterwards = Vec::new();
     for change in group.iter_mut().flat_map(|job| job.changes.drain(..)) {
         match change {
             Change::PutEntry { index, record } => {
@@ -128,10 +131,12 @@ fn write(db: &DB, name: &str, group: &mut [Job]) -> Result<()> {
                 batch.delete_range_cf(entries, super::record::key(from), super::record::key(to));
             }
             Change::PutMeta { key, record } => batch.put_cf(meta, key, record),
+            Change::Then(action) => afterwards.push(action),
         }
     }
     let mut options = WriteOptions::default();
     options.set_sync(is_synced);
     db.write_opt(batch, &options)
-        .map_err(|error| rocks_error(name, "cannot be written", error))
+        .map_err(|error| rocks_error(name, "cannot be written", error))?;
+    afterwards.into_iter().try_for_each(|action| action())
 }

@@ -18,9 +18,7 @@ async fn a_damaged_log_does_not_vote_and_its_member_is_replaced() {
         .await
         .unwrap_err();
     assert_eq!(error.code, Code::ChecksumMismatch, "{error}");
-    for remedy in ["must not vote", "metaserver remove", "metaserver add"] {
-        assert!(error.text.contains(remedy), "{error}");
-    }
+    assert!(error.text.contains("must not vote"), "{error}");
     // The others go on, and it is replaced.
     let leader = group.raft(group.leader().await);
     leader.remove_member(damaged).await.unwrap();
@@ -107,7 +105,7 @@ async fn a_member_does_not_vote_what_was_agreed_with_it_away(left: Left) {
 }
 
 /// Copies a directory with all that is in it.
-fn copy(from: &Path, to: &Path) {
+pub(super) fn copy(from: &Path, to: &Path) {
     std::fs::create_dir(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();

@@ -7,6 +7,8 @@ mod forged_requests;
 mod leaders;
 mod lost_logs;
 mod members;
+mod rebuilding;
+mod transfers;
 
 use super::super::network::Network;
 use super::wires::Wires;

@@ -1,0 +1,61 @@
+//! The members of the group, kept in `DIR/members` so that a metaserver knows whom to ask when its log and state are
+//! unreadable. Its configuration names only the members of the time when it was created.
+
+use super::small_file::{self, Stored};
+use crate::raft::GroupMember;
+use quarry_common::Result;
+use quarry_common::ids::ServerId;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::path::Path;
+
+const MEMBERS: &str = "members";
+
+/// The members as of one entry of the log.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Roster {
+    /// The index of that entry. `None` if the members come from the configuration.
+    pub(in crate::raft) at: Option<u64>,
+    pub(in crate::raft) members: Vec<GroupMember>,
+}
+
+impl Roster {
+    /// The roster stored in `dir`, or else the configured members and `own`.
+    pub(super) fn load(
+        dir: &Path,
+        own: ServerId,
+        configured: &BTreeMap<ServerId, String>,
+    ) -> Roster {
+        if let Ok(Stored::Valid(roster)) = small_file::read(&dir.join(MEMBERS)) {
+            return roster;
+        }
+        let mut addresses = configured.clone();
+        addresses.entry(own).or_default();
+        let member = |(id, address)| GroupMember {
+            id,
+            address,
+            votes: true,
+        };
+        Roster {
+            at: None,
+            members: addresses.into_iter().map(member).collect(),
+        }
+    }
+
+    pub(in crate::raft) fn store(&self, dir: &Path) -> Result<()> {
+        small_file::write(&dir.join(MEMBERS), self)
+    }
+
+    pub(in crate::raft) fn contains(&self, id: ServerId) -> bool {
+        self.members.iter().any(|member| member.id == id)
+    }
+
+    /// The voters apart from `own`.
+    pub(in crate::raft) fn other_voters(&self, own: ServerId) -> Vec<ServerId> {
+        let voters = self.members.iter().filter(|member| member.votes);
+        voters
+            .map(|member| member.id)
+            .filter(|id| *id != own)
+            .collect()
+    }
+}

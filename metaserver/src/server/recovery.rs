@@ -1,0 +1,214 @@
+//! Gets a metaserver's directory ready for a start: waits for space, checks the files, and gives up damaged ones.
+
+use super::standby::Standby;
+use super::{Setup, check_cluster, has_state};
+use crate::kv::{DiskSpace, KvRead};
+use crate::raft::{
+    Decision, Finding, Inspection, Network, RESTORE, Rebuilder, SYNCED, blocking,
+    set_snapshots_aside,
+};
+use crate::state::{level, map_state};
+use quarry_common::net::Endpoint;
+use quarry_common::task::Stop;
+use quarry_common::wire::Revision;
+use quarry_common::{Code, Error, Result};
+use std::ops::ControlFlow;
+use std::time::{Duration, Instant};
+
+/// An ordinary start verifies this many bytes of the state, and leaves the rest to the background.
+const VERIFIED_AT_START: usize = 64 << 20;
+
+/// A metaserver whose disk was full starts again when this much is free. RocksDB writes its recovered log out first.
+const RESUME_LEN: u64 = 16 << 20;
+
+/// It also tries after this long, because the free space that it sees may not be what it can use.
+const RESUME_AFTER: Duration = Duration::from_secs(60);
+
+/// The interval between checks of the free space, and between questions to the other members.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The file with which an operator lets a sole metaserver start on damaged files.
+const ACCEPT_DAMAGE: &str = "accept-damage";
+
+/// Why a metaserver starts.
+pub(super) enum Cause {
+    /// The process has started.
+    Start,
+    /// A write failed for lack of space.
+    DiskFull(Error),
+    /// A read or a write failed, perhaps because of damage.
+    Failed,
+    /// Files that had passed the check could not be opened.
+    Damaged(Error),
+}
+
+/// The preparation of one start.
+pub(super) struct Recovery<'a> {
+    pub(super) setup: &'a Setup,
+    pub(super) endpoint: &'a Endpoint,
+    pub(super) stop: &'a Stop,
+    /// Called when the wait may be long.
+    pub(super) waiting: &'a mut (dyn FnMut() + Send),
+}
+
+impl Recovery<'_> {
+    /// Returns when the directory is usable, or the metaserver is to stop. `delay` spaces out repeated attempts.
+    ///
+    /// # Errors
+    /// The files are damaged and there is no other metaserver, or the directory is not this metaserver's.
+    pub(super) async fn run(mut self, cause: Cause, delay: Duration) -> Result<()> {
+        let verified_len = match &cause {
+            Cause::DiskFull(error) => {
+                self.wait_for_space(error, delay).await;
+                VERIFIED_AT_START
+            }
+            Cause::Start => VERIFIED_AT_START,
+            Cause::Failed | Cause::Damaged(_) => {
+                self.stop.sleep(delay).await;
+                usize::MAX
+            }
+        };
+        if self.stop.is_stopped() {
+            return Ok(());
+        }
+        let damage = match cause {
+            Cause::Damaged(damage) => damage,
+            _ if self.accepts_damage() => return Ok(()),
+            _ => match blocking(|| self.find_damage(verified_len))? {
+                Some(damage) => damage,
+                None => return Ok(()),
+            },
+        };
+        self.rebuild(&damage).await
+    }
+
+    async fn wait_for_space(&mut self, error: &Error, delay: Duration) {
+        let (dir, server) = (&self.setup.config.dir, self.setup.server);
+        let space = DiskSpace::of(dir).map_or(String::new(), |space| format!(" ({space})"));
+        let reason = format!(
+            "metaserver {server} is out of space: {error}{space}; it resumes by itself when there is space"
+        );
+        let mut standby = Standby::start(self.endpoint, reason.clone());
+        standby.explain(reason);
+        (self.waiting)();
+        let began = Instant::now();
+        while self.stop.sleep(CHECK_EVERY).await && began.elapsed() < RESUME_AFTER {
+            let is_full = DiskSpace::of(dir).is_ok_and(|space| space.free < RESUME_LEN);
+            if !is_full && began.elapsed() >= delay {
+                break;
+            }
+        }
+        standby.end().await;
+    }
+
+    /// Whether the operator has allowed a sole metaserver to start on damaged files.
+    fn accepts_damage(&self) -> bool {
+        let dir = &self.setup.config.dir;
+        let accepts = dir.join(ACCEPT_DAMAGE).exists() && self.rebuilder().is_alone();
+        if accepts {
+            tracing::warn!(
+                "starting without checking the files, because {} exists: acknowledged changes may be missing",
+                dir.join(ACCEPT_DAMAGE).display()
+            );
+            // If it stays, the start fails with the damage that it records.
+            std::fs::remove_file(dir.join(SYNCED)).ok();
+        }
+        accepts
+    }
+
+    /// Checks the files, and sets a damaged snapshot aside if the rest is intact.
+    fn find_damage(&self, verified_len: usize) -> Result<Option<Error>> {
+        let (dir, identity) = (&self.setup.config.dir, &self.setup.identity);
+        if self.setup.has_run && !has_state(dir) {
+            let text = format!("the files in {} have disappeared", dir.display());
+            return Ok(Some(Error::new(Code::ChecksumMismatch, text)));
+        }
+        let mut left = verified_len;
+        let inspection = Inspection {
+            dir,
+            server: self.setup.server,
+            is_running: false,
+            check_state: &|state: &dyn KvRead| {
+                level::check_supported(state, dir)?;
+                check_cluster(&map_state::load(state)?, identity, dir)
+            },
+            pace: &mut |len| {
+                left = left.saturating_sub(len);
+                match left == 0 || self.stop.is_stopped() {
+                    true => ControlFlow::Break(()),
+                    false => ControlFlow::Continue(()),
+                }
+            },
+        };
+        match inspection.run()? {
+            _ if self.stop.is_stopped() => Ok(None),
+            Finding::Intact => Ok(None),
+            Finding::Damaged(damage) => Ok(Some(damage)),
+            // The snapshot goes only after the whole state has been verified.
+            Finding::DamagedSnapshot(_) if left == 0 => self.find_damage(usize::MAX),
+            Finding::DamagedSnapshot(damage) => {
+                let to = set_snapshots_aside(dir)?;
+                tracing::error!(
+                    "the Raft snapshot is damaged ({damage}), but the state is intact: moved the snapshot to {}",
+                    to.display()
+                );
+                Ok(None)
+            }
+        }
+    }
+
+    fn rebuilder(&self) -> Rebuilder {
+        let setup = self.setup;
+        Rebuilder::new(&setup.config.dir, setup.server, setup.configured_members())
+    }
+
+    /// Waits until the other members can supply the state, and then sets the damaged files aside.
+    async fn rebuild(&mut self, damage: &Error) -> Result<()> {
+        let (dir, server) = (&self.setup.config.dir, self.setup.server);
+        let damaged = format!(
+            "the files of metaserver {server} are damaged ({})",
+            damage.clone()
+        );
+        let mut rebuilder = self.rebuilder();
+        if !rebuilder.is_alone() {
+            // The certificate may have expired while the server was off.
+            self.setup.renewer(self.endpoint)?.renew_if_due().await;
+        }
+        let network = Network::over(self.endpoint.offering(Revision::LATEST));
+        let mut standby = Standby::start(self.endpoint, damaged.clone());
+        let decision = loop {
+            let decision = rebuilder.ask(&network).await;
+            let Decision::Wait(why) = &decision else {
+                break decision;
+            };
+            standby.explain(format!(
+                "{damaged}, so it refuses to vote and has left them as they are; {why}"
+            ));
+            (self.waiting)();
+            if !self.stop.sleep(CHECK_EVERY).await {
+                break decision;
+            }
+        };
+        standby.end().await;
+        match decision {
+            Decision::Wait(_) => Ok(()),
+            Decision::Alone => {
+                let text = format!(
+                    "{damaged}, and there is no other metaserver to rebuild them from; they were \
+                     left as they are: {RESTORE}. Without a checkpoint, copy the directory, and \
+                     create the file {} to try serving what is still readable",
+                    dir.join(ACCEPT_DAMAGE).display()
+                );
+                Err(Error::new(Code::ChecksumMismatch, text))
+            }
+            Decision::Rebuild => {
+                let to = rebuilder.begin()?;
+                tracing::error!(
+                    "{damaged}: moved them to {}, and rebuilding from the other metaservers; check the disk",
+                    to.display()
+                );
+                Ok(())
+            }
+        }
+    }
+}
