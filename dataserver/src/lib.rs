@@ -2,7 +2,7 @@
 //!
 //! - [`server`] starts the process, accepts connections and sends heartbeats.
 //! - [`pipeline`] handles writes, and [`read`] handles reads.
-//! - [`repair`], garbage collection and extent merging run in the background.
+//! - [`repair`], scrubbing, garbage collection and extent merging run in the background.
 //! - [`node`] holds the state that all of these share.
 //! - [`disk`] is the chunk store in one data directory.
 
@@ -16,6 +16,7 @@ pub mod node;
 pub mod pipeline;
 pub mod read;
 pub mod repair;
+mod scrub;
 pub mod server;
 
 pub use config::{DataserverConfig, DiskConfig};

@@ -134,6 +134,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<gateway::leases::LeaseRecord>("LeaseRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
+        record::<quarry_metaserver::state::scrub::ScrubRecord>("ScrubRecord"),
         state_keys(),
     ];
     table.extend(files()?);
@@ -383,6 +384,7 @@ fn state_keys() -> Decoder {
         SystemKey::Released(at),
         SystemKey::Period(inode),
         SystemKey::Rotation,
+        SystemKey::Scrub,
         SystemKey::CountCorrections,
     ];
     let system = system.map(|part| (format!("{part:?}"), keys::system(part)));

@@ -52,6 +52,7 @@ pub mod readlink;
 pub mod rm;
 pub mod rmdir;
 pub mod schedule;
+pub mod scrub;
 pub mod server;
 pub mod snapshot;
 pub mod stat;

@@ -21,6 +21,7 @@ pub mod locate;
 pub mod lock;
 pub mod namespace;
 pub mod publish;
+mod scrub;
 mod shared_files;
 pub mod snapshots;
 pub mod space;

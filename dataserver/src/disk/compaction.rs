@@ -15,7 +15,7 @@ use super::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
-use quarry_common::{Error, Result};
+use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -26,7 +26,7 @@ use tokio::sync::oneshot;
 const DEAD_LEN_MIN: u64 = 1 << 20;
 
 /// Limit on records in flight to the new segment, which bounds the delay for clients' writes.
-const MOVES_AT_ONCE: usize = 32;
+pub(super) const MOVES_AT_ONCE: usize = 32;
 
 /// How much of the old segment is read at once. It holds a record of any length.
 const WINDOW_LEN: usize = 1 << 20;
@@ -47,7 +47,7 @@ enum Moved {
 }
 
 /// What compaction does with a record.
-enum Move {
+pub(super) enum Move {
     /// It is on its way.
     Begun(oneshot::Receiver<Result<()>>),
     /// The chunk is being deleted or replaced.
@@ -65,16 +65,25 @@ impl Disk {
     pub fn compact(&self) -> Result<Option<SegmentId>> {
         let shared = &self.0.shared;
         shared.health.check()?;
+        if self.is_held() {
+            return Ok(None);
+        }
         let mut stuck = self.0.stuck();
         let active = shared.active_segment();
         let Some((segment, live)) = choose(shared.index.segments(), active, &stuck.0) else {
             return Ok(None);
         };
-        // One that is wholly dead needs no room. It is read as well: one that can not be is not known to be dead.
+        // A wholly dead segment needs no room.
         if live > 0 {
             shared.check_collect_space(live)?;
         }
-        let moved = self.move_live(segment)?;
+        // It is read even then, because an unreadable one may hold chunks that the index has never seen. For a retired
+        // one, a scrub has already searched the index and dealt with each record.
+        let is_salvaged = live == 0 && shared.retired.contains(segment);
+        let moved = match is_salvaged {
+            true => Moved::All { busy: 0 },
+            false => self.move_live(segment)?,
+        };
         let left = shared.index.live_in(segment);
         match moved {
             // Somebody deletes or replaces a chunk at this moment: there is another attempt soon.
@@ -95,7 +104,11 @@ impl Disk {
         // Durably, before the segment goes: an index that has read more than there is is built anew.
         let forgotten = shared.index.forget_segment(segment);
         forgotten.map_err(|error| shared.index_failed(&error))?;
-        shared.trash.put(&shared.segment_path(segment))?;
+        shared.retired.forget(segment);
+        match shared.trash.put(&shared.segment_path(segment)) {
+            Err(error) if is_salvaged && error.code == Code::NotFound => {}
+            trashed => trashed?,
+        }
         tracing::info!(
             "compacted segment {:08x} of disk {} ({live} live bytes)",
             segment.0,
@@ -130,7 +143,12 @@ impl Disk {
     }
 
     /// Sends a record to the segment writer, if it is what the index leads to and is whole.
-    fn begin_move(&self, segment: SegmentId, head: RecordHead, data: Bytes) -> Result<Move> {
+    pub(super) fn begin_move(
+        &self,
+        segment: SegmentId,
+        head: RecordHead,
+        data: Bytes,
+    ) -> Result<Move> {
         let shared = &self.0.shared;
         let name = ChunkName {
             pool: head.pool,
@@ -175,7 +193,7 @@ impl Disk {
 }
 
 /// Waits until all of `moves` are durable and what the index leads to.
-fn finish(moves: &mut Vec<oneshot::Receiver<Result<()>>>) -> Result<()> {
+pub(super) fn finish(moves: &mut Vec<oneshot::Receiver<Result<()>>>) -> Result<()> {
     moves.drain(..).try_for_each(|moved| {
         moved
             .blocking_recv()
@@ -204,7 +222,7 @@ fn choose(
 }
 
 /// Iterates over a segment's records, reading one window at a time.
-struct Records {
+pub(super) struct Records {
     path: PathBuf,
     file: File,
     nonce: u64,
@@ -219,7 +237,7 @@ impl Records {
     ///
     /// # Errors
     /// IO errors; those of the header.
-    fn open(path: &Path) -> Result<Records> {
+    pub(super) fn open(path: &Path) -> Result<Records> {
         let failed = |error| io_error("read", path, error);
         let file = File::open(path).map_err(failed)?;
         let mut front = vec![0; BATCHES_AT as usize];
@@ -238,7 +256,7 @@ impl Records {
     }
 
     /// The next head that is whole, with its data, whether that verifies or not.
-    fn next(&mut self) -> Result<Option<(RecordHead, Bytes)>> {
+    pub(super) fn next(&mut self) -> Result<Option<(RecordHead, Bytes)>> {
         while self.at + RecordHead::LEN as u64 <= self.end {
             let filled = self.fill();
             filled.map_err(|error| io_error("read", &self.path, error))?;

@@ -6,7 +6,7 @@ use quarry_common::limits::FRAME_LEN_MAX;
 use quarry_common::{Code, Error, Result};
 use rustix::fs::OFlags;
 use std::fs::{File, OpenOptions};
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
@@ -166,6 +166,14 @@ impl DataFile {
             .metadata()
             .map_err(|error| super::health::io_error("stat", &self.path, error))?
             .len())
+    }
+
+    /// Whether the file's path still leads to it. Readers open it by path.
+    pub fn is_in_place(&self) -> bool {
+        match (self.file.metadata(), std::fs::metadata(&self.path)) {
+            (Ok(open), Ok(named)) => (open.dev(), open.ino()) == (named.dev(), named.ino()),
+            _ => false,
+        }
     }
 
     /// Makes what was written durable, with the length of the file. A failure is final for the disk.

@@ -12,6 +12,10 @@ use quarry_common::{Code, Error, Result};
 /// found again. The mark of a bad copy goes last, when the copy is gone durably.
 pub fn delete(shared: &Shared, name: ChunkName, allowed: impl FnOnce() -> bool) -> Result<bool> {
     shared.health.check()?;
+    if shared.trash.hold.keeps_all() {
+        let text = "nothing is deleted until the restore of the metadata is confirmed";
+        return Err(Error::new(Code::Busy, text));
+    }
     let busy = || {
         let text = format!("{name} is being written on disk {}", shared.identity.disk);
         Error::new(Code::Busy, text)

@@ -19,6 +19,7 @@
 mod options;
 #[cfg(test)]
 mod read_cost_tests;
+mod snapshot;
 
 use super::entry::Entry;
 use super::health::{Health, io_error};

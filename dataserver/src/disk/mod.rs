@@ -9,6 +9,7 @@
 //! segments/   many small chunks per file               segment_format, segment, compaction
 //! index/      chunk locations; can be rebuilt          index, entry, recovery, listing
 //! aside/      quarantine markers of bad copies         quarantine
+//! scrub       the scrubber's progress                  integrity
 //! trash/      deleted files                            trash, delete
 //! metaservers last known metaserver addresses          contacts
 //! server/     the dataserver's own files, if any       (never touched)
@@ -28,6 +29,7 @@ mod frame;
 mod health;
 mod identity;
 mod index;
+mod integrity;
 mod layout;
 mod listing;
 mod missing;
@@ -51,6 +53,7 @@ mod writer;
 
 pub use identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
 pub use index::Counts;
+pub(crate) use integrity::{Batch, DeviceReader, Findings};
 pub use layout::Run;
 pub use name::ChunkName;
 pub(crate) use new_directory::check_mounted;
@@ -264,6 +267,8 @@ impl Disk {
             buffers,
             stopping: AtomicBool::new(false),
             active: Mutex::default(),
+            retired: Default::default(),
+            io_count: Default::default(),
             _lock: lock,
         });
         let (small_writes, queue) = mpsc::channel(segment::QUEUE_LEN);
@@ -327,6 +332,7 @@ impl Disk {
                 data.len()
             )));
         }
+        self.0.shared.note_io();
         let room = self.0.small_room.try_acquire_many(data.len() as u32);
         let _room = room.map_err(|_| {
             let text = "too many small chunks are queued for this disk";
@@ -414,6 +420,7 @@ impl Disk {
     }
 
     fn read_any(&self, name: ChunkName, offset: u32, len: u32) -> Result<ChunkData> {
+        self.0.shared.note_io();
         twice(|| reading::read(&self.0.shared, &self.0.read_buffers, name, offset, len))
     }
 
@@ -428,6 +435,7 @@ impl Disk {
     ///
     /// Errors: `ChunkMissing`; `ChecksumMismatch` if it was set aside or can not be opened.
     pub fn open_file(&self, pool: PoolId, chunk: ChunkId) -> Result<File> {
+        self.0.shared.note_io();
         reading::open_file(&self.0.shared, ChunkName { pool, chunk })
     }
 

@@ -10,6 +10,7 @@ use quarry_common::checksum::{self, Crc};
 use quarry_common::limits::{BLOCK_LEN, CHUNK_LEN_MAX};
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::{Code, Error, Result};
+use std::fmt::Display;
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -275,27 +276,40 @@ fn read_record(file: &File, name: ChunkName, len: u32, crc: Crc, at: u32) -> Res
     let mut bytes = vec![0; RecordHead::LEN + len as usize];
     file.read_exact_at(&mut bytes, u64::from(at))
         .map_err(|error| unreadable(name, error))?;
-    // The head need not be believed, only agree: then these bytes were written as this chunk.
-    let expected = |nonce| RecordHead {
+    check_record(&bytes, name, len, crc, at)?;
+    Ok(Bytes::from(bytes).slice(RecordHead::LEN..))
+}
+
+/// Returns the head of a record if it agrees with the chunk's entry, which shows that the record was written as this
+/// chunk.
+pub fn check_record(
+    record: &[u8],
+    name: ChunkName,
+    len: u32,
+    crc: Crc,
+    at: u32,
+) -> Result<RecordHead> {
+    let expected = RecordHead {
         pool: name.pool,
-        nonce,
+        nonce: u64::from_le_bytes(record[8..16].try_into().unwrap_or_default()),
         chunk: name.chunk,
         at,
         len,
         crc,
     };
-    let nonce = u64::from_le_bytes(bytes[8..16].try_into().unwrap_or_default());
-    if RecordHead::decode(&bytes, nonce, u64::from(at)) != Some(expected(nonce)) {
-        return Err(bad(name, "has a damaged record".into()));
+    match RecordHead::decode(record, expected.nonce, u64::from(at)) == Some(expected) {
+        true => Ok(expected),
+        false => Err(bad(name, "has a damaged record".into())),
     }
-    Ok(Bytes::from(bytes).slice(RecordHead::LEN..))
 }
 
-fn bad(name: ChunkName, why: String) -> Error {
+/// The error for a damaged chunk or segment.
+pub fn bad(name: impl Display, why: String) -> Error {
     Error::new(Code::ChecksumMismatch, format!("{name} {why}"))
 }
 
-fn unreadable(name: ChunkName, error: io::Error) -> Error {
+/// The error for a failed read of a chunk or segment.
+pub fn unreadable(name: impl Display, error: io::Error) -> Error {
     match error.kind() {
         io::ErrorKind::NotFound => {
             Error::new(Code::ChunkMissing, format!("the file of {name} is missing"))

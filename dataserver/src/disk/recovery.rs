@@ -16,7 +16,7 @@ mod records;
 
 pub use examine::part_of;
 
-use self::examine::{FileState, examine};
+pub(super) use self::examine::{FileState, examine};
 use self::records::{Found, read_with_gaps, scan};
 use super::chunk_file::ChunkFile;
 use super::data_file::Buffers;

@@ -155,7 +155,7 @@ impl CopyWriter {
 }
 
 /// Work on a disk that may hang, on a thread for such work: there are no more of them than copies at a time.
-async fn blocking<T: Send + 'static>(
+pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
     tokio::task::spawn_blocking(work)

@@ -162,7 +162,7 @@ impl SegmentWriter {
         // Clients' were held to what they must leave free.
         self.shared.check_collect_space(BUFFER_LEN as u64)?;
         let active = match &mut self.active {
-            Some(active) if active.at + BUFFER_LEN as u64 <= SEGMENT_LEN_MAX => active,
+            Some(active) if active.takes_more(&self.shared) => active,
             _ => {
                 let created = create(&self.shared, self.next, &mut self.buffer);
                 self.shared.set_active_segment(Some(self.next));
@@ -221,6 +221,13 @@ impl SegmentWriter {
 }
 
 impl Active {
+    /// Whether the next batch can go into this segment. In a file that was deleted or replaced, it would be lost.
+    fn takes_more(&self, shared: &Shared) -> bool {
+        self.at + BUFFER_LEN as u64 <= SEGMENT_LEN_MAX
+            && !shared.retired.contains(self.segment)
+            && self.file.is_in_place()
+    }
+
     fn put(&mut self, bytes: &[u8], end: u64, shared: &Shared) -> Result<()> {
         if end > self.zeroed_until {
             let mut zeros = shared.buffers.take();
@@ -253,6 +260,7 @@ impl Active {
         file.read_exact_at(&mut found, self.at).map_err(failed)?;
         match found == bytes {
             true => Ok(()),
+            false if !self.file.is_in_place() => Err(failed(std::io::ErrorKind::NotFound.into())),
             false => Err(shared.health.fail(format!(
                 "{} does not contain the data written to it at offset {}",
                 path.display(),

@@ -6,6 +6,7 @@ use super::entry::Entry;
 use super::health::Health;
 use super::identity::{DiskIdentity, DiskPaths, Opens, directory_id};
 use super::index::Index;
+use super::integrity::RetiredSegments;
 use super::missing::Missing;
 use super::name::ChunkName;
 use super::open_chunks::OpenChunks;
@@ -16,7 +17,7 @@ use super::trash::Trash;
 use quarry_common::{Code, Error, Result};
 use std::fs::File;
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -44,11 +45,19 @@ pub struct Shared {
     pub stopping: AtomicBool,
     /// The segment that is being written.
     pub active: Mutex<Option<SegmentId>>,
+    pub retired: RetiredSegments,
+    /// Counts the reads and writes to which a scrub yields.
+    pub io_count: AtomicU64,
     /// Held while anything of the disk lives.
     pub _lock: File,
 }
 
 impl Shared {
+    /// Notes that a client or repair is using the disk.
+    pub fn note_io(&self) {
+        self.io_count.fetch_add(1, Ordering::Relaxed);
+    }
+
     /// Where the file of a chunk is.
     pub fn chunk_path(&self, name: ChunkName) -> PathBuf {
         chunk_path(&self.paths, name)

@@ -6,13 +6,14 @@
 //! trash.
 
 use super::health::io_error;
+use super::hold::Hold;
 use quarry_common::Result;
 use quarry_common::ids::OpenNumber;
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
 /// How long the trash keeps files while there is enough space.
@@ -25,6 +26,8 @@ pub struct Trash {
     /// When it was opened, by the system clock and by the monotonic clock.
     opened: (SystemTime, Instant),
     state: Mutex<Contents>,
+    /// Suspends emptying.
+    pub hold: Arc<Hold>,
 }
 
 #[derive(Default)]
@@ -74,6 +77,7 @@ impl Trash {
             open_number,
             opened,
             state: Mutex::new(contents),
+            hold: Arc::default(),
         })
     }
 
@@ -115,12 +119,23 @@ impl Trash {
 
     /// Bytes on the disk that emptying would free.
     pub fn len(&self) -> u64 {
-        self.state().len
+        match self.hold.keeps_all() {
+            true => 0,
+            false => self.state().len,
+        }
+    }
+
+    /// Drops the files that were taken out of the trash from its size.
+    pub fn forget_missing(&self) {
+        let mut state = self.state();
+        state.items.retain(|item| item.path.exists());
+        state.len = state.items.iter().map(|item| item.len).sum();
     }
 
     /// Removes what came here before `time`.
     pub fn remove_older(&self, time: SystemTime) -> Result<()> {
-        while let Some(item) = self.take_if(|item| item.since < time) {
+        let is_due = |item: &Item| item.since < time && !self.hold.keeps_old_trash();
+        while let Some(item) = self.take_if(is_due) {
             remove(&item.path)?;
         }
         Ok(())
@@ -141,7 +156,7 @@ impl Trash {
     /// Takes the oldest out of the list, if it is so; its file is the caller's, without a lock held.
     fn take_if(&self, wanted: impl FnOnce(&Item) -> bool) -> Option<Item> {
         let mut state = self.state();
-        let is_wanted = state.items.front().is_some_and(wanted);
+        let is_wanted = !self.hold.keeps_all() && state.items.front().is_some_and(wanted);
         let item = is_wanted.then(|| state.items.pop_front()).flatten()?;
         state.len -= item.len;
         Some(item)

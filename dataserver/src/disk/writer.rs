@@ -229,6 +229,7 @@ impl Task {
             let usable = health.check();
             match command {
                 Command::Append { pieces, crcs } => {
+                    self.shared.note_io();
                     if let Err(error) = usable.and_then(|()| file.append(&pieces, &crcs, health)) {
                         self.record(outcome, error);
                         return None;

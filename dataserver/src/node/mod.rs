@@ -10,10 +10,12 @@ use crate::node::disks::Disks;
 use crate::node::io_limiter::DiskIoLimiter;
 use crate::node::membership::Membership;
 use crate::read::files::Files;
+use crate::repair::backlog::Backlog;
 use crate::repair::confirm::CONFIRMS_MAX;
 use crate::repair::stats::RepairStats;
 use crate::repair::throttle::RepairThrottle;
 use crate::repair::verify_queue::VerifyQueue;
+use crate::scrub::orders::ScrubLink;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::limits::BULK_STREAMS_MAX;
@@ -66,6 +68,10 @@ pub struct Node {
     pub doomed: PendingDeletes,
     /// Chunks that are to be looked at.
     pub suspects: VerifyQueue,
+    /// The replicas that wait for repair.
+    pub backlog: Backlog,
+    /// The scrubbers' orders and reports.
+    pub(crate) scrub: ScrubLink,
     /// Who works on a disk on behalf of others.
     pub turns: DiskIoLimiter,
 }
@@ -94,6 +100,8 @@ impl Node {
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),
+            backlog: Backlog::default(),
+            scrub: ScrubLink::default(),
             turns,
         }
     }

@@ -37,6 +37,10 @@ pub async fn write(
         ));
     }
     let len = data.len() as u32;
+    let _permit = node
+        .queues
+        .small_write(caller, target.disk, data.len())
+        .await?;
     let admitted = admit::admit(node, caller, &target, len).await?;
     node.pace.note_client();
     let place = &admitted.place;
@@ -96,6 +100,7 @@ async fn pass_on(
         | DataReply::FileTicket(_)
         | DataReply::Listed { .. }
         | DataReply::Pong
+        | DataReply::Inspected(_)
         | DataReply::Merged { .. } => Err(named(Error::malformed("unexpected reply type"))),
     }
 }

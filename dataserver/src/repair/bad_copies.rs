@@ -1,9 +1,10 @@
 //! Repairs bad and missing copies on a disk that is a complete member.
 //!
-//! Repair is triggered by a read that finds damage, a reader's report, a file that is missing at
-//! startup, or a quarantine marker. A copy is verified before it is quarantined, and is kept until
+//! Repair is triggered by a scrub, a read that finds damage, a reader's report, a file that is
+//! missing at startup, or a quarantine marker. A copy is verified before it is quarantined, and is kept until
 //! its replacement has been read back.
 
+use super::backlog::RepairState;
 use super::core::Group;
 use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
 use super::worker::referenced;
@@ -13,11 +14,11 @@ use crate::node::Node;
 use crate::read::replica_info;
 use quarry_common::ids::{ChunkId, DiskId, ServerId};
 use quarry_common::map::{ClusterMap, MemberState, Row};
-use quarry_common::retry::Backoff;
 use quarry_common::wire::data::{ReplicaInfo, ReplicaState};
+use quarry_common::worker::{Pace, Progress, Unit};
 use quarry_common::{Code, Error, Result};
 use rand::seq::SliceRandom;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
@@ -25,14 +26,11 @@ use tokio::time::timeout;
 /// How often bad copies are checked without a trigger.
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
+/// The shortest pause between two rounds without a trigger.
+const LOOK_EVERY_MIN: Duration = Duration::from_millis(250);
+
 /// How many missing chunks are checked with the metaservers in one batch.
 const MISSING_AT_ONCE: usize = 256;
-
-/// The initial retry delay for a failed repair. It doubles each time.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
-
-/// The maximum retry delay.
-const AGAIN_AFTER_MAX: Duration = Duration::from_secs(600);
 
 /// The timeouts for disks outside the placement group: for each one, and for all of them.
 const FORMER_ANSWERS_WITHIN: Duration = Duration::from_millis(500);
@@ -68,22 +66,13 @@ fn decide(own: Option<ReplicaInfo>, others: &[ReplicaInfo]) -> Decision {
     }
 }
 
-/// A chunk that waits for its next attempt.
-#[derive(Clone, Copy)]
-struct Waiting {
-    at: Instant,
-    backoff: Backoff,
-    lost: bool,
-}
-
-/// Looks at suspects and replaces bad copies until it is dropped. Cancel-safe.
+/// Verifies suspects and replaces bad copies until it is dropped. Cancel-safe.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
-    let mut waiting: BTreeMap<ChunkName, Waiting> = BTreeMap::new();
-    let mut came = node.suspects.subscribe();
+    let worker = node.workers.register_for_disk("repair", id, Pace::OnDemand);
+    let (mut suspected, mut added) = (node.suspects.subscribe(), node.backlog.subscribe());
     loop {
-        let now = Instant::now();
-        // So many at a time: those that somebody wants to read come before the rest.
+        // In batches, so that chunks which a reader has asked for come before the rest.
         let missing = disk.take_missing(MISSING_AT_ONCE);
         let has_more = missing.len() == MISSING_AT_ONCE;
         for name in suspects(&node, &disk)
@@ -92,70 +81,56 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             .chain(disk.bad_copies())
             .chain(missing)
         {
-            waiting.entry(name).or_insert(Waiting {
-                at: now,
-                backoff: Backoff::new(AGAIN_AFTER, AGAIN_AFTER_MAX),
-                lost: false,
-            });
+            node.backlog.add(id, name);
         }
-        let due: Vec<ChunkName> = waiting
-            .iter()
-            .filter(|(_, waiting)| waiting.at <= now)
-            .map(|(name, _)| *name)
-            .collect();
-        // Others wait to be mended: who does not answer is not asked for each chunk.
+        added.mark_unchanged();
+        let due = node.backlog.due(id, Instant::now());
+        let total = Some(due.len() as u64);
+        // A server that does not answer is not asked again for each chunk.
         let mut silent = HashSet::new();
-        for name in due {
-            let mended = repair_copy(&node, &disk, &metaservers, name, &mut silent).await;
-            let entry = waiting.get_mut(&name);
-            match (mended, entry) {
-                (Ok(RepairOutcome::Done), _) => drop(waiting.remove(&name)),
-                (_, None) => {}
-                (Ok(RepairOutcome::Nobodys), Some(entry)) => {
-                    entry.backoff.skip_to_max();
-                    entry.put_off();
-                }
-                (Ok(RepairOutcome::Lost), Some(entry)) => {
-                    if !entry.lost {
-                        let ChunkName { pool, chunk } = name;
-                        tracing::error!(
-                            "chunk {chunk} of pool {pool} is referenced and lost: no disk has it"
-                        );
-                    }
-                    entry.lost = true;
-                    entry.put_off();
-                }
-                (Err(error), Some(entry)) => {
-                    tracing::debug!("cannot repair {name} on disk {id} yet: {error}");
-                    entry.put_off();
-                }
-            }
+        for (done, name) in (0..).zip(due) {
+            let unit = Unit::Chunks;
+            worker.set_progress(Some(Progress { done, total, unit }));
+            let outcome = repair_copy(&node, &disk, &metaservers, name, &mut silent).await;
+            worker.record(Ok(()));
+            note(&node, id, name, outcome);
         }
-        let lost = waiting.iter().filter(|(_, waiting)| waiting.lost);
+        worker.set_progress(None);
+        let lost = node.backlog.lost(id).into_iter();
         node.tally
-            .set_lost(id, lost.map(|(name, _)| (name.pool, name.chunk)));
-        let next = waiting.values().map(|waiting| waiting.at).min();
+            .set_lost(id, lost.map(|name| (name.pool, name.chunk)));
         if has_more {
             continue;
         }
-        let until_next = next.map_or(LOOK_EVERY, |at| {
+        let until_next = node.backlog.next_due(id).map_or(LOOK_EVERY, |at| {
             at.saturating_duration_since(Instant::now())
         });
+        // The senders live as long as the node.
         tokio::select! {
-            changed = came.changed() => {
-                if changed.is_err() {
-                    return;
-                }
-            }
-            () = tokio::time::sleep(until_next.clamp(AGAIN_AFTER / 4, LOOK_EVERY)) => {}
+            _ = suspected.changed() => {}
+            _ = added.changed() => {}
+            () = tokio::time::sleep(until_next.clamp(LOOK_EVERY_MIN, LOOK_EVERY)) => {}
         }
     }
 }
 
-impl Waiting {
-    fn put_off(&mut self) {
-        self.at = Instant::now() + self.backoff.next_delay();
-    }
+/// Enters the outcome of an attempt into the backlog.
+fn note(node: &Node, disk: DiskId, name: ChunkName, outcome: Result<RepairOutcome>) {
+    let state = match outcome {
+        Ok(RepairOutcome::Done) => return node.backlog.remove(disk, name),
+        Ok(RepairOutcome::Nobodys) => Some(RepairState::Unreferenced),
+        Ok(RepairOutcome::Lost) => {
+            if node.backlog.state(disk, name) != Some(RepairState::Lost) {
+                tracing::error!("{name} is referenced and lost: no disk has it");
+            }
+            Some(RepairState::Lost)
+        }
+        Err(error) => {
+            tracing::debug!("cannot repair {name} on disk {disk} yet: {error}");
+            None
+        }
+    };
+    node.backlog.postpone(disk, name, state, Instant::now());
 }
 
 /// Looks at what somebody could not read; those that are bad or missing, or shorter than what was read.
@@ -264,6 +239,7 @@ async fn repair_copy(
         Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(RepairOutcome::Done),
         // It may have been deleted everywhere since, because nothing refers to it.
         Outcome::Nobody => match committed(node, metaservers, group, chunk).await? {
+            Some(wanted) if is_rewritten(node, disk, own, wanted).await? => Ok(RepairOutcome::Done),
             Some(wanted) if is_good_again(node, disk, wanted).await? => Ok(RepairOutcome::Done),
             Some(wanted) => {
                 let former = former(node, &map, &sources, name, silent).await;
@@ -276,6 +252,24 @@ async fn repair_copy(
             None => Ok(nobodys()),
         },
     }
+}
+
+/// Whether a quarantined replica had intact data, and was written anew with a good header and footer.
+async fn is_rewritten(
+    node: &Node,
+    disk: &Disk,
+    own: Option<ReplicaInfo>,
+    wanted: ExpectedChunk,
+) -> Result<bool> {
+    // A file may hold more than its entry says. It is replaced only if the entry is exactly the committed chunk.
+    let committed = ReplicaInfo {
+        len: wanted.len,
+        crc: wanted.crc,
+        state: ReplicaState::SetAside,
+    };
+    Ok(own == Some(committed)
+        && fetch::rewrite(node, disk, wanted).await
+        && is_held(node, disk, wanted).await?)
 }
 
 /// Whether our bad copy of a chunk that nobody else has is good after all, as far as it is wanted: after a power cut in the middle of a seal

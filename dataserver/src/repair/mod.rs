@@ -8,6 +8,7 @@
 //! [`list`] and [`confirm`] serve requests from other dataservers and the metaservers. All copying
 //! goes through [`fetch`].
 
+pub mod backlog;
 pub mod bad_copies;
 pub mod cleanup;
 pub mod confirm;

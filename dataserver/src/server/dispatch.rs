@@ -123,6 +123,10 @@ async fn answer(node: &Arc<Node>, caller: Caller, payload: &[u8]) -> Result<Data
             let word = repair::confirm::answer(node, caller, disk, wanted).await?;
             Ok(DataReply::Written { macs: vec![word] })
         }
+        DataRequest::Inspect(wanted) => {
+            let answer = crate::scrub::inspect::answer(node, caller, wanted);
+            answer.await.map(DataReply::Inspected)
+        }
         DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::Verify {
             disk,

@@ -15,6 +15,7 @@ use crate::node::Node;
 use crate::node::membership::Membership;
 use crate::read::files::{self, Files};
 use crate::repair;
+use crate::scrub;
 use crate::server::startup::Directories;
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, Epoch, ProcessNumber};
@@ -117,6 +118,17 @@ impl Dataserver {
             let asked = metaservers.clone();
             tasks.spawn(gc::run(node, disk, asked, every, cancel.clone()));
         }
+        for disk in node.disks.all() {
+            let (node, asked) = (Arc::clone(&node), metaservers.clone());
+            tasks.spawn(scrub::scrubber::run(
+                node,
+                disk.clone(),
+                asked,
+                cancel.clone(),
+            ));
+        }
+        let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(orders)));
         let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
         let (asked, ends) = (metaservers.clone(), cancel.clone());

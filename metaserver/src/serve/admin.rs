@@ -16,7 +16,7 @@ impl Service {
         // These are also open to servers and join tokens, and check the peer themselves.
         if !matches!(
             op,
-            AdminOp::Account(_) | AdminOp::Certificate(_) | AdminOp::Join(_)
+            AdminOp::Account(_) | AdminOp::Scrub(_) | AdminOp::Certificate(_) | AdminOp::Join(_)
         ) {
             peer.user()?;
         }
@@ -31,6 +31,7 @@ impl Service {
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
+            AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))

@@ -27,6 +27,7 @@ mod publishing;
 mod requests;
 mod rotation;
 mod schedules;
+mod scrub;
 mod sessions;
 mod split;
 mod status;
@@ -132,6 +133,7 @@ pub struct Service {
     dial: Dial,
     introducing: dataservers::BeingIntroduced,
     survey: Arc<survey::Survey>,
+    scrub_reports: scrub::ScrubReports,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
     gateways: Mutex<gateways::Gateways>,
@@ -179,6 +181,7 @@ impl Service {
             dial: Dial::new(endpoint.offering(Revision::LATEST)),
             endpoint,
             survey: survey::Survey::new(),
+            scrub_reports: Default::default(),
             introducing: Mutex::default(),
             status_cache: Default::default(),
             pending_deletes: Default::default(),

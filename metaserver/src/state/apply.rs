@@ -356,6 +356,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),
         Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
         Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Scrub(change) => super::scrub::apply(txn, change).map(|()| Reply::Nothing),
         Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
     }
 }

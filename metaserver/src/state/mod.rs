@@ -33,6 +33,7 @@ pub mod records;
 mod refusal;
 pub mod rotation;
 pub mod schedules;
+pub mod scrub;
 pub mod session;
 pub mod text;
 mod time;

@@ -5,6 +5,7 @@
 //! bincode) followed by frames.
 
 pub mod frame;
+pub mod inspect;
 pub mod ticket;
 
 use crate::checksum::Crc;
@@ -170,6 +171,8 @@ pub enum DataRequest {
     /// From the metaserver that leads: make a chunk out of parts of others, on the head of its group. Answer:
     /// [`DataReply::Merged`].
     Merge(MergeChunk),
+    /// Checks or repairs replicas; from protocol revision 2 on. Reply: [`DataReply::Inspected`].
+    Inspect(inspect::Inspect),
 }
 
 impl DataRequest {
@@ -299,6 +302,8 @@ pub enum DataReply {
         /// The disk's word for it.
         word: MemberMac,
     },
+    /// To `Inspect`.
+    Inspected(inspect::Inspected),
 }
 
 /// What a disk knows of a chunk.

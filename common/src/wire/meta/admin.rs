@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request about scrubbing. → `Scrub`
+    Scrub(super::scrub::ScrubOp),
     /// Makes the leader step down in favour of this metaserver, unless it is that one. → `Done`
     TransferLeader(ServerId),
     /// A request of `quarry fsck`. → `Fsck`
@@ -84,6 +86,7 @@ impl AdminOp {
             | AdminOp::Certificate(_)
             | AdminOp::TransferLeader(_)
             | AdminOp::Keys(_)
+            | AdminOp::Scrub(_)
             | AdminOp::Split { .. }
             | AdminOp::Gateway(_)
             | AdminOp::Fsck(_)
@@ -135,6 +138,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Scrub`.
+    Scrub(super::scrub::ScrubReply),
     /// To `Fsck`.
     Fsck(super::fsck::FsckReply),
 }

@@ -15,6 +15,7 @@ pub mod push;
 pub mod read;
 mod removed;
 mod schedule;
+pub mod scrub;
 pub mod servers;
 pub mod snapshot;
 pub mod transaction;

@@ -3,6 +3,7 @@
 mod chunks;
 mod compaction;
 mod delete;
+mod integrity;
 mod model;
 pub(crate) mod mounts;
 mod open;

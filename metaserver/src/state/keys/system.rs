@@ -50,6 +50,8 @@ pub enum SystemKey {
     Released(Version),
     /// A directory that says how long what is removed from it is kept.
     Period(InodeId),
+    /// The scrub interval and the requested scrubs.
+    Scrub,
     /// The progress of key rotation.
     Rotation,
     /// How many times `quarry fsck` has corrected counts.
@@ -79,6 +81,7 @@ const RELEASED: &[u8] = b"released/";
 const EXPIRY: &[u8] = b"expiry/";
 const PERIOD: &[u8] = b"period/";
 const ROTATION: &[u8] = b"rotation";
+const SCRUB: &[u8] = b"scrub";
 const SPARE: &[u8] = b"spare/";
 const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
 
@@ -110,6 +113,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::SnapshotsChanged => SNAPSHOTS_CHANGED.to_vec(),
         SystemKey::Released(at) => join(&[RELEASED, &at.0.to_be_bytes()]),
         SystemKey::Rotation => ROTATION.to_vec(),
+        SystemKey::Scrub => SCRUB.to_vec(),
         SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),
     }

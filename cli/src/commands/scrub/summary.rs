@@ -1,0 +1,143 @@
+//! The state of scrubbing in one line, and its problems, for `quarry status` and `quarry scrub status`.
+
+use crate::commands::status::Section;
+use crate::output::format::{counted, exactly, local, rfc3339};
+use quarry_client::Client;
+use quarry_common::ids::DiskId;
+use quarry_common::wire::meta::scrub::{DiskScrub, SLICES, ScrubReport, ScrubStatus};
+use serde_json::{Value, json};
+
+/// The limit on the disks that one message names.
+const NAMED_MAX: usize = 8;
+
+/// What scrubbing adds to `quarry status`.
+///
+/// # Errors
+/// Those of the request.
+pub async fn status_section(client: &Client) -> quarry_common::Result<Section> {
+    let status = client.scrub_status().await?;
+    Ok(Section {
+        json: vec![("scrub", json(&status))],
+        lines: vec![("scrub", line(&status))],
+        problems: problems(&status),
+        notes: Vec::new(),
+    })
+}
+
+/// `disk 3`, or `disks 1, 2, 5`.
+pub fn named(disks: &[DiskId]) -> String {
+    let ids: Vec<String> = disks
+        .iter()
+        .take(NAMED_MAX)
+        .map(DiskId::to_string)
+        .collect();
+    match disks.len() {
+        1 => format!("disk {}", ids[0]),
+        ..=NAMED_MAX => format!("disks {}", ids.join(", ")),
+        count => format!("disks {} and {} more", ids.join(", "), count - NAMED_MAX),
+    }
+}
+
+/// `1 bad replica`, or `5 bad replicas`.
+pub fn bad_replicas(count: u64) -> String {
+    counted(count, "bad replica", "bad replicas")
+}
+
+fn reports(status: &ScrubStatus) -> impl Iterator<Item = &ScrubReport> {
+    status.disks.iter().filter_map(|disk| disk.report.as_ref())
+}
+
+fn disks_where(status: &ScrubStatus, is_meant: impl Fn(&ScrubReport) -> bool) -> Vec<DiskId> {
+    let meant = reports(status).filter(|report| is_meant(report));
+    meant.map(|report| report.disk).collect()
+}
+
+/// The share of a disk's requested pass that is done, in per cent.
+pub fn percent_done(disk: &DiskScrub) -> u64 {
+    let left = disk.run().map_or(SLICES, |run| run.slices_left);
+    u64::from(SLICES.saturating_sub(left)) * 100 / u64::from(SLICES)
+}
+
+/// When everything was last verified, and the progress of a requested scrub.
+pub fn line(status: &ScrubStatus) -> String {
+    if !status.is_enabled {
+        return "begins after 'quarry upgrade finalize'".to_owned();
+    }
+    let silent = status.disks.iter().filter(|disk| disk.report.is_none());
+    let silent: Vec<DiskId> = silent.map(|disk| disk.disk).collect();
+    let first_pass = reports(status).map(|report| report.slices_verified).min();
+    let verified = match (status.verified_since(), first_pass) {
+        (Some(since), _) => format!("everything verified since {}", local(since)),
+        _ if !silent.is_empty() => format!("no report from {}", named(&silent)),
+        (None, Some(slices)) => {
+            let new = disks_where(status, |report| report.verified_since.is_none());
+            let percent = u64::from(slices) * 100 / u64::from(SLICES);
+            match reports(status)
+                .filter_map(|report| report.verified_since)
+                .min()
+            {
+                Some(since) => format!(
+                    "verified since {}, except for {} (first pass {percent}% done)",
+                    local(since),
+                    named(&new)
+                ),
+                None => format!("not yet verified completely (first pass {percent}% done)"),
+            }
+        }
+        (None, None) => "no disks".to_owned(),
+    };
+    let pending = status.disks.iter().filter(|disk| disk.is_pending());
+    match pending.map(percent_done).min() {
+        Some(percent) => format!("{verified}; a requested scrub is {percent}% done"),
+        None => format!(
+            "{verified}; repeats within {}",
+            exactly(status.interval_seconds)
+        ),
+    }
+}
+
+/// Bad replicas and overdue disks, each with its remedy.
+pub fn problems(status: &ScrubStatus) -> Vec<String> {
+    let mut problems = Vec::new();
+    let disks = disks_where(status, |report| report.bad > 0);
+    let bad: u64 = reports(status).map(|report| report.bad).sum();
+    let lost: u64 = reports(status).map(|report| report.lost).sum();
+    if bad > 0 {
+        let remedy = match lost {
+            0 => "repair is automatic, and 'quarry scrub status' shows what remains".to_owned(),
+            _ => format!(
+                "no disk has a good replica for {lost} of them, and 'quarry fsck' names the files"
+            ),
+        };
+        problems.push(format!(
+            "{} on {}: {remedy}",
+            bad_replicas(bad),
+            named(&disks)
+        ));
+    }
+    let overdue = disks_where(status, |report| report.is_overdue);
+    if !overdue.is_empty() {
+        problems.push(format!(
+            "some data on {} was not verified within {}: scrubbing catches up by itself, unless 'quarry scrub \
+             status' shows an error",
+            named(&overdue),
+            exactly(status.interval_seconds)
+        ));
+    }
+    problems
+}
+
+/// The totals of the cluster.
+pub fn json(status: &ScrubStatus) -> Value {
+    let sum = |of: fn(&ScrubReport) -> u64| reports(status).map(of).sum::<u64>();
+    json!({
+        "enabled": status.is_enabled,
+        "interval_seconds": status.interval_seconds,
+        "verified_since": status.verified_since().map(rfc3339),
+        "running": status.disks.iter().any(DiskScrub::is_pending),
+        "overdue": reports(status).any(|report| report.is_overdue),
+        "found": sum(|report| report.found),
+        "bad": sum(|report| report.bad),
+        "lost": sum(|report| report.lost),
+    })
+}

@@ -1,0 +1,69 @@
+//! Requests that check and repair replicas, for `quarry fsck` and scrubbing. They need protocol revision 2.
+
+use crate::ids::{ChunkId, DiskId, PoolId};
+use crate::token::Capability;
+use crate::wire::meta::CommittedChunk;
+use serde::{Deserialize, Serialize};
+
+/// The limit on chunks in one [`Inspect::Check`].
+pub const CHECK_CHUNKS_MAX: usize = 1_024;
+
+/// A request about the integrity of a disk's replicas.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Inspect {
+    /// Compares replicas with what was committed, and changes nothing. The disk need not be a member of their
+    /// placement groups. → `Checked`
+    Check {
+        /// The disk.
+        disk: DiskId,
+        /// The pool.
+        pool: PoolId,
+        /// The right to read all of the chunks.
+        capability: Capability,
+        /// Whether to read the replicas from the device. Otherwise only the index and the length of their files count.
+        deep: bool,
+        /// At most [`CHECK_CHUNKS_MAX`] chunks.
+        chunks: Vec<CommittedChunk>,
+    },
+    /// Verifies a replica, and replaces it if it is bad, short or missing. → `Repaired`; `ChunkMissing` if no disk has
+    /// the chunk; `Busy` if the repair has not finished after a few seconds.
+    Repair {
+        /// The disk.
+        disk: DiskId,
+        /// The pool.
+        pool: PoolId,
+        /// The right to read the chunk.
+        capability: Capability,
+        /// The chunk.
+        chunk: ChunkId,
+    },
+    /// From the leader: the scrub orders have changed. → `Awake`
+    Wake,
+}
+
+/// The reply to an [`Inspect`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Inspected {
+    /// The verdicts on the first chunks of the request, at least one. The caller asks again for the rest.
+    Checked(Vec<Verdict>),
+    /// The disk has a good replica, or needs none.
+    Repaired,
+    /// The dataserver fetches its orders now.
+    Awake,
+}
+
+/// How a replica compares with the committed chunk.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Verdict {
+    /// It has the committed bytes. It may be longer, or still open.
+    Good,
+    /// The disk does not have it, or its file is gone.
+    Missing,
+    /// It is shorter than what was committed, or its file was truncated.
+    Short {
+        /// The bytes of the chunk that are there.
+        len: u32,
+    },
+    /// It is quarantined, unreadable or damaged, or has other bytes than were committed.
+    Corrupt,
+}

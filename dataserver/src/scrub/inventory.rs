@@ -1,0 +1,157 @@
+//! Compares what a disk has with what the metadata says it must have.
+//!
+//! Every complete member of a placement group compares itself with the same list of committed lengths and CRCs. That
+//! finds each difference between members, shows which of them is wrong, and also finds a chunk that all have lost.
+
+use super::ask;
+use crate::disk::{Batch, ChunkName, Disk};
+use crate::metaservers::Metaservers;
+use crate::node::Node;
+use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::map::{MemberState, Row};
+use quarry_common::wire::data::inspect::Verdict;
+use quarry_common::wire::meta::CommittedChunk;
+use quarry_common::wire::meta::scrub::{ScrubOp, ScrubReply};
+use quarry_common::{Code, Error, Result};
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+/// A scrub waits while this many replicas of its disk are pending repair, so that the backlog stays bounded.
+pub const PENDING_MAX: u64 = 4_096;
+
+/// The pause per listed chunk, which spares the leader: 100,000 chunks a second for each disk.
+const PAUSE_PER_CHUNK: Duration = Duration::from_micros(10);
+
+/// The comparison of one batch with the metadata.
+pub struct Inventory<'a> {
+    /// The dataserver.
+    pub node: &'a Node,
+    /// The disk.
+    pub disk: &'a Disk,
+    /// The way to the leader.
+    pub metaservers: &'a Metaservers,
+    /// What the disk had before the leader was asked.
+    pub batch: &'a Batch,
+}
+
+impl Inventory<'_> {
+    /// Hands each replica that is missing, short or different to repair, from the order `first` to the end of the
+    /// batch, and counts it in `found`.
+    ///
+    /// # Errors
+    /// Those of the leader and the index; `Busy` while too many replicas are pending repair.
+    pub async fn compare(&self, first: u64, found: &mut u64) -> Result<()> {
+        let (map, id) = (self.node.membership.map(), self.disk.identity().disk);
+        for (pool, rows) in &map.rows {
+            for orders in complete_ranges(rows, id, first..=self.batch.last) {
+                let (mut next, last) = (Some(*orders.start()), *orders.end());
+                while let Some(first) = next {
+                    check_backlog(self.node, id)?;
+                    let pool = *pool;
+                    let page = ask(self.metaservers, ScrubOp::Referenced { pool, first, last });
+                    let ScrubReply::Referenced { chunks, next: rest } = page.await? else {
+                        return Err(Error::malformed("unexpected reply type"));
+                    };
+                    let pause = PAUSE_PER_CHUNK * chunks.len() as u32;
+                    *found += self.compare_page(pool, chunks).await?;
+                    if pause >= Duration::from_millis(1) {
+                        tokio::time::sleep(pause).await;
+                    }
+                    next = rest.filter(|rest| *rest > first);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn compare_page(&self, pool: PoolId, chunks: Vec<CommittedChunk>) -> Result<u64> {
+        let (id, mut found) = (self.disk.identity().disk, 0);
+        for committed in chunks {
+            let chunk = committed.chunk;
+            let name = ChunkName { pool, chunk };
+            if self.batch.lists(pool, &committed) || self.node.backlog.state(id, name).is_some() {
+                continue;
+            }
+            // It may be open, longer than what was committed, or newer than the batch.
+            let check = move |disk: &Disk| disk.check(pool, committed, None);
+            let verdict = self.node.turns.take(self.disk, check).await?;
+            if verdict != Verdict::Good && self.node.backlog.add(id, name) {
+                tracing::warn!("{name} on disk {id} does not match the metadata: {verdict:?}");
+                found += 1;
+            }
+        }
+        Ok(found)
+    }
+}
+
+/// Refuses to look for more damage while repair is far behind.
+///
+/// # Errors
+/// `Busy`.
+pub fn check_backlog(node: &Node, disk: DiskId) -> Result<()> {
+    match node.backlog.counts(disk) {
+        (pending, _) if pending >= PENDING_MAX => Err(Error::new(
+            Code::Busy,
+            format!("waiting until fewer than {PENDING_MAX} replicas are pending repair"),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// The parts of a range of orders in whose placement groups a disk is a complete member. A member that is still filling
+/// makes the same comparison when it finishes its backfill.
+fn complete_ranges(
+    rows: &[Row],
+    disk: DiskId,
+    orders: RangeInclusive<u64>,
+) -> Vec<RangeInclusive<u64>> {
+    let mut ranges: Vec<RangeInclusive<u64>> = Vec::new();
+    let mut next = Some(*orders.start()).filter(|_| rows.len().is_power_of_two());
+    while let Some(first) = next.filter(|first| first <= orders.end()) {
+        let last = (first | (u64::MAX >> rows.len().trailing_zeros())).min(*orders.end());
+        let row = &rows[first.reverse_bits() as usize & (rows.len() - 1)];
+        let mut members = row.members.iter().flatten();
+        if members.any(|member| member.disk == disk && member.state == MemberState::Complete) {
+            match ranges.last_mut() {
+                Some(before) if *before.end() + 1 == first => *before = *before.start()..=last,
+                _ => ranges.push(first..=last),
+            }
+        }
+        next = last.checked_add(1);
+    }
+    ranges
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::ids::{ChunkId, Epoch};
+    use quarry_common::map::{Member, hash_of, pg_of};
+
+    #[test]
+    fn the_ranges_hold_exactly_the_chunks_of_complete_groups_before_and_after_a_split() {
+        let row = |pg: u32| Row {
+            members: vec![Some(Member {
+                disk: DiskId(u32::from(pg != 5)),
+                state: match pg {
+                    2 => MemberState::Filling,
+                    _ => MemberState::Complete,
+                },
+                since: Epoch(1),
+            })],
+            ..Row::default()
+        };
+        let rows: Vec<Row> = (0..8).map(row).collect();
+        let ranges = complete_ranges(&rows, DiskId(1), 0..=u64::MAX);
+        assert_eq!(ranges.len(), 3, "neighbours are asked for together");
+        for chunk in (0..1_000).map(ChunkId) {
+            let order = hash_of(chunk).reverse_bits();
+            let is_listed = ranges.iter().any(|range| range.contains(&order));
+            assert_eq!(is_listed, ![2, 5].contains(&pg_of(chunk, 8).0));
+        }
+        let split = [rows.clone(), rows.clone()].concat();
+        assert_eq!(complete_ranges(&split, DiskId(1), 0..=u64::MAX), ranges);
+        assert_eq!(complete_ranges(&rows, DiskId(1), 5..=9), [5..=9]);
+        assert!(complete_ranges(&[], DiskId(1), 5..=9).is_empty());
+    }
+}

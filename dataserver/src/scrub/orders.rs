@@ -1,0 +1,102 @@
+//! Reports the scrubbers' progress to the leader, and fetches their orders.
+
+use super::ask;
+use crate::metaservers::Metaservers;
+use crate::node::Node;
+use quarry_common::ids::{DiskId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::scrub::{ScrubOp, ScrubOrders, ScrubReply, ScrubReport};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+use tokio::sync::{Notify, watch};
+
+/// The interval between reports, and the least when something has changed.
+const EVERY: Duration = Duration::from_secs(1);
+const EVERY_MIN: Duration = Duration::from_millis(20);
+
+/// The leader's orders, and when they arrived.
+#[derive(Clone, Debug)]
+pub(super) struct Orders(ScrubOrders, Instant);
+
+impl Orders {
+    /// The cluster's time.
+    pub(super) fn now(&self) -> Nanos {
+        let elapsed = i64::try_from(self.1.elapsed().as_nanos()).unwrap_or(i64::MAX);
+        Nanos(self.0.now.0.saturating_add(elapsed))
+    }
+
+    /// The time within which every chunk is verified.
+    pub(super) fn interval(&self) -> Duration {
+        Duration::from_secs(self.0.interval_seconds.into())
+    }
+
+    /// The latest request for a disk.
+    pub(super) fn request(&self, disk: DiskId) -> Option<Version> {
+        let found = self.0.requests.iter().find(|(of, _)| *of == disk);
+        found.map(|(_, request)| *request)
+    }
+}
+
+/// The link between a dataserver's scrubbers and the leader.
+#[derive(Default)]
+pub struct ScrubLink {
+    orders: watch::Sender<Option<Orders>>,
+    reports: Mutex<BTreeMap<DiskId, ScrubReport>>,
+    wake: Notify,
+}
+
+impl ScrubLink {
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<DiskId, ScrubReport>> {
+        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Follows the orders. There are none until a leader at feature level 2 has answered.
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<Orders>> {
+        self.orders.subscribe()
+    }
+
+    /// Sets what is reported of a disk.
+    pub(super) fn publish(&self, report: ScrubReport) {
+        let outline = |report: &ScrubReport| {
+            let run = report.run.map(|run| (run.request, run.slices_left == 0));
+            (run, report.verified_since.is_some())
+        };
+        let new = outline(&report);
+        let old = self.reports().insert(report.disk, report);
+        if old.as_ref().map(outline) != Some(new) {
+            self.wake();
+        }
+    }
+
+    /// Reports and fetches the orders now.
+    pub(super) fn wake(&self) {
+        self.wake.notify_one();
+    }
+}
+
+/// Exchanges reports for orders until it is dropped. Cancel-safe.
+pub async fn run(node: Arc<Node>, metaservers: Metaservers) {
+    loop {
+        // The progress is read before the backlog, so a pass that is reported as finished has all its findings counted.
+        let mut reports: Vec<ScrubReport> = node.scrub.reports().values().cloned().collect();
+        for report in &mut reports {
+            let (pending, lost) = node.backlog.counts(report.disk);
+            (report.bad, report.lost) = (pending + lost, lost);
+        }
+        match ask(&metaservers, ScrubOp::Report(reports)).await {
+            Ok(ScrubReply::Orders(orders)) => {
+                let orders = orders.map(|orders| Orders(orders, Instant::now()));
+                node.scrub.orders.send_replace(orders);
+            }
+            Ok(_) => tracing::warn!("unexpected reply to a scrub report"),
+            // The heartbeats report unreachable metaservers, and a leader of the first release has no orders.
+            Err(error) => tracing::debug!("cannot fetch the scrub orders: {error}"),
+        }
+        tokio::time::sleep(EVERY_MIN).await;
+        tokio::select! {
+            () = tokio::time::sleep(EVERY - EVERY_MIN) => {}
+            () = node.scrub.wake.notified() => {}
+        }
+    }
+}

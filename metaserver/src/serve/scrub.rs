@@ -1,0 +1,196 @@
+//! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists what is referenced, and
+//! keeps each disk's latest report in memory.
+
+use super::Service;
+use super::caller::Peer;
+use crate::kv::{Family, KvRead, after_prefix, try_scan};
+use crate::raft::blocking;
+use crate::state::command::Action;
+use crate::state::records::{ChunkRecord, Record};
+use crate::state::{keys, scrub};
+use quarry_common::identity::PeerName;
+use quarry_common::ids::{DiskId, PoolId, Version};
+use quarry_common::map::{DiskState, hash_of};
+use quarry_common::version::FeatureLevel;
+use quarry_common::wire::data::DataRequest;
+use quarry_common::wire::data::inspect::Inspect;
+use quarry_common::wire::meta::scrub::{
+    DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
+};
+use quarry_common::wire::meta::{CommittedChunk, Liveness};
+use quarry_common::{Result, codec};
+use std::collections::BTreeMap;
+use std::ops::{ControlFlow, RangeInclusive};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// How long a report counts as current. Dataservers report every second.
+const CURRENT_FOR: Duration = Duration::from_secs(5);
+
+/// How long a status request waits for disks that have not reported to this leader yet, so that a change of leader
+/// does not hide bad replicas.
+const FIRST_REPORT_WAIT: Duration = Duration::from_millis(1_500);
+
+/// The timeout for telling a dataserver about new orders.
+const WAKE_WAIT: Duration = Duration::from_secs(1);
+
+/// The limit on the records scanned for one page of referenced chunks.
+const PAGE_LEN: usize = 4_096;
+
+/// The latest report of each disk, and when it arrived.
+#[derive(Default)]
+pub(super) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
+
+impl ScrubReports {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, (ScrubReport, Instant)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Service {
+    /// Answers a request about scrubbing.
+    pub(super) async fn scrub(&self, peer: &Peer, op: ScrubOp) -> Result<ScrubReply> {
+        self.consensus.read_barrier().await?;
+        match op {
+            ScrubOp::Status => {
+                peer.user()?;
+                self.settled_scrub_status().await.map(ScrubReply::Status)
+            }
+            ScrubOp::Change(change) => {
+                self.check_admin(peer)?;
+                self.level()?.require(FeatureLevel::V2, "scrubbing")?;
+                self.propose(Version::default(), Action::Scrub(change))
+                    .await?;
+                self.wake_scrubbers();
+                self.scrub_status().map(ScrubReply::Status)
+            }
+            ScrubOp::Report(reports) => self.scrub_orders(peer, reports).map(ScrubReply::Orders),
+            ScrubOp::Referenced { pool, first, last } => {
+                peer.dataserver()?;
+                let view = self.kv.view();
+                let (chunks, next) = blocking(|| referenced(&*view, pool, first..=last))?;
+                Ok(ScrubReply::Referenced { chunks, next })
+            }
+        }
+    }
+
+    /// Notes a dataserver's reports on its own disks, and returns its orders.
+    fn scrub_orders(&self, peer: &Peer, reports: Vec<ScrubReport>) -> Result<Option<ScrubOrders>> {
+        let (server, map, now) = (peer.dataserver()?, self.map(), Instant::now());
+        let is_own = |disk: &DiskId| {
+            let found = map.topology.disks.get(disk);
+            found.is_some_and(|disk| disk.server == server)
+        };
+        let own = reports.into_iter().filter(|report| is_own(&report.disk));
+        let own = own.map(|report| (report.disk, (report, now)));
+        self.scrub_reports.lock().extend(own);
+        if self.level()? < FeatureLevel::V2 {
+            return Ok(None);
+        }
+        let record = scrub::load(&*self.kv)?;
+        let requests = record.requests.into_iter();
+        Ok(Some(ScrubOrders {
+            now: self.clock.now(),
+            interval_seconds: record.interval_seconds,
+            requests: requests.filter(|(disk, _)| is_own(disk)).collect(),
+        }))
+    }
+
+    /// Tells the dataservers to fetch their orders now. One that misses this fetches them within a second.
+    fn wake_scrubbers(&self) {
+        let map = self.map();
+        for (id, server) in &map.topology.servers {
+            let name = PeerName::dataserver(map.topology.cluster, *id);
+            let (dial, address) = (self.dial.clone(), server.address.clone());
+            let wake = async move {
+                let peer = dial.get(&name, &address).await?;
+                let request = codec::encode(&DataRequest::Inspect(Inspect::Wake));
+                peer.requests.call(request.into(), WAKE_WAIT).await
+            };
+            tokio::spawn(tokio::time::timeout(WAKE_WAIT, Box::pin(wake)));
+        }
+    }
+
+    async fn settled_scrub_status(&self) -> Result<ScrubStatus> {
+        let begun = Instant::now();
+        loop {
+            let status = self.scrub_status()?;
+            let is_new = self.health().listens_for(Instant::now()) < CURRENT_FOR;
+            let is_awaited = |disk: &DiskScrub| {
+                disk.serves != Liveness::Down
+                    && !disk.is_reporting
+                    && (is_new || disk.report.is_none())
+            };
+            if !status.is_enabled
+                || !status.disks.iter().any(is_awaited)
+                || begun.elapsed() >= FIRST_REPORT_WAIT
+            {
+                return Ok(status);
+            }
+            tokio::time::sleep(FIRST_REPORT_WAIT / 30).await;
+        }
+    }
+
+    fn scrub_status(&self) -> Result<ScrubStatus> {
+        let (map, record) = (self.map(), scrub::load(&*self.kv)?);
+        let is_enabled = self.level()? >= FeatureLevel::V2;
+        let now = self.clock.now();
+        let health = self.health();
+        let mut reports = self.scrub_reports.lock();
+        reports.retain(|disk, _| map.topology.disks.contains_key(disk));
+        let all = map.topology.disks.iter();
+        let in_use = all.filter(|(_, disk)| disk.state != DiskState::Out);
+        let disks = in_use.map(|(id, disk)| DiskScrub {
+            disk: *id,
+            server: disk.server,
+            serves: health.serves(*id, disk),
+            request: record.requests.get(id).copied(),
+            report: reports.get(id).map(|(report, _)| report.clone()),
+            is_reporting: reports
+                .get(id)
+                .is_some_and(|(_, at)| at.elapsed() < CURRENT_FOR),
+        });
+        Ok(ScrubStatus {
+            now,
+            is_enabled,
+            interval_seconds: record.interval_seconds,
+            disks: disks.collect(),
+        })
+    }
+}
+
+/// A page of the referenced chunks in a range of orders, and the first order of the next page.
+fn referenced(
+    state: &dyn KvRead,
+    pool: PoolId,
+    orders: RangeInclusive<u64>,
+) -> Result<(Vec<CommittedChunk>, Option<u64>)> {
+    let prefix = pool.0.to_be_bytes();
+    let start = [&prefix[..], &orders.start().to_be_bytes()[..]].concat();
+    let end = after_prefix(&[&prefix[..], &orders.end().to_be_bytes()[..]].concat());
+    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
+    if orders.is_empty() {
+        return Ok((chunks, next));
+    }
+    try_scan(
+        state,
+        Family::Chunks,
+        &start,
+        end.as_deref(),
+        |key, value| {
+            let (_, chunk) = keys::parse_chunk(key)?;
+            if seen == PAGE_LEN {
+                next = Some(hash_of(chunk).reverse_bits());
+                return Ok(ControlFlow::Break(()));
+            }
+            seen += 1;
+            let record = ChunkRecord::from_bytes(value)?;
+            if record.references > 0 {
+                let (len, crc) = (record.len, record.crc);
+                chunks.push(CommittedChunk { chunk, len, crc });
+            }
+            Ok(ControlFlow::Continue(()))
+        },
+    )?;
+    Ok((chunks, next))
+}
