@@ -13,6 +13,7 @@ mod deprecated;
 pub mod durable;
 pub mod duration;
 pub mod error;
+pub mod fair_queue;
 pub mod identity;
 pub mod ids;
 pub mod input_file;
@@ -32,6 +33,7 @@ pub mod typed;
 pub mod upgrade;
 pub mod version;
 pub mod wire;
+pub mod worker;
 
 #[allow(deprecated)]
 pub use deprecated::given_file;

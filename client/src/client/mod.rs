@@ -32,6 +32,7 @@ mod unnamed;
 mod upgrade;
 pub mod usage;
 pub mod walk;
+mod workers;
 
 use self::connect::learn;
 use crate::config::client_file::ClientFile;

@@ -4,6 +4,7 @@
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
+use crate::data::send_turns::SendTurns;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
 use crate::meta::session::Sessions;
@@ -47,6 +48,7 @@ pub struct DataLink {
     pub(crate) map: Arc<MapCache>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: Health,
+    pub(crate) send_turns: SendTurns,
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
     pub(crate) disk_cache: Option<Arc<DiskCache>>,
@@ -105,6 +107,7 @@ impl DataLink {
             map,
             sessions,
             health: Health::default(),
+            send_turns: SendTurns::default(),
             stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
             disk_cache: options.disk_cache,

@@ -9,6 +9,7 @@ mod health;
 mod link;
 pub mod refusals;
 mod same_host;
+mod send_turns;
 mod writer;
 
 pub use link::{DataLink, DataOptions, Target, peer_of};

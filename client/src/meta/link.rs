@@ -10,14 +10,14 @@ use crate::meta::tokens::Credentials;
 use crate::transport::{InvalidationStream, Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
-use quarry_common::limits::LOCK_WAIT;
+use quarry_common::limits::{LOCK_WAIT, REQUESTS_IN_FLIGHT_MAX};
 use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::watch;
+use tokio::sync::{Semaphore, SemaphorePermit, watch};
 use tokio::task::JoinSet;
 
 /// A leader that has not replied for this long may be dead, so the client asks the other metaservers who
@@ -31,6 +31,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The pause between rounds stays short, because an election takes only a second.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(150));
+
+/// An overloaded leader is left alone for longer.
+const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// The limit on reads and mutations in flight. The leader stops reading a request stream that has more than
+/// [`REQUESTS_IN_FLIGHT_MAX`], so a session renewal would wait behind them, and attempts would time out unread.
+const WINDOW: usize = REQUESTS_IN_FLIGHT_MAX - 16;
 
 const CLIENT_FILE_ADVICE: &str = "use a client file with the metaserver's current id and address ('quarry user renew NAME' prints one)";
 
@@ -47,6 +54,7 @@ pub struct MetaLink {
     newest_epoch: watch::Sender<Epoch>,
     /// Held by the one request that probes for a new leader on behalf of all.
     probing: tokio::sync::Mutex<()>,
+    window: Semaphore,
     stall_warning: StallWarning,
     /// Caches metadata from replies while the invalidation stream is open.
     pub(crate) cache: SharedCache,
@@ -77,6 +85,7 @@ impl MetaLink {
             seen: AtomicU64::new(0),
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             probing: tokio::sync::Mutex::default(),
+            window: Semaphore::new(WINDOW),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
         }
@@ -162,7 +171,14 @@ impl MetaLink {
         deadline: Instant,
     ) -> Result<MetaReply> {
         let mut policy = RetryPolicy::new(Instant::now(), deadline);
-        let mut backoff = BACKOFF;
+        let (mut backoff, mut overload_backoff) = (BACKOFF, OVERLOAD_BACKOFF);
+        let mut first = Some(body());
+        let _place = match &first {
+            Some(MetaBody::Read(_) | MetaBody::Mutate { .. } | MetaBody::WaitForLock(_)) => {
+                Some(self.enter_window(deadline).await?)
+            }
+            _ => None,
+        };
         let mut pending = self.cache.begin_request();
         loop {
             let request = MetaRequest {
@@ -170,7 +186,7 @@ impl MetaLink {
                 seen: self.seen(),
                 act_as: credentials.act_as.cloned(),
                 opened: credentials.opened.to_vec(),
-                body: body(),
+                body: first.take().unwrap_or_else(&body),
             };
             let peer = self.leader();
             let sent_at = Instant::now();
@@ -190,10 +206,27 @@ impl MetaLink {
             };
             match self.handle_failure(&mut policy, &peer, &attempt) {
                 Step::RetryNow => {}
+                Step::BackOff if error.code == Code::Overloaded => {
+                    overload_backoff.wait(deadline).await;
+                }
                 Step::BackOff => backoff.wait(deadline).await,
                 Step::GiveUp(failure) => {
                     return Err(self.explain(failure, &policy, &peer, error).await);
                 }
+            }
+        }
+    }
+
+    /// Waits for a place among the requests in flight. A request keeps it while it backs off.
+    async fn enter_window(&self, deadline: Instant) -> Result<SemaphorePermit<'_>> {
+        if let Ok(place) = self.window.try_acquire() {
+            return Ok(place);
+        }
+        match tokio::time::timeout_at(deadline.into(), self.window.acquire()).await {
+            Ok(Ok(place)) => Ok(place),
+            _ => {
+                let text = "this client has too many requests in flight";
+                Err(Error::new(Code::Overloaded, text))
             }
         }
     }

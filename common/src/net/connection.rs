@@ -189,6 +189,13 @@ impl Connection {
         canonical(self.inner.quic.remote_address())
     }
 
+    /// Lets every stream of the peer fill its own window, however many others are stalled. The caller must bound the
+    /// streams that it keeps open.
+    pub fn make_streams_independent(&self) {
+        let window = VarInt::from_u32(super::profile::ALL_STREAMS_WINDOW);
+        self.inner.quic.set_receive_window(window);
+    }
+
     /// Opens a stream of a kind.
     ///
     /// Cancel-safe. The peer sees the stream at once.

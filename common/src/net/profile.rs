@@ -22,6 +22,10 @@ const KEEP_ALIVE: Duration = Duration::from_secs(2);
 /// stop the others. What is in flight stays bounded by the send window.
 const STALLED_STREAMS: u32 = 16;
 
+/// A connection window that holds the windows of all streams, so that no number of stalled ones stops the others.
+pub(super) const ALL_STREAMS_WINDOW: u32 =
+    BUFFER_LEN as u32 * (BULK_STREAMS_MAX + REQUEST_STREAMS_MAX);
+
 /// What may be in flight at first on loopback. The probes of discovery count: with the usual 14 KB a
 /// single one of 57 KB holds up all else, even the news that a connection is closed (measured).
 const LOOPBACK_INITIAL_WINDOW: u64 = 1 << 20;

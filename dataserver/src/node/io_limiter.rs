@@ -1,12 +1,13 @@
-//! Limits concurrent blocking IO per disk, so that a hung disk cannot starve the others of threads.
+//! Limits concurrent blocking IO per disk, so that a hung disk cannot starve the others of threads, and shares it
+//! fairly among the connections and the server's background work.
 
+use super::overload::{REQUEST_WAIT, Requester, WAITING_MAX};
 use crate::disk::Disk;
+use quarry_common::fair_queue::{Capacity, FairQueue, Refusals};
 use quarry_common::ids::DiskId;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::Semaphore;
 
 /// Limit on concurrent operations per disk. Others queue.
 const WORK_MAX: usize = 64;
@@ -16,16 +17,29 @@ const WORK_MAX: usize = 64;
 const WORK_WAIT: Duration = Duration::from_secs(30);
 
 /// Limits concurrent blocking operations on each disk.
-pub struct DiskIoLimiter(BTreeMap<DiskId, Arc<Semaphore>>);
+pub struct DiskIoLimiter {
+    disks: BTreeMap<DiskId, FairQueue>,
+    refusals: Refusals,
+}
 
 impl DiskIoLimiter {
-    /// Those of so many disks.
+    /// Creates a queue for each disk.
     pub fn of(disks: impl Iterator<Item = DiskId>) -> DiskIoLimiter {
-        DiskIoLimiter(
-            disks
-                .map(|disk| (disk, Arc::new(Semaphore::new(WORK_MAX))))
-                .collect(),
-        )
+        let refusals = Refusals::default();
+        let capacity = Capacity {
+            slots: WORK_MAX,
+            waiting: WAITING_MAX,
+        };
+        let queue = |disk| FairQueue::new(&format!("disk {disk}"), "requests", capacity, &refusals);
+        DiskIoLimiter {
+            disks: disks.map(|disk| (disk, queue(disk))).collect(),
+            refusals,
+        }
+    }
+
+    /// The count of the dataserver's refusals.
+    pub fn refusals(&self) -> &Refusals {
+        &self.refusals
     }
 
     /// Does work on a disk, on a thread for blocking work; it is finished though nobody waits any more.
@@ -48,10 +62,11 @@ impl DiskIoLimiter {
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let unknown = || Error::bug(format!("disk {disk} has no IO queue"));
-        let turns = Arc::clone(self.0.get(&disk).ok_or_else(unknown)?);
+        let queue = self.disks.get(&disk).ok_or_else(unknown)?;
+        let Requester { client, is_brief } = Requester::current();
+        let queue_wait = if is_brief { REQUEST_WAIT } else { wait };
         let working = async {
-            let stopping = |_| Error::new(Code::Stopping, "this dataserver is stopping");
-            let turn = turns.acquire_owned().await.map_err(stopping)?;
+            let turn = queue.admit(client, 1, queue_wait).await?;
             // The turn ends with the work, not with whoever waits for it: there are no more threads than turns.
             let work = move || {
                 let _turn = turn;
@@ -88,8 +103,8 @@ async fn in_time<T>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
-    use std::sync::mpsc;
+    use quarry_common::fair_queue::ClientId;
+    use std::sync::{Arc, Mutex, mpsc};
 
     #[tokio::test]
     async fn a_disk_that_hangs_keeps_nobody_from_another_and_has_so_many_threads() {
@@ -110,6 +125,16 @@ mod tests {
         assert_eq!(refused.unwrap_err().code, Code::Overloaded);
         let long = Duration::from_secs(60);
         assert_eq!(turns.take_within(long, good, || Ok(7)).await.unwrap(), 7);
+        let other = Requester {
+            client: ClientId::unique(),
+            is_brief: true,
+        };
+        let beside = other.scope(turns.take_within(long, bad, || Ok(9)));
+        assert_eq!(
+            beside.await.unwrap(),
+            9,
+            "one requester cannot take every thread"
+        );
         drop(release);
         assert_eq!(turns.take_within(long, bad, || Ok(8)).await.unwrap(), 8);
     }

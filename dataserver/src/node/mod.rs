@@ -4,6 +4,7 @@ pub mod caller;
 pub mod disks;
 pub mod io_limiter;
 pub mod membership;
+pub mod overload;
 
 use crate::gc::pending_delete::PendingDeletes;
 use crate::node::disks::Disks;
@@ -74,6 +75,12 @@ pub struct Node {
     pub(crate) scrub: ScrubLink,
     /// Who works on a disk on behalf of others.
     pub turns: DiskIoLimiter,
+    /// Admits the requests of clients.
+    pub queues: overload::ClientQueues,
+    /// Paces backfill that restores no redundancy.
+    pub moves: crate::repair::moves::MoveThrottle,
+    /// This dataserver's background work.
+    pub workers: quarry_common::worker::Workers,
 }
 
 impl Node {
@@ -86,6 +93,7 @@ impl Node {
         files: Option<Files>,
     ) -> Node {
         let turns = DiskIoLimiter::of(disks.all().map(|disk| disk.identity().disk));
+        let queues = overload::ClientQueues::new(&disks, turns.refusals());
         Node {
             cluster,
             membership,
@@ -97,6 +105,9 @@ impl Node {
             repair_streams: Semaphore::new(REPAIR_STREAMS_MAX),
             confirms: Semaphore::new(CONFIRMS_MAX),
             pace: RepairThrottle::default(),
+            queues,
+            moves: Default::default(),
+            workers: Default::default(),
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),

@@ -10,6 +10,7 @@ use super::core::{AckPermit, Action, Core, SyncPoint};
 use crate::disk::{ChunkWriter, Disk};
 use crate::node::Node;
 use crate::node::caller::Caller;
+use crate::node::overload::TransferTurn;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::DiskId;
@@ -34,6 +35,9 @@ const SYNC_WAIT: Duration = Duration::from_secs(30);
 
 /// The timeout for connecting to the next member.
 const CONNECT_WAIT: Duration = Duration::from_secs(3);
+
+/// A stream frees its slots when its writer has sent nothing for this long.
+const PAUSED_AFTER: Duration = Duration::from_millis(20);
 
 /// Input from the previous hop.
 enum Arrival {
@@ -63,8 +67,15 @@ pub async fn serve(
         );
         return answer_failure(&mut writer, Some(header.target.disk), error).await;
     };
+    let (disk, pool) = (header.target.disk, header.target.pool);
+    let members = (node.membership.map().pool(pool)).map_or(1, |pool| pool.redundancy.members());
+    let _share = match node.queues.write_stream(caller, members).await {
+        Ok(share) => share,
+        Err(error) => return answer_failure(&mut writer, Some(disk), error).await,
+    };
+    let turn = node.queues.transfer(caller, disk, header.capacity);
     match Hop::start(node, caller, &header).await {
-        Ok(hop) => Box::pin(hop.run(node, reader, writer)).await,
+        Ok(hop) => Box::pin(hop.run(node, turn, reader, writer)).await,
         Err((disk, error)) => answer_failure(&mut writer, Some(disk), error).await,
     }
 }
@@ -141,7 +152,7 @@ impl Hop {
         })
     }
 
-    async fn run(self, node: &Node, reader: BulkReader, upstream: BulkWriter) {
+    async fn run(self, node: &Node, turn: TransferTurn, reader: BulkReader, upstream: BulkWriter) {
         let Hop { core, disk, next } = self;
         let (next_reader, next_writer) = match next {
             Some(next) => (
@@ -163,6 +174,7 @@ impl Hop {
             next: next_writer,
             next_broken: false,
             stuck: None,
+            turn,
             work,
             frame: Incoming::default(),
         };
@@ -303,6 +315,7 @@ struct Owner<'a> {
     /// Who took nothing for too long: a disk or a member that hangs must not keep the stream, whose writer
     /// has long gone elsewhere, and with it the right of another one to write here.
     stuck: Option<Stalled>,
+    turn: TransferTurn,
     work: mpsc::Sender<DiskWork>,
     frame: Incoming,
 }
@@ -357,12 +370,15 @@ impl Owner<'_> {
                     Err(error) => self.core.handle_next_lost(error),
                 },
                 arrival = arrivals.recv(), if takes_frames => match arrival {
-                    Some(Ok(Arrival::Head(head, crcs))) => self.take_head(head, crcs),
-                    Some(Ok(Arrival::Slice(pieces))) => self.take_slice(pieces).await,
+                    Some(Ok(arrival)) => self.take_arrival(arrival).await,
                     Some(Err(error)) => self.core.handle_failure(error),
                     // The writer gave the chunk up: it ends at its last flush, here and after us.
                     None => return,
                 },
+                () = tokio::time::sleep(PAUSED_AFTER), if takes_frames && self.turn.is_held() => {
+                    self.turn.release();
+                    Vec::new()
+                }
                 () = tokio::time::sleep(silence_max) => match self.next_broken {
                     true => self.give_up(Stalled::Next),
                     false => self.core.handle_silence(silence_max),
@@ -398,6 +414,16 @@ impl Owner<'_> {
         let place = self.core.place();
         let membership = &self.node.membership;
         membership.standing(place.pool, place.chunk, place.epoch)
+    }
+
+    async fn take_arrival(&mut self, arrival: Arrival) -> Vec<Action> {
+        if let Err(error) = self.turn.take().await {
+            return self.core.handle_failure(error);
+        }
+        match arrival {
+            Arrival::Head(head, crcs) => self.take_head(head, crcs),
+            Arrival::Slice(pieces) => self.take_slice(pieces).await,
+        }
     }
 
     fn take_head(&mut self, head: Head, crcs: Vec<Crc>) -> Vec<Action> {

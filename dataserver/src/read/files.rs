@@ -64,6 +64,8 @@ pub async fn ticket(
     capability: &Capability,
 ) -> Result<DataReply> {
     let readable = Readable::admit(node, caller, disk, name, capability)?;
+    // The reads that follow bypass this process.
+    node.pace.note_client();
     let Some(files) = &node.files else {
         return Ok(DataReply::FileTicket(None));
     };

@@ -32,8 +32,11 @@ async fn answer(
     wanted: &ReadChunk,
     writer: &mut BulkWriter,
 ) -> Result<()> {
-    let begun = begin(node, caller, wanted).await;
-    let (readable, mut now, end) = match begun {
+    let begun = async {
+        let permit = node.queues.read_stream(caller).await?;
+        Ok::<_, Error>((permit, begin(node, caller, wanted).await?))
+    };
+    let (_permit, (readable, mut now, end)) = match begun.await {
         Ok(begun) => begun,
         Err(error) => {
             writer.write_message(&ReadReply::Failed(error)).await?;

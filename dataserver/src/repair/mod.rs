@@ -17,6 +17,7 @@ pub mod core;
 mod fencing_tests;
 pub mod fetch;
 pub mod list;
+pub mod moves;
 pub mod stats;
 pub mod throttle;
 pub mod verify_queue;

@@ -1,6 +1,7 @@
 //! Throttles repair traffic while the dataserver is serving clients. Otherwise repair runs at full
 //! speed.
 
+use quarry_common::worker::Pace;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -23,12 +24,14 @@ struct State {
 }
 
 impl State {
-    /// Takes `len` bytes; how long to wait before they are copied.
+    fn has_clients(&self, now: Instant) -> bool {
+        self.client_at
+            .is_some_and(|at| now.saturating_duration_since(at) < CLIENTS_FOR)
+    }
+
+    /// Takes `len` bytes, and returns how long to wait before they are copied.
     fn take(&mut self, len: usize, now: Instant) -> Duration {
-        let busy = self
-            .client_at
-            .is_some_and(|at| now.saturating_duration_since(at) < CLIENTS_FOR);
-        if !busy {
+        if !self.has_clients(now) {
             self.free_at = None;
             return Duration::ZERO;
         }
@@ -40,7 +43,21 @@ impl State {
 }
 
 impl RepairThrottle {
-    /// A client was heard of.
+    /// Whether a client has read or written in the last two seconds.
+    pub fn has_clients(&self) -> bool {
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.has_clients(Instant::now())
+    }
+
+    /// The pace of repair at this moment.
+    pub fn current(&self) -> Pace {
+        match self.has_clients() {
+            true => Pace::BytesPerSecond(BYTES_PER_SECOND),
+            false => Pace::OnDemand,
+        }
+    }
+
+    /// Records that a client reads or writes.
     pub fn note_client(&self) {
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         state.client_at = Some(Instant::now());

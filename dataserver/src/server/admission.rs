@@ -8,6 +8,7 @@ use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::account::{AccountOp, AccountReply};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,9 +76,12 @@ impl Rules {
 
     /// Polls until the metaservers refuse this dataserver, and returns their reason.
     async fn follow(&mut self, node: &Node, metaservers: &Metaservers) -> Error {
+        let worker = node.workers.register("revocations", Pace::Every(EVERY));
         loop {
-            tokio::time::sleep(EVERY).await;
-            match self.apply(metaservers.call(self.request(), ANSWER_WAIT).await) {
+            worker.tick().await;
+            let applied = self.apply(metaservers.call(self.request(), ANSWER_WAIT).await);
+            worker.record(applied.as_ref().map(drop));
+            match applied {
                 // A ticket outlives the connection on which it was issued.
                 Ok(true) => node.files.iter().for_each(|files| files.cancel_tickets()),
                 Ok(false) => {}

@@ -6,6 +6,7 @@ use quarry_common::identity::renewal::{Issuer, Renewer};
 use quarry_common::net::Endpoint;
 use quarry_common::wire::meta::certificate::{CertificateOp, CertificateReply};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply, admin::AdminReply};
+use quarry_common::worker::Workers;
 use quarry_common::{Error, Result};
 use std::time::Duration;
 
@@ -31,9 +32,9 @@ impl Issuer for Leader {
 /// Keeps the endpoint's certificate valid, and updates the file that it was loaded from. Runs until it is dropped.
 ///
 /// `metaservers` must share the connections of the heartbeats, which stay usable after the certificate has expired.
-pub(super) async fn keep_renewed(endpoint: Endpoint, metaservers: Metaservers) {
+pub(super) async fn keep_renewed(endpoint: Endpoint, metaservers: Metaservers, workers: Workers) {
     let file = endpoint.identity().file().cloned();
     Renewer::new(endpoint, file, Leader(metaservers))
-        .run()
+        .run_as_worker(workers)
         .await;
 }

@@ -3,10 +3,12 @@
 use crate::merge;
 use crate::node::Node;
 use crate::node::caller::Caller;
+use crate::node::overload::Requester;
 use crate::pipeline::{hop, small};
 use crate::read;
 use crate::repair;
 use bytes::Bytes;
+use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::Role;
 use quarry_common::limits::REQUESTS_IN_FLIGHT_MAX;
 use quarry_common::net::{
@@ -32,6 +34,14 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
         (Role::Metaserver, _) => Caller::Metaserver(hash),
         _ => Caller::Client(hash),
     };
+    if let Caller::Dataserver(..) = caller {
+        // Pipelines form cycles, which would deadlock once stalled streams had filled each connection's window.
+        connection.make_streams_independent();
+    }
+    let streams = Requester {
+        client: ClientId::unique(),
+        is_brief: false,
+    };
     loop {
         let (kind, send, recv) = match connection.accept().await {
             Ok(stream) => stream,
@@ -44,13 +54,17 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
         // A connection has a bounded number of streams open, so there are no more tasks than that.
         match kind {
             StreamType::DataRequests => {
-                tasks.spawn(requests(node, caller, send, recv));
+                tasks.spawn(requests(node, caller, streams.client, send, recv));
             }
             StreamType::WriteChunk => {
-                tasks.spawn(async move { write_chunk(&node, caller, send, recv).await });
+                tasks.spawn(
+                    streams.scope(async move { write_chunk(&node, caller, send, recv).await }),
+                );
             }
             StreamType::ReadChunk => {
-                tasks.spawn(async move { read_chunk(&node, caller, send, recv).await });
+                tasks.spawn(
+                    streams.scope(async move { read_chunk(&node, caller, send, recv).await }),
+                );
             }
             StreamType::MetaRequests
             | StreamType::Raft
@@ -66,11 +80,19 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
     }
 }
 
-async fn requests(node: Arc<Node>, caller: Caller, send: SendStream, recv: RecvStream) {
+async fn requests(
+    node: Arc<Node>,
+    caller: Caller,
+    client: ClientId,
+    send: SendStream,
+    recv: RecvStream,
+) {
+    let is_brief = matches!(caller, Caller::Client(_));
+    let requester = Requester { client, is_brief };
     let handler = move |payload: Bytes| {
         let node = Arc::clone(&node);
         async move {
-            let answer = answer(&node, caller, &payload).await;
+            let answer = requester.scope(answer(&node, caller, &payload)).await;
             Bytes::from(codec::encode(&answer))
         }
     };

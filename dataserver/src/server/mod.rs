@@ -5,6 +5,7 @@ mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
 mod new_disks;
+mod reports;
 pub mod startup;
 
 use crate::config::DataserverConfig;
@@ -129,7 +130,10 @@ impl Dataserver {
         }
         let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(orders)));
-        let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone());
+        let reporting = reports::run(Arc::clone(&node), metaservers.clone());
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(reporting));
+        let workers = node.workers.clone();
+        let renewal = certificate::keep_renewed(endpoint.clone(), metaservers.clone(), workers);
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
         let (asked, ends) = (metaservers.clone(), cancel.clone());
         tasks.spawn(admission::run(rules, Arc::clone(&node), asked, ends));

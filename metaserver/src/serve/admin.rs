@@ -16,7 +16,11 @@ impl Service {
         // These are also open to servers and join tokens, and check the peer themselves.
         if !matches!(
             op,
-            AdminOp::Account(_) | AdminOp::Scrub(_) | AdminOp::Certificate(_) | AdminOp::Join(_)
+            AdminOp::Account(_)
+                | AdminOp::Scrub(_)
+                | AdminOp::Certificate(_)
+                | AdminOp::Join(_)
+                | AdminOp::Workers(_)
         ) {
             peer.user()?;
         }
@@ -32,6 +36,7 @@ impl Service {
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
+            AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))

@@ -8,6 +8,7 @@ use quarry_common::Result;
 use quarry_common::net::Admission;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::account::AccountReply;
+use quarry_common::worker::Pace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,12 +25,8 @@ fn generation(state: &dyn KvRead) -> Result<Generation> {
 
 /// Keeps the endpoint's admission rules in step with the state, forever.
 pub async fn follow_admission(service: Arc<Service>) {
-    loop {
-        tokio::time::sleep(EVERY).await;
-        if let Err(error) = service.update_admission() {
-            tracing::warn!(%error, "cannot read the revocations; will retry");
-        }
-    }
+    let worker = service.workers.register("revocations", Pace::Every(EVERY));
+    worker.run(|| async { service.update_admission() }).await;
 }
 
 impl Service {

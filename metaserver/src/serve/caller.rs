@@ -5,6 +5,7 @@ use super::accounts::Protected;
 use crate::session::InvalidationStreamId;
 use crate::state::accounts;
 use crate::state::map_state::users;
+use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::{PeerName, Revocations, Role};
 use quarry_common::ids::{InodeId, ServerId};
 use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
@@ -24,6 +25,8 @@ pub struct Peer {
     pub certificate: CertificateHash,
     /// The connection.
     pub connection: Connection,
+    /// Its share of the request queues.
+    pub client: ClientId,
     /// The watch on the connection; 0: there was none.
     watch: AtomicU64,
     /// The account as it was last read.
@@ -71,6 +74,7 @@ impl Peer {
             name: connection.peer().clone(),
             certificate: connection.peer_hash(),
             connection,
+            client: ClientId::unique(),
             watch: AtomicU64::new(0),
             account: RwLock::default(),
         }

@@ -12,6 +12,7 @@ use quarry_common::ids::Version;
 use quarry_common::time::{Nanos, rounded};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::servers::{ServerInfo, Servers};
+use quarry_common::worker::Pace;
 use rand::seq::IteratorRandom;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,16 +38,17 @@ const WARNINGS_MAX: usize = 20;
 
 /// Maintains the cluster's time on a leader or a follower, forever.
 pub async fn keep_time(service: Arc<Service>) {
+    let worker = service.workers.register("clock", Pace::Every(EVERY));
     loop {
-        if let Err(error) = service.record_version() {
-            tracing::warn!(%error, "cannot read the newest version");
-        }
-        if service.clock.tick()
-            && let Err(error) = service.poll_clocks(POLL_WAIT).await
-        {
-            tracing::warn!(%error, "cannot compare the servers' clocks");
-        }
-        tokio::time::sleep(EVERY).await;
+        let round = async {
+            let recorded = service.record_version();
+            if service.clock.tick() {
+                service.poll_clocks(POLL_WAIT).await?;
+            }
+            recorded
+        };
+        worker.step(round).await;
+        worker.tick().await;
     }
 }
 

@@ -70,15 +70,15 @@ impl Drop for FreeOnDrop<'_> {
 pub async fn collect_garbage(service: Arc<Service>) {
     let _free = FreeOnDrop(&service.pending_deletes);
     let mut swept_at = Epoch::ZERO;
+    let pace = quarry_common::worker::Pace::Every(EVERY);
+    let worker = service.workers.register("garbage collection", pace);
     loop {
-        tokio::time::sleep(EVERY).await;
+        worker.tick().await;
         if !service.consensus.is_leader() {
             swept_at = Epoch::ZERO;
             continue;
         }
-        if let Err(error) = pass(&service, &mut swept_at).await {
-            tracing::warn!(%error, "garbage collection pass aborted");
-        }
+        worker.step(pass(&service, &mut swept_at)).await;
     }
 }
 

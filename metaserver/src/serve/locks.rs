@@ -16,6 +16,7 @@ use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::net::{Connection, nobody_there};
 use quarry_common::wire::meta::{LockWait, MetaReply, Op};
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -224,8 +225,12 @@ impl Service {
 /// Ends the sessions of clients that had locks and died, for ever: those who are silent and on whose machine nothing listens
 /// any more where they were. Whoever is cut off or stands still has its lease.
 pub async fn expire_dead_clients(service: Arc<Service>) {
+    let worker = service
+        .workers
+        .register("dead clients", Pace::Every(LOOK_EVERY));
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        worker.tick().await;
+        let mut outcome = Ok(());
         let now = Instant::now();
         service.waiting().forget_gone(now);
         let all = {
@@ -261,7 +266,9 @@ pub async fn expire_dead_clients(service: Arc<Service>) {
             let ended = service.propose(Default::default(), action).await;
             if let Err(error) = ended.and_then(|_| service.handle_ended(session)) {
                 tracing::warn!(%session, %error, "cannot end the session of a dead client");
+                outcome = Err(error);
             }
         }
+        worker.record(outcome.as_ref().copied());
     }
 }

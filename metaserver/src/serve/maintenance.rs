@@ -9,6 +9,7 @@ use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, InodeId, ServerId};
 use quarry_common::map::DiskState;
 use quarry_common::wire::data::DataRequest;
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -48,17 +49,20 @@ const PURGE_WITHIN: Duration = Duration::from_secs(5);
 pub async fn run_maintenance(service: Arc<Service>) {
     let mut first_orphan = keys::orphans();
     let mut reclaim = PendingReclaim::default();
+    let worker = service
+        .workers
+        .register("leases and purging", Pace::Every(EVERY));
     loop {
         let begun = Instant::now();
-        tokio::time::sleep(EVERY).await;
+        worker.tick().await;
         // Who was stopped finds the renewals of that time in its socket.
         let stood_still = begun.elapsed().saturating_sub(EVERY);
         if stood_still > EVERY {
             service.leases().handle_standstill(stood_still);
         }
-        if let Err(error) = pass(&service, &mut first_orphan, &mut reclaim).await {
-            tracing::warn!(%error, "maintenance pass aborted");
-        }
+        worker
+            .step(pass(&service, &mut first_orphan, &mut reclaim))
+            .await;
     }
 }
 
@@ -182,6 +186,9 @@ fn purgeable(service: &Service, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
 pub async fn place(service: Arc<Service>) {
     let mut planner = Planner::default();
     let mut planned = None;
+    let worker = service
+        .workers
+        .register("placement", Pace::Every(LOOK_EVERY));
     loop {
         // Time passes for disks too: who is silent, who has waited.
         let begun = Instant::now();
@@ -193,8 +200,8 @@ pub async fn place(service: Arc<Service>) {
             service.health().handle_standstill(stood_still, now);
         }
         ping_suspects(&service).await;
-        if let Err(error) = control(&service, &mut planner, &mut planned).await {
-            tracing::warn!(%error, "cannot update placement groups");
+        let round = control(&service, &mut planner, &mut planned);
+        if worker.step(round).await.is_none() {
             tokio::time::sleep(EVERY).await;
         }
     }

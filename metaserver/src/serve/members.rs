@@ -8,6 +8,7 @@ use quarry_common::identity::{PeerName, SERVER_VALID};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::admin::{AdminReply, Members};
 use quarry_common::wire::meta::{MetaserverStatus, NewMetaserver};
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -17,13 +18,16 @@ const EVERY: Duration = Duration::from_millis(500);
 
 /// Promotes learners that have caught up and keeps the map's metaservers in step with the voters, forever.
 pub async fn reconcile_members(service: Arc<Service>) {
+    let worker = service.workers.register("membership", Pace::Every(EVERY));
     loop {
-        tokio::time::sleep(EVERY).await;
+        worker.tick().await;
         let settled = async {
             service.consensus.settle_members().await?;
             service.follow_members().await
         };
-        if let Err(error) = settled.await {
+        let outcome = settled.await;
+        worker.record(outcome.as_ref().copied());
+        if let Err(error) = outcome {
             tracing::debug!(%error, "cannot update the membership; will retry");
         }
     }

@@ -22,6 +22,7 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Access, Capability, MemberMac};
 use quarry_common::wire::data::{DataReply, DataRequest, MergeChunk, MergePart};
 use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -53,13 +54,17 @@ const CERTIFICATE: [u8; 32] = [0; 32];
 /// Puts fragmented files together, for ever. An error ends a pass, and the next one goes on with the file after it.
 pub async fn merge(service: Arc<Service>) {
     let mut after = InodeId(0);
+    let worker = service
+        .workers
+        .register("extent merging", Pace::Every(EVERY));
     loop {
-        tokio::time::sleep(EVERY).await;
-        let mut ids = Ids::default();
-        let done = pass(&service, &mut after, &mut ids).await;
-        let ended = ids.give_back(&service).await;
-        if let Err(error) = done.and(ended) {
-            tracing::warn!(%error, "cannot merge the extents of a fragmented file; will retry");
+        worker.tick().await;
+        let round = async {
+            let mut ids = Ids::default();
+            let done = pass(&service, &mut after, &mut ids).await;
+            done.and(ids.give_back(&service).await)
+        };
+        if worker.step(round).await.is_none() {
             tokio::time::sleep(AFTER_FAILURE).await;
         }
     }

@@ -23,6 +23,7 @@ mod lookup;
 mod maintenance;
 mod members;
 mod merging;
+mod overload;
 mod publishing;
 mod requests;
 mod rotation;
@@ -33,6 +34,7 @@ mod split;
 mod status;
 mod survey;
 mod upgrade;
+mod workers;
 
 pub use crate::deprecated::serve::*;
 pub use admission::follow_admission;
@@ -46,6 +48,7 @@ pub use maintenance::{place, run_maintenance};
 pub use members::reconcile_members;
 pub use merging::merge;
 pub use schedules::run_schedules;
+pub(crate) use workers::report_workers;
 
 use crate::clock::ClusterClock;
 use crate::controller::{DiskTimeouts, Health};
@@ -142,6 +145,10 @@ pub struct Service {
     admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
     /// Wakes the placement controller.
     map_changed: Notify,
+    /// This metaserver's background work.
+    pub(crate) workers: quarry_common::worker::Workers,
+    worker_reports: Mutex<workers::Reports>,
+    queues: overload::RequestQueues,
 }
 
 impl Service {
@@ -187,6 +194,9 @@ impl Service {
             pending_deletes: Default::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
+            workers: Default::default(),
+            worker_reports: Mutex::default(),
+            queues: Default::default(),
         }
     }
 

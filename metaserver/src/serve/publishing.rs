@@ -5,6 +5,7 @@
 use super::Service;
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
+use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, RequestNumber, SessionId, Version};
 use quarry_common::map::ClusterMap;
@@ -42,6 +43,8 @@ pub(super) struct Mutation {
     pub answered_below: RequestNumber,
     pub caller: Caller,
     pub op: Op,
+    /// Whose share of the mutation queue it uses, and how many slots.
+    pub share: (ClientId, usize),
 }
 
 impl Service {
@@ -50,7 +53,9 @@ impl Service {
     /// # Errors
     /// The operation's own; `NotYet` while present members do not answer: a new request, later.
     pub(super) async fn mutate(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
+        let (client, cost) = mutation.share;
         if receipts_of(&mutation.op).next().is_none() {
+            let _permit = self.queues.mutation(client, cost).await?;
             return self.propose(mutation.seen, mutation.action(None)).await;
         }
         let mut attempt = 1;
@@ -62,7 +67,11 @@ impl Service {
                 false => Some(self.confirm_in_time(&map, old).await),
             };
             let action = mutation.clone().action(confirmed);
-            match self.propose(mutation.seen, action).await {
+            // After the confirmation, which may wait for dataservers.
+            let permit = self.queues.mutation(client, cost).await?;
+            let reply = self.propose(mutation.seen, action).await;
+            drop(permit);
+            match reply {
                 // The members changed once more.
                 Err(error) if error.code == Code::OldReceipt && attempt < ATTEMPTS => {
                     attempt += 1;

@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use super::publishing::Mutation;
-use super::{Service, locks, lookup};
+use super::{Service, locks, lookup, overload};
 use crate::state::command::{Action, Reply};
 use crate::state::keys::SystemKey;
 use crate::state::ops::grant_range;
@@ -36,7 +36,7 @@ impl Service {
                 );
                 Err(Error::new(Code::TooBig, text))
             }
-            Ok(request) => self.answer(peer, request, &mut watched).await,
+            Ok(request) => self.answer(peer, request, bytes.len(), &mut watched).await,
             Err(error) => Err(error),
         };
         // The version may be older than the reply's: it is read before the reply is sent, after it was made.
@@ -57,6 +57,7 @@ impl Service {
         self: &Arc<Self>,
         peer: &Peer,
         request: MetaRequest,
+        len: usize,
         watched: &mut Option<Watched>,
     ) -> Result<MetaReply> {
         if request.shard != ShardId::FIRST {
@@ -83,7 +84,9 @@ impl Service {
         }
         match request.body {
             MetaBody::Read(read) => {
+                let _admitted = self.queues.read(peer.client).await?;
                 self.consensus.read_barrier().await?;
+                let _thread = self.queues.scan(peer.client, &read).await?;
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
                 let Some(watch) = peer.watch() else {
                     return self.read(peer, &caller, &read).map(MetaReply::Read);
@@ -117,6 +120,7 @@ impl Service {
                 };
                 let locked = locks::changes(session, &op);
                 let mutation = Mutation {
+                    share: (peer.client, overload::cost(len, overload::changes(&op))),
                     seen: self.seen(request.seen)?,
                     session,
                     number,
@@ -160,6 +164,8 @@ impl Service {
             MetaBody::ReportComplete(reports) => self.report_complete(peer, reports).await,
             MetaBody::Accessed(read) => {
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
+                let cost = overload::cost(len, read.len());
+                let _admitted = self.queues.mutation(peer.client, cost).await?;
                 let note = Action::NoteRead { caller, read };
                 match self.propose(Version::default(), note).await? {
                     Reply::Read(changed) => {

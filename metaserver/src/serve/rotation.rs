@@ -11,6 +11,7 @@ use quarry_common::time::Nanos;
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::keys::{KeyStatus, KeysOp};
+use quarry_common::worker::Pace;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,12 +32,8 @@ const KEYS_MAX: usize = 64;
 
 /// Rotates the keys, forever. An error aborts the pass, and the next pass resumes from the state.
 pub async fn rotate_keys(service: Arc<Service>) {
-    loop {
-        tokio::time::sleep(EVERY).await;
-        if let Err(error) = pass(&service).await {
-            tracing::warn!(%error, "cannot rotate the keys yet");
-        }
-    }
+    let worker = service.workers.register("key rotation", Pace::Every(EVERY));
+    worker.run(|| pass(&service)).await;
 }
 
 async fn pass(service: &Service) -> Result<()> {

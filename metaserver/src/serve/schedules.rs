@@ -24,6 +24,7 @@ use quarry_common::ids::{InodeId, Version};
 use quarry_common::retention::Retention;
 use quarry_common::time::{LOCAL_ZONE, Nanos};
 use quarry_common::wire::meta::{Op, Plan, When};
+use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -46,11 +47,10 @@ const FAILED_LEN_MAX: usize = 64 << 10;
 /// Runs schedules, for ever. An error ends a pass, and the next one begins anew.
 pub async fn run_schedules(service: Arc<Service>) {
     let mut backups = Backups::default();
+    let worker = service.workers.register("schedules", Pace::Every(EVERY));
     loop {
-        tokio::time::sleep(EVERY).await;
-        if let Err(error) = pass(&service, &mut backups).await {
-            tracing::warn!(%error, "cannot check the snapshot schedules");
-        }
+        worker.tick().await;
+        worker.step(pass(&service, &mut backups)).await;
     }
 }
 

@@ -1,10 +1,12 @@
 //! `quarry status`: fetches the cluster's health from the leader and prints it, once or repeatedly.
 
 mod render;
+mod sections;
 mod summary;
 #[cfg(test)]
 pub mod tests;
 mod versions;
+mod workers;
 
 use crate::context::no_leader::{NoLeader, require_quorum};
 use crate::context::{Context, connect, interruptible};
@@ -18,6 +20,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use summary::Summary;
 
+pub use sections::Section;
 #[cfg(feature = "servers")]
 pub use summary::Role;
 
@@ -33,6 +36,9 @@ pub struct Status {
     /// Refresh every second until Ctrl-C
     #[arg(long)]
     watch: bool,
+    /// Also list the background workers of every server, with their pace, progress and last error
+    #[arg(long)]
+    workers: bool,
 }
 
 impl Status {
@@ -58,11 +64,18 @@ impl Status {
                     Some(client) => client,
                     None => client.insert(connect(found.clone(), Options::default()).await?),
                 };
-                ClusterReport::of(client).await
+                let cluster = ClusterReport::of(client).await?;
+                let listed = match self.workers && !context.json {
+                    true => format!("\n{}", workers::list(client).await?),
+                    false => String::new(),
+                };
+                Ok((cluster, listed))
             });
             match Box::pin(cluster).await {
-                Ok(cluster) if context.json => context.print_json(&json(&cluster)?)?,
-                Ok(cluster) => context.print(&self.screen(context, &text(&cluster)))?,
+                Ok((cluster, _)) if context.json => context.print_json(&json(&cluster)?)?,
+                Ok((cluster, listed)) => {
+                    context.print(&self.screen(context, &(text(&cluster) + &listed)))?;
+                }
                 Err(error) => self.show_failed(context, error)?,
             }
             if !self.watch {
@@ -111,6 +124,8 @@ pub struct ClusterReport {
     warnings: Vec<String>,
     /// The delay between the decision to delete a chunk and its deletion.
     doom_grace: Duration,
+    /// What other subsystems add.
+    sections: Vec<Section>,
 }
 
 impl ClusterReport {
@@ -119,7 +134,9 @@ impl ClusterReport {
     /// # Errors
     /// A request fails.
     pub async fn of(client: &Client) -> Result<ClusterReport> {
-        let (report, metaservers, versions, warnings, settings) = tokio::try_join!(
+        let sections = async { Ok(Box::pin(sections::fetch_all(client)).await) };
+        let (sections, report, metaservers, versions, warnings, settings) = tokio::try_join!(
+            sections,
             client.status(),
             client.metaservers(),
             Box::pin(client.versions()),
@@ -132,6 +149,7 @@ impl ClusterReport {
             versions,
             warnings,
             doom_grace: Duration::from_secs(settings.doom_grace_seconds),
+            sections,
         })
     }
 }

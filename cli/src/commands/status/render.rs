@@ -77,6 +77,9 @@ pub fn text(summary: &Summary) -> String {
             false => " (reporting disks only)",
         }
     ));
+    for (label, words) in &summary.section_lines {
+        line(format!("{label}: {words}"));
+    }
     text
 }
 

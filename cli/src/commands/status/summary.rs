@@ -14,6 +14,7 @@ use quarry_common::wire::meta::{
     DiskStatus, Liveness, MetaserverStatus, RaftProgress, ServerStatus, Status as Report,
 };
 use serde::Serialize;
+use std::collections::BTreeMap;
 
 /// Disk usage, in per cent, from which a disk is reported as a problem.
 const NEARLY_FULL: u64 = 90;
@@ -49,6 +50,12 @@ pub struct Summary {
     /// needed.
     pub trash_bytes: u64,
     pub copied_bytes: u64,
+    /// The keys that other subsystems add.
+    #[serde(flatten)]
+    pub sections: BTreeMap<&'static str, serde_json::Value>,
+    /// Their lines of text, each with its label.
+    #[serde(skip)]
+    pub section_lines: Vec<(&'static str, String)>,
 }
 
 /// A metaserver, possibly one that is only invited.
@@ -158,8 +165,11 @@ impl Summary {
             ..
         } = cluster;
         let averages = Averages::of(report);
-        let problems = problems(cluster);
+        let sections = || cluster.sections.iter();
+        let mut problems = problems(cluster);
+        problems.extend(sections().flat_map(|section| section.problems.clone()));
         let mut notices = notices(report);
+        notices.extend(sections().flat_map(|section| section.notes.clone()));
         notices.extend(versions::notice(versions));
         let (metaservers, servers) = (metaservers.iter(), report.servers.iter());
         let pools = report.pools.iter();
@@ -186,6 +196,8 @@ impl Summary {
             doom_grace_seconds: cluster.doom_grace.as_secs(),
             trash_bytes: disks(report).map(|(_, disk)| disk.report.trash).sum(),
             copied_bytes: disks(report).map(|(_, disk)| disk.report.copied).sum(),
+            sections: sections().flat_map(|one| one.json.clone()).collect(),
+            section_lines: sections().flat_map(|one| one.lines.clone()).collect(),
         }
     }
 }

@@ -89,6 +89,7 @@ pub fn healthy() -> ClusterReport {
         versions: versions(),
         warnings: Vec::new(),
         doom_grace: Duration::from_secs(300),
+        sections: Vec::new(),
     }
 }
 
@@ -173,6 +174,22 @@ fn a_healthy_cluster_fits_one_screen_and_says_so() {
         text.lines().count() < 24 && text.lines().all(|line| line.len() <= 100),
         "{text}"
     );
+}
+
+#[test]
+fn a_section_adds_lines_keys_and_problems() {
+    let mut cluster = healthy();
+    cluster.sections.push(super::Section {
+        json: vec![("scrub", Value::from(7))],
+        lines: vec![("scrub", "never".to_owned())],
+        problems: vec!["2 bad replicas".to_owned()],
+        notes: Vec::new(),
+    });
+    let (text, json) = (text(&cluster), json(&cluster));
+    assert!(text.contains("\nscrub: never\n"), "{text}");
+    assert!(text.contains("  ! 2 bad replicas"), "{text}");
+    assert_eq!(json["scrub"], 7);
+    assert_eq!(json["healthy"], false);
 }
 
 #[test]

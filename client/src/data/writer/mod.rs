@@ -283,7 +283,7 @@ impl Runner {
         let stream = opened.unwrap_or_else(|_| Err(stalled("could not be opened")));
         let stream = stream.map_err(|error| Failure::of(Some(target.disk), error))?;
         self.shared.core().handle_opened();
-        let sent = self.transfer(stream, &target.head).await;
+        let sent = self.transfer(stream, &target.head, capacity).await;
         match sent {
             Ok(part) => {
                 self.link.handle_written(&target);
@@ -307,21 +307,32 @@ impl Runner {
     }
 
     /// Sends frames and handles acknowledgements until the seal is acknowledged.
-    async fn transfer(&self, stream: WriteStream, head: &Peer) -> Result<Part, Failure> {
+    async fn transfer(
+        &self,
+        stream: WriteStream,
+        head: &Peer,
+        capacity: u32,
+    ) -> Result<Part, Failure> {
         let WriteStream {
             mut sink,
             mut replies,
         } = stream;
         let moved = || self.link.transport.moved(head);
         let sending = async {
+            let mut turn = self.link.send_turns.of(head.server, capacity);
             loop {
+                turn.take().await;
                 let frame = self.shared.core().next_frame();
                 match frame {
                     Some(frame) => {
-                        let sent = with_stall_timeout(STALL_TIMEOUT, moved, sink.send(frame)).await;
+                        let send = turn.sending(sink.send(frame));
+                        let sent = with_stall_timeout(STALL_TIMEOUT, moved, send).await;
                         sent.unwrap_or_else(|| Err(stalled("stopped accepting data")))?;
                     }
-                    None => self.shared.fed.notified().await,
+                    None => {
+                        turn.release();
+                        self.shared.fed.notified().await;
+                    }
                 }
             }
         };

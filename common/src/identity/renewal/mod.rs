@@ -130,6 +130,20 @@ impl<I: Issuer> Renewer<I> {
         self.run_with(|_| ()).await;
     }
 
+    /// Like [`Renewer::run`], and listed among a server's workers.
+    pub async fn run_as_worker(self, workers: crate::worker::Workers) {
+        let pace = crate::worker::Pace::Every(CHECK_CLOCK_EVERY);
+        let worker = workers.register("certificate renewal", pace);
+        self.run_with(|renewer| match &renewer.failure {
+            Some(text) => worker.record(Err(&crate::Error::new(
+                crate::Code::Configuration,
+                text.clone(),
+            ))),
+            None => worker.record(Ok(())),
+        })
+        .await;
+    }
+
     /// Adopts a better identity from the files, and updates those that hold an older certificate.
     pub async fn check_files(&mut self) {
         let mut is_behind = false;

@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request about background work. → `Workers`
+    Workers(super::workers::WorkersOp),
     /// A request about scrubbing. → `Scrub`
     Scrub(super::scrub::ScrubOp),
     /// Makes the leader step down in favour of this metaserver, unless it is that one. → `Done`
@@ -89,6 +91,7 @@ impl AdminOp {
             | AdminOp::Scrub(_)
             | AdminOp::Split { .. }
             | AdminOp::Gateway(_)
+            | AdminOp::Workers(_)
             | AdminOp::Fsck(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
@@ -138,6 +141,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Workers`.
+    Workers(super::workers::WorkersReply),
     /// To `Scrub`.
     Scrub(super::scrub::ScrubReply),
     /// To `Fsck`.

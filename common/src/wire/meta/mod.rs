@@ -20,6 +20,7 @@ pub mod servers;
 pub mod snapshot;
 pub mod transaction;
 pub mod upgrade;
+pub mod workers;
 
 pub use crate::deprecated::admin::*;
 pub use admin::{

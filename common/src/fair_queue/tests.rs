@@ -1,0 +1,114 @@
+use super::*;
+use crate::task::poll_once;
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::task::Poll;
+
+const LONG: Duration = Duration::from_secs(3_600);
+
+type Request<'a> = Pin<Box<dyn Future<Output = Result<Permit>> + 'a>>;
+
+fn queue(slots: usize, waiting: usize) -> (FairQueue, Refusals) {
+    let (capacity, refusals) = (Capacity { slots, waiting }, Refusals::default());
+    let queue = FairQueue::new("the server", "tests", capacity, &refusals);
+    (queue, refusals)
+}
+
+fn request(queue: &FairQueue, client: ClientId, cost: usize) -> Request<'_> {
+    // These tests poll many requests in one turn of their task.
+    Box::pin(tokio::task::unconstrained(queue.admit(client, cost, LONG)))
+}
+
+fn assert_empty(queue: &FairQueue) {
+    let state = lock(&queue.0.state);
+    assert_eq!((state.used, state.waiting), (0, 0));
+    assert!(state.clients.is_empty() && state.order.is_empty());
+}
+
+/// Serves 2,000 admitted requests in order. Each client keeps `depth` requests of `cost` open. Returns the number
+/// served for each.
+fn served(slots: usize, clients: &[(usize, usize)]) -> Vec<usize> {
+    let (queue, _) = queue(slots, 100_000);
+    let ids: Vec<ClientId> = clients.iter().map(|_| ClientId::unique()).collect();
+    let new = |at: usize| (at, request(&queue, ids[at], clients[at].1));
+    let all = (0..clients.len()).flat_map(|at| std::iter::repeat_n(at, clients[at].0));
+    let mut open: Vec<_> = all.map(new).collect();
+    let (mut admitted, mut counts) = (VecDeque::new(), vec![0; clients.len()]);
+    for _ in 0..2_000 {
+        open.retain_mut(|(at, request)| match poll_once(request.as_mut()) {
+            Poll::Ready(permit) => {
+                admitted.push_back((*at, permit.unwrap()));
+                false
+            }
+            Poll::Pending => true,
+        });
+        let (at, permit) = admitted.pop_front().expect("the queue is never idle");
+        drop(permit);
+        counts[at] += 1;
+        open.push(new(at));
+    }
+    drop((open, admitted));
+    assert_empty(&queue);
+    counts
+}
+
+#[tokio::test]
+async fn a_greedy_client_gets_no_more_than_one_that_just_keeps_busy() {
+    for slots in [1, 16] {
+        let counts = served(slots, &[(200, 1), (10, 1)]);
+        assert!(counts[1] * 100 >= counts[0] * 85, "{slots}: {counts:?}");
+    }
+}
+
+#[tokio::test]
+async fn expensive_requests_count_for_more() {
+    let counts = served(64, &[(50, 8), (50, 1)]);
+    assert!(counts[1] >= 5 * counts[0] && counts[0] > 100, "{counts:?}");
+}
+
+#[tokio::test]
+async fn a_newcomer_finds_a_slot_beside_greedy_clients() {
+    let (queue, refusals) = queue(512, 0);
+    let mut permits = Vec::new();
+    for expected in [384, 96, 24] {
+        let (client, before) = (ClientId::unique(), permits.len());
+        while let Ok(permit) = queue.admit(client, 1, Duration::ZERO).await {
+            permits.push(permit);
+        }
+        assert_eq!(permits.len() - before, expected);
+    }
+    assert!(request(&queue, ClientId::unique(), 1).await.is_ok());
+    assert_eq!(refusals.report().count, 3);
+}
+
+#[tokio::test]
+async fn one_client_cannot_fill_the_waiting_places() {
+    let (queue, _) = queue(1, 10);
+    let _held = queue.resume(ClientId::unique(), 1);
+    let (greedy, mut waiting) = (ClientId::unique(), Vec::new());
+    for client in [greedy; 20].into_iter().chain([ClientId::unique()]) {
+        let mut request = request(&queue, client, 1);
+        match poll_once(request.as_mut()) {
+            Poll::Ready(refused) => assert_eq!(refused.unwrap_err().code, Code::Overloaded),
+            Poll::Pending => waiting.push((client == greedy, request)),
+        }
+    }
+    let is_greedy: Vec<bool> = waiting.iter().map(|(is_greedy, _)| *is_greedy).collect();
+    assert_eq!(is_greedy, [true, true, true, true, true, false]);
+}
+
+#[tokio::test]
+async fn requests_that_time_out_or_are_dropped_leave_nothing_behind() {
+    let (queue, refusals) = queue(1, 10);
+    let client = ClientId::unique();
+    let held = request(&queue, client, 5).await.unwrap();
+    let late = queue.admit(client, 1, Duration::from_millis(1)).await;
+    assert_eq!(late.unwrap_err().code, Code::Overloaded);
+    let mut unclaimed = request(&queue, client, 1);
+    assert!(poll_once(unclaimed.as_mut()).is_pending());
+    drop(held);
+    assert_eq!(lock(&queue.0.state).used, 1);
+    drop(unclaimed);
+    assert_empty(&queue);
+    assert_eq!(refusals.report().count, 1);
+}
