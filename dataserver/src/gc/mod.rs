@@ -15,6 +15,7 @@ use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::pg_of;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
+use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -35,9 +36,6 @@ const PAGES_AT_ONCE: usize = 10;
 /// The reply timeout. A request may need a write to the metaservers' log.
 const ANSWER_WAIT: Duration = Duration::from_secs(10);
 
-/// How often a persistent failure is logged.
-const LOG_EVERY: Duration = Duration::from_secs(60);
-
 /// Chunks with their pools.
 type Chunks = Vec<(PoolId, ChunkId)>;
 
@@ -50,51 +48,29 @@ pub async fn run(
     every: Duration,
     cancel: CancellationToken,
 ) {
+    let (id, pace) = (disk.identity().disk, Pace::Every(EVERY.min(every)));
+    let tidying = node
+        .workers
+        .register_for_disk("trash and compaction", id, pace);
+    let collecting = node
+        .workers
+        .register_for_disk("garbage collection", id, pace);
     tokio::join!(
-        tidy(disk.clone(), EVERY.min(every), cancel.clone()),
-        collect(node, disk, metaservers, every, cancel),
+        tidy(&tidying, disk.clone(), cancel.clone()),
+        collect(&collecting, node, disk, metaservers, every, cancel),
     );
 }
 
-/// Logs failures, rate-limited while they persist.
-struct FailureLog {
-    what: String,
-    told_at: Option<Instant>,
-}
-
-impl FailureLog {
-    fn of(what: String) -> FailureLog {
-        let told_at = None;
-        FailureLog { what, told_at }
-    }
-
-    fn handle(&mut self, outcome: Result<()>) {
-        match outcome {
-            Ok(()) => self.told_at = None,
-            Err(error) if error.code == Code::Stopping => {}
-            Err(error) if self.told_at.is_none_or(|at| at.elapsed() >= LOG_EVERY) => {
-                tracing::warn!("{} was aborted: {error}", self.what);
-                self.told_at = Some(Instant::now());
-            }
-            Err(_) => {}
-        }
-    }
-}
-
-async fn tidy(disk: Disk, every: Duration, cancel: CancellationToken) {
-    let mut complaints = FailureLog::of(format!("maintenance of disk {}", disk.identity().disk));
-    loop {
-        let pause = tokio::time::sleep(every);
-        if cancel.run_until_cancelled(pause).await.is_none() {
-            return;
-        }
+async fn tidy(worker: &Worker, disk: Disk, cancel: CancellationToken) {
+    while cancel.run_until_cancelled(worker.tick()).await.is_some() {
         if !disk.is_failed() {
-            complaints.handle(blocking(&disk, |disk| disk.tidy()).await);
+            worker.step(blocking(&disk, |disk| disk.tidy())).await;
         }
     }
 }
 
 async fn collect(
+    worker: &Worker,
     node: Arc<Node>,
     disk: Disk,
     metaservers: Metaservers,
@@ -111,15 +87,10 @@ async fn collect(
         not_deleted: None,
         cancel: cancel.clone(),
     };
-    let mut complaints = FailureLog::of(format!("garbage collection on disk {}", collector.id));
-    loop {
-        let pause = tokio::time::sleep(EVERY.min(every));
-        if cancel.run_until_cancelled(pause).await.is_none() {
-            return;
-        }
+    while cancel.run_until_cancelled(worker.tick()).await.is_some() {
         // A disk that failed reads on, and takes no changes.
         if !collector.disk.is_failed() {
-            complaints.handle(collector.round().await);
+            worker.step(collector.round()).await;
         }
     }
 }

@@ -77,7 +77,10 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let id = disk.identity().disk;
     let mut changes = node.membership.changes();
     let mut rest: BTreeMap<Group, (Row, Instant)> = BTreeMap::new();
+    let pace = quarry_common::worker::Pace::Every(LOOK_EVERY);
+    let worker = node.workers.register_for_disk("surplus replicas", id, pace);
     loop {
+        let mut outcome = Ok(());
         let map = Arc::clone(&changes.borrow_and_update());
         let groups = groups(&map, disk.clone()).await;
         rest.retain(|group, (row, until)| {
@@ -87,6 +90,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         let mut pause = LOOK_EVERY;
         for group in groups.unwrap_or_else(|error| {
             tracing::warn!("cannot list the placement groups of disk {id}: {error}");
+            outcome = Err(error);
             Vec::new()
         }) {
             let Some(row) = cleanup_permit(&map, group, id).filter(|_| !rest.contains_key(&group))
@@ -117,9 +121,11 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                         "disk {id} keeps its chunks of placement group {pool}.{pg}: {error}"
                     );
                     pause = LOOK_SOON;
+                    outcome = Err(error);
                 }
             }
         }
+        worker.record(outcome.as_ref().copied());
         tokio::select! {
             changed = changes.changed() => {
                 if changed.is_err() {

@@ -2,8 +2,9 @@
 //! [`super::core`].
 
 use super::core::{Action, Core, Group};
-use super::fetch::{self, ExpectedChunk, Outcome, Priority, has};
+use super::fetch::{ExpectedChunk, Outcome, has};
 use super::list::{self, Page};
+use super::moves::{self, BackfillWorker};
 use crate::disk::Disk;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
@@ -34,6 +35,20 @@ enum Event {
     Reported(Result<()>),
 }
 
+impl Event {
+    /// The outcome that `quarry status` shows. A listing that succeeds does not mean that the copies do.
+    fn outcome(&self) -> Option<Result<(), &Error>> {
+        match self {
+            Event::Page(_, Err(error))
+            | Event::Copied(.., Outcome::Later(error))
+            | Event::Committed(.., Err(error))
+            | Event::Reported(Err(error)) => Some(Err(error)),
+            Event::Copied(..) => Some(Ok(())),
+            _ => None,
+        }
+    }
+}
+
 /// A page of a listing, with the local state of each chunk.
 struct LocalPage {
     chunks: Vec<(PgId, ListedChunk, Option<ReplicaInfo>)>,
@@ -53,6 +68,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let mut changes = node.membership.changes();
     let mut tasks: JoinSet<Event> = JoinSet::new();
     let mut progress = Progress::default();
+    let mut shown = BackfillWorker::register(&node, disk.identity().disk);
     let mut has_changed = true;
     let mut lost = BTreeSet::new();
     loop {
@@ -66,6 +82,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             carry_out(&node, &disk, &metaservers, action, &mut tasks);
         }
         progress.note(&core, disk.identity().disk);
+        shown.update(&node, core.backfilling());
         tokio::select! {
             changed = changes.changed() => {
                 if changed.is_err() {
@@ -74,7 +91,12 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
                 has_changed = true;
             }
             Some(event) = tasks.join_next() => match event {
-                Ok(event) => handle(&mut core, event, began.elapsed()),
+                Ok(event) => {
+                    if let Some(outcome) = event.outcome() {
+                        shown.worker.record(outcome);
+                    }
+                    handle(&mut core, event, began.elapsed());
+                }
                 Err(error) => tracing::error!("a repair task failed: {error}"),
             },
             () = tokio::time::sleep(LOOK_EVERY) => {}
@@ -115,7 +137,7 @@ fn carry_out(
             sources,
         } => {
             tasks.spawn(async move {
-                let outcome = fetch::fetch(&node, &disk, wanted, &sources, Priority::Paced).await;
+                let outcome = moves::copy(&node, &disk, wanted, &sources).await;
                 if let Outcome::Later(error) = &outcome {
                     tracing::debug!("cannot copy chunk {} now: {error}", wanted.chunk);
                 }
