@@ -133,6 +133,7 @@ subcommands! {
     upgrade::Upgrade => run_client,
     disk::Disk => run_client,
     pg::Pg => run_client,
+    balance::Balance => run_client,
     scrub::Scrub => run_client,
     fsck::Fsck => run_client,
     bench::Bench => run_client,

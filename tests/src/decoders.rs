@@ -384,6 +384,7 @@ fn state_keys() -> Decoder {
         SystemKey::Released(at),
         SystemKey::Period(inode),
         SystemKey::Rotation,
+        SystemKey::BalancePaused,
         SystemKey::Scrub,
         SystemKey::CountCorrections,
     ];

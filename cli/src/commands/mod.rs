@@ -3,6 +3,7 @@
 pub mod acl;
 pub mod append;
 pub mod backup;
+pub mod balance;
 pub mod bench;
 pub mod cat;
 pub mod cert;

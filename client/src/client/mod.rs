@@ -4,6 +4,7 @@ mod accounts;
 pub mod acls;
 mod admin;
 mod atime;
+mod balance;
 mod by_inode;
 mod certificate;
 mod connect;

@@ -21,6 +21,15 @@ pub(super) fn row_of(map: &ClusterMap, id: PoolId, pg: PgId) -> &Row {
     row.unwrap_or(&UNPLACED)
 }
 
+/// Whether a disk has the bulk of a group's data: it is a complete member, or was one and lacks only newer chunks.
+pub(super) fn has_old_chunks(row: &Row, disk: DiskId) -> bool {
+    let mut members = row.members.iter().flatten();
+    let held = row.holders.iter().filter(|holder| holder.disk == disk);
+    let mut ranges = held.flat_map(|holder| &holder.covers);
+    members.any(|member| member.disk == disk && member.state == MemberState::Complete)
+        || ranges.any(|range| range.first == Epoch::ZERO)
+}
+
 /// The properties of a group that depend on the topology, as [`PgCounts`] defines them. They are expensive to compute.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PlacementFlags {

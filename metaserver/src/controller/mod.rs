@@ -1,5 +1,6 @@
 //! The leader's placement controller: decides which disks are serving and which disks hold each placement group.
 
+pub(crate) mod balance;
 mod counts;
 mod health;
 mod liveness;

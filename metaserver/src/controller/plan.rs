@@ -1,45 +1,50 @@
 //! Plans changes to the members of placement groups.
 
+mod pace;
+
+use super::balance::Space;
+use super::counts::row_of;
 use super::liveness::DiskLiveness;
 use crate::state::map_state::place::are_whole;
+use pace::Pace;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::placement::{target, target_among};
-use quarry_common::map::{ClusterMap, MemberState, Pool, Row, Topology};
+use quarry_common::map::placement::{fill_positions, target};
+use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row, Topology};
+use quarry_common::wire::meta::balance::Delay;
 use std::collections::BTreeMap;
 
 /// New members for some groups of a pool.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Placement {
-    /// The map that it was computed from.
+    /// The epoch of the map that it was computed from.
     pub epoch: Epoch,
     /// The pool.
     pub pool: PoolId,
-    /// New members, one position a replica.
+    /// New members, one position per replica.
     pub rows: Vec<(PgId, Vec<Option<DiskId>>)>,
 }
 
 /// Rows per command, about 100 KiB. This exceeds the number of groups that one server's disks belong to.
 const ROWS_PER_COMMAND: usize = 4_096;
 
-/// Rebalancing, such as onto a new disk, waits while this many groups of a pool are backfilling. Restoring lost
-/// replicas comes first.
-const MOVING_MAX: usize = 64;
-
-/// Compares the members of each group with its targets. The targets are expensive to compute, so they are cached until
-/// the topology changes.
+/// Compares the members of each group with its targets. The targets can be expensive to compute, so they are cached
+/// until the topology changes.
 #[derive(Debug, Default)]
 pub struct Planner {
     computed_at: Epoch,
     targets: BTreeMap<PoolId, Vec<Vec<Option<DiskId>>>>,
+    space: Space,
+    /// Whether only drains may start moves.
+    is_held: bool,
+    delay: Option<Delay>,
 }
 
 impl Planner {
-    /// What to change next, if anything; `liveness` says how a disk is. An answer that was carried out is asked for again until
-    /// there is none.
+    /// The next change, if any. The caller applies it and asks again until there is none.
     ///
-    /// A disk that is down is replaced at once by the next of the rendezvous order, in its position; one that is back takes
-    /// a position back. While a group would have fewer than `min_members` it keeps those that it has. A group that is
-    /// clean and still has holders is named with the members that it has.
+    /// A disk that is down is replaced at once, in its position, and takes the position back when it returns. A group
+    /// that would have fewer than `min_members` keeps the members that it has. Groups with a new target move a few at a
+    /// time. A clean group that still has holders is listed with its present members.
     pub fn plan(
         &mut self,
         map: &ClusterMap,
@@ -50,12 +55,14 @@ impl Planner {
             self.targets.clear();
             self.computed_at = topology.changed_at;
         }
+        self.delay = None;
         for (id, pool) in &topology.pools {
-            let targets = self.targets.entry(*id).or_insert_with(|| {
+            self.targets.entry(*id).or_insert_with(|| {
                 let groups = (0..pool.pg_count).map(PgId);
                 groups.map(|pg| target(topology, *id, pool, pg)).collect()
             });
-            let rows = plan_pool(map, (*id, pool), targets, liveness);
+            let (rows, delay) = self.plan_pool(map, (*id, pool), liveness);
+            self.delay = self.delay.or(delay);
             if !rows.is_empty() {
                 return Some(Placement {
                     epoch: map.epoch,
@@ -66,90 +73,173 @@ impl Planner {
         }
         None
     }
-}
 
-fn plan_pool(
-    map: &ClusterMap,
-    (id, pool): (PoolId, &Pool),
-    targets: &[Vec<Option<DiskId>>],
-    liveness: &dyn Fn(DiskId) -> DiskLiveness,
-) -> Vec<(PgId, Vec<Option<DiskId>>)> {
-    let table = map.rows.get(&id).map_or(&[][..], Vec::as_slice);
-    let unplaced = Row::default();
-    let lacking = |row: &&Row| {
-        let mut members = row.members.iter().flatten();
-        members.any(|member| member.state == MemberState::Filling)
-    };
-    let mut moving = table.iter().filter(lacking).count();
-    let mut rows = Vec::new();
-    for (pg, target) in targets.iter().enumerate() {
-        if rows.len() == ROWS_PER_COMMAND {
-            break;
-        }
-        let row = table.get(pg).unwrap_or(&unplaced);
-        let pg = PgId(pg as u32);
-        let now: Vec<Option<DiskId>> = row.members.iter().map(|m| m.map(|m| m.disk)).collect();
-        let wanted = wanted(&map.topology, (id, pool), pg, row, target, liveness);
-        if wanted != now {
-            let well =
-                |disk: DiskId| matches!(liveness(disk), DiskLiveness::Up | DiskLiveness::Unheard);
-            let whole = row.present() == pool.redundancy.members() && row.chain().all(well);
-            if pool.in_use && whole && !lacking(&row) {
-                if moving >= MOVING_MAX {
-                    continue;
+    /// Sets the space on the disks, and whether balancing moves are held back. Returns whether either has changed.
+    pub(crate) fn set_limits(&mut self, space: &Space, is_held: bool) -> bool {
+        let changed = self.space != *space || self.is_held != is_held;
+        self.space.clone_from(space);
+        self.is_held = is_held;
+        changed
+    }
+
+    /// Why the last plan left a move waiting, if its pace was not the reason.
+    pub(crate) fn delay(&self) -> Option<Delay> {
+        self.delay
+    }
+
+    fn plan_pool(
+        &self,
+        map: &ClusterMap,
+        (id, pool): (PoolId, &Pool),
+        liveness: &dyn Fn(DiskId) -> DiskLiveness,
+    ) -> (Rows, Option<Delay>) {
+        let mut pace = Pace::new(&map.topology, &self.space, liveness);
+        let (mut rows, mut moves, mut delay) = (Vec::new(), Vec::new(), None);
+        for (pg, target) in (0..).map(PgId).zip(&self.targets[&id]) {
+            let group = Group {
+                topology: &map.topology,
+                pool: (id, pool),
+                pg,
+                row: row_of(map, id, pg),
+                target,
+                liveness,
+            };
+            pace.count(&group);
+            if group.is_placed() {
+                if !group.row.holders.is_empty() && are_whole(group.row, target) {
+                    rows.push((pg, group.members()));
                 }
-                moving += 1;
+                continue;
             }
-            rows.push((pg, wanted));
-        } else if !row.holders.is_empty() && are_whole(row, target) {
-            rows.push((pg, now));
+            let kept = group.kept();
+            let wanted = group.wanted(&kept);
+            if wanted != group.members() {
+                rows.push((pg, wanted));
+            } else if kept.iter().any(|disk| !group.is_target(*disk)) {
+                let is_drain = kept
+                    .iter()
+                    .any(|disk| group.has_state(*disk, DiskState::Draining));
+                moves.push((is_drain, group));
+            }
         }
+        // Moves are planned on a map that shows the rebuilds, which come first.
+        if rows.is_empty() {
+            moves.sort_by_key(|(is_drain, _)| !is_drain);
+            for (is_drain, group) in moves {
+                if self.is_held && !is_drain {
+                    break;
+                }
+                match pace.admit(&group, is_drain) {
+                    Ok(()) => {
+                        rows.push((group.pg, positions(group.row, group.target, group.target)))
+                    }
+                    Err(refusal) => delay = delay.or(refusal),
+                }
+            }
+        }
+        rows.truncate(ROWS_PER_COMMAND);
+        (rows, delay)
     }
-    rows
 }
 
-/// The members that a group should have now.
-pub fn wanted(
-    topology: &Topology,
-    (id, pool): (PoolId, &Pool),
+type Rows = Vec<(PgId, Vec<Option<DiskId>>)>;
+
+/// One group, with what decides its members.
+struct Group<'a> {
+    topology: &'a Topology,
+    pool: (PoolId, &'a Pool),
     pg: PgId,
-    row: &Row,
-    target: &[Option<DiskId>],
-    liveness: &dyn Fn(DiskId) -> DiskLiveness,
-) -> Vec<Option<DiskId>> {
-    let is_member = |disk: DiskId| row.chain().any(|member| member == disk);
-    // Of whom a new leader has not heard yet it neither takes a position nor gives one.
-    let serves = |disk: DiskId| match liveness(disk) {
-        DiskLiveness::Up => true,
-        DiskLiveness::Unheard => is_member(disk),
-        DiskLiveness::Down | DiskLiveness::Returning => false,
-    };
-    let present = |members: &[Option<DiskId>]| members.iter().flatten().count();
-    let mut members = target.to_vec();
-    if !target.iter().flatten().all(|disk| serves(*disk)) {
-        members = target_among(topology, id, pool, pg, &serves);
-        if present(&members) < pool.redundancy.members() {
-            // Better one that was down a moment ago than none.
-            let returning =
-                |disk: DiskId| serves(disk) || liveness(disk) == DiskLiveness::Returning;
-            members = target_among(topology, id, pool, pg, &returning);
-        }
-    }
-    let keeps = row.present() > 0 && present(&members) < pool.redundancy.min_members();
-    if keeps || present(&members) == 0 {
-        let mut kept: Vec<Option<DiskId>> = row.members.iter().map(|m| m.map(|m| m.disk)).collect();
-        // Who is back may have the only copies that can be read now.
-        let back = members.iter().flatten().filter(|disk| !is_member(**disk));
-        for (free, disk) in kept.iter_mut().filter(|place| place.is_none()).zip(back) {
-            *free = Some(*disk);
-        }
-        return kept;
-    }
-    positions(row, target, &members)
+    row: &'a Row,
+    target: &'a [Option<DiskId>],
+    liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
 }
 
-/// Puts `members` into positions: who has one keeps it, the others take their own of the target if it is free, else the
-/// first that is.
+impl Group<'_> {
+    fn members(&self) -> Vec<Option<DiskId>> {
+        self.row.members.iter().map(|m| m.map(|m| m.disk)).collect()
+    }
+
+    fn is_member(&self, disk: DiskId) -> bool {
+        self.row.chain().any(|member| member == disk)
+    }
+
+    fn is_target(&self, disk: DiskId) -> bool {
+        self.target.contains(&Some(disk))
+    }
+
+    fn has_state(&self, disk: DiskId, state: DiskState) -> bool {
+        let disk = self.topology.disks.get(&disk);
+        disk.is_some_and(|disk| disk.state == state)
+    }
+
+    /// A disk from which a new leader has not heard yet neither gets a position nor loses one.
+    fn serves(&self, disk: DiskId) -> bool {
+        match (self.liveness)(disk) {
+            DiskLiveness::Up => true,
+            DiskLiveness::Unheard => self.is_member(disk),
+            DiskLiveness::Down | DiskLiveness::Returning => false,
+        }
+    }
+
+    /// Whether the members are the target, and all serve.
+    fn is_placed(&self) -> bool {
+        self.row.present() == present(self.target)
+            && self
+                .row
+                .chain()
+                .all(|disk| self.is_target(disk) && self.serves(disk))
+    }
+
+    /// The members that only a move may replace, because they have all the data and serve.
+    fn kept(&self) -> Vec<DiskId> {
+        let members = self.row.members.iter().flatten();
+        let complete = members.filter(|member| member.state == MemberState::Complete);
+        let stays = |disk: &DiskId| {
+            self.pool.1.in_use && self.serves(*disk) && !self.has_state(*disk, DiskState::Out)
+        };
+        complete.map(|member| member.disk).filter(stays).collect()
+    }
+
+    /// The members that the group should have now: `kept`, then disks of the target, then substitutes.
+    fn wanted(&self, kept: &[DiskId]) -> Vec<Option<DiskId>> {
+        let redundancy = self.pool.1.redundancy;
+        if kept.len() == redundancy.members() {
+            return self.members();
+        }
+        let mut preferred: Vec<DiskId> = self.target.iter().flatten().copied().collect();
+        preferred.sort_by_key(|disk| !self.is_member(*disk));
+        let among = |usable: &dyn Fn(DiskId) -> bool| {
+            fill_positions(self.topology, self.pool, self.pg, kept, &preferred, usable)
+        };
+        let mut members = among(&|disk| self.serves(disk));
+        if present(&members) < redundancy.members() {
+            // A disk that was down a moment ago is better than none.
+            let is_returning = |disk| (self.liveness)(disk) == DiskLiveness::Returning;
+            members = among(&|disk| self.serves(disk) || is_returning(disk));
+        }
+        let too_few = self.row.present() > 0 && present(&members) < redundancy.min_members();
+        if too_few || present(&members) == 0 {
+            let mut now = self.members();
+            // A disk that has returned may have the only replicas that can be read.
+            let back = members
+                .iter()
+                .flatten()
+                .filter(|disk| !self.is_member(**disk));
+            for (free, disk) in now.iter_mut().filter(|place| place.is_none()).zip(back) {
+                *free = Some(*disk);
+            }
+            return now;
+        }
+        positions(self.row, self.target, &members)
+    }
+}
+
+fn present(members: &[Option<DiskId>]) -> usize {
+    members.iter().flatten().count()
+}
+
+/// Puts `members` into positions. A member keeps its position. A new one takes its position in the target if that is
+/// free, and otherwise the first free one.
 fn positions(
     row: &Row,
     target: &[Option<DiskId>],

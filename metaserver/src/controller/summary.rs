@@ -61,14 +61,18 @@ impl MapSummary {
         &self.groups
     }
 
-    /// The pools with their counts while the disks in `up` are readable.
+    /// The pools with their counts while the disks in `up` are readable. Their exceptions, which can be large, are left out.
     pub fn pools(&mut self, up: HashSet<DiskId>) -> Vec<(PoolId, Pool, PgCounts)> {
         if self.counted_for.as_ref() != Some(&up) {
             self.pools.clear();
             for (id, flags) in &self.flags {
                 let pool = &self.map.topology.pools[id];
                 let counts = tally(&self.map, *id, pool, flags, |disk| up.contains(&disk));
-                self.pools.push((*id, pool.clone(), counts));
+                let pool_without_targets = Pool {
+                    exceptions: BTreeMap::new(),
+                    ..pool.clone()
+                };
+                self.pools.push((*id, pool_without_targets, counts));
                 #[cfg(test)]
                 {
                     self.work.1 += pool.pg_count;

@@ -34,6 +34,7 @@ impl Service {
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
+            AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),

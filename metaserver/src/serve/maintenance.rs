@@ -185,6 +185,7 @@ fn purgeable(service: &Service, first: &mut Vec<u8>) -> Result<Vec<InodeId>> {
 /// Moves disks out and back in and places groups, whenever the map or the life of a disk has changed, for ever.
 pub async fn place(service: Arc<Service>) {
     let mut planner = Planner::default();
+    let mut balancer = super::balancing::Balancer::start(&service);
     let mut planned = None;
     let worker = service
         .workers
@@ -200,6 +201,9 @@ pub async fn place(service: Arc<Service>) {
             service.health().handle_standstill(stood_still, now);
         }
         ping_suspects(&service).await;
+        if balancer.round(&service, &mut planner).await {
+            planned = None;
+        }
         let round = control(&service, &mut planner, &mut planned);
         if worker.step(round).await.is_none() {
             tokio::time::sleep(EVERY).await;

@@ -7,6 +7,7 @@ mod accounts;
 mod admin;
 mod admission;
 mod backups;
+mod balancing;
 mod caller;
 mod certificates;
 mod clock;
@@ -139,6 +140,7 @@ pub struct Service {
     scrub_reports: scrub::ScrubReports,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
+    balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
     /// The state that the endpoint's admission rules were last read from.
@@ -192,6 +194,7 @@ impl Service {
             introducing: Mutex::default(),
             status_cache: Default::default(),
             pending_deletes: Default::default(),
+            balancing: Default::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),
             workers: Default::default(),

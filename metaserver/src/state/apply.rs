@@ -345,6 +345,7 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Doom(chunks) => gc::mark_for_deletion(txn, &chunks),
         Action::Gone { disk, chunks } => gc::gone(txn, disk, &chunks),
         Action::Complete(reports) => map_state::complete(txn, &reports),
+        Action::Balance(change) => map_state::balance::apply(txn, change),
         Action::Split(split) => map_state::split::apply(txn, split),
         Action::SetDisks(disks) => map_state::set_disks(txn, &disks),
         Action::NoteDown(disks) => map_state::downs::note(txn, &disks),

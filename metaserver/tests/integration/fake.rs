@@ -128,13 +128,17 @@ impl Cluster {
         let user = PeerName::user(CLUSTER, "ann").unwrap();
         let endpoint = Endpoint::client(issue(&authority, &user, USER_VALID)).unwrap();
         let peers = Peers::new(endpoint);
+        let client = Link { peers, address };
+        // The pool keeps its `pg_count`, however many disks register.
+        let pause = AdminOp::Balance(quarry_common::wire::meta::balance::BalanceOp::Pause);
+        client.ask(MetaBody::Admin(pause)).await.unwrap();
         Cluster {
             dir,
             authority,
             metaserver,
             config,
             address,
-            client: Link { peers, address },
+            client,
             session: SessionId(0),
             number: AtomicU64::new(1),
         }

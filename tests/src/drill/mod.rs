@@ -45,6 +45,9 @@ const DISK_LEN: u64 = 24 << 30;
 /// What a load of hours replaces would fill the disk if it waited for the usual time.
 const DOOM_GRACE_SECONDS: &str = "20";
 
+/// The hosts for dataservers that a drill adds.
+const SPARE_HOSTS: usize = 3;
+
 /// What a drill begins with.
 #[derive(Clone, Copy, Debug)]
 pub struct Setup {
@@ -131,7 +134,8 @@ impl Drill {
         };
         let metaservers: Vec<String> = servers("metaserver", setup.metaservers);
         let dataservers: Vec<String> = servers("dataserver", setup.dataservers);
-        let names = metaservers.iter().chain(&dataservers).map(String::as_str);
+        let with_spares: Vec<String> = servers("dataserver", setup.dataservers + SPARE_HOSTS);
+        let names = metaservers.iter().chain(&with_spares).map(String::as_str);
         let hosts = Arc::new(Hosts::new(names.chain([CLIENTS]))?);
         let disk = LoopDisk::new(scratch.path(), "disk", DISK_LEN)?;
         let at = |servers: &[String], port: u16| -> Result<Vec<String>> {
@@ -197,6 +201,20 @@ impl Drill {
         (1..=self.setup.dataservers)
             .map(|number| format!("dataserver-{number}"))
             .collect()
+    }
+
+    /// Starts a new dataserver with this many disks on a host of its own, and returns its name.
+    pub fn add_dataserver(&mut self, disks: usize) -> Result<String> {
+        let server = format!("dataserver-{}", self.setup.dataservers + 1);
+        let folder = self.cluster.folder(&server);
+        fs::create_dir(&folder)?;
+        let token = self.cluster.ok(["cluster", "join-token"])?.stdout;
+        let mut args = vec![format!("--join={}", String::from_utf8(token)?.trim())];
+        args.extend((1..=disks).map(|disk| format!("--disk={}/disk-{disk}", folder.display())));
+        let args: Vec<&str> = args.iter().map(String::as_str).collect();
+        self.cluster.start_with(&server, &args)?;
+        self.setup.dataservers += 1;
+        Ok(server)
     }
 
     /// A folder on the host of the clients, for whatever the drill needs.

@@ -4,6 +4,7 @@ mod accounts;
 mod acting_users;
 mod backups;
 mod bad_input;
+mod balance;
 mod certificates;
 mod clocks;
 mod commands;

@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request about the balancer. → `Balance`
+    Balance(super::balance::BalanceOp),
     /// A request about background work. → `Workers`
     Workers(super::workers::WorkersOp),
     /// A request about scrubbing. → `Scrub`
@@ -85,6 +87,7 @@ impl AdminOp {
             AdminOp::Servers
             | AdminOp::Upgrade(_)
             | AdminOp::Account(_)
+            | AdminOp::Balance(_)
             | AdminOp::Certificate(_)
             | AdminOp::TransferLeader(_)
             | AdminOp::Keys(_)
@@ -141,6 +144,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Balance`.
+    Balance(super::balance::BalanceStatus),
     /// To `Workers`.
     Workers(super::workers::WorkersReply),
     /// To `Scrub`.

@@ -3,6 +3,7 @@
 pub mod account;
 pub mod admin;
 pub mod attr;
+pub mod balance;
 pub mod certificate;
 pub mod fsck;
 pub mod gateway;

@@ -3,7 +3,6 @@
 use super::*;
 use crate::controller::counts::tests::cluster;
 use crate::state::map_state::place::{complete, forget_holders, place};
-use quarry_common::map::DiskState;
 use std::collections::BTreeSet;
 
 const POOL: PoolId = PoolId(1);
@@ -277,7 +276,7 @@ fn who_returns_from_flapping_waits_unless_there_is_nobody_else() {
 }
 
 #[test]
-fn what_lacks_nothing_moves_a_little_at_a_time() {
+fn healthy_groups_move_a_few_at_a_time_and_after_those_that_lost_a_disk() {
     let mut pooled = Pooled::new(6);
     pooled.map.topology.pools.get_mut(&POOL).unwrap().pg_count = 1024;
     let pool = pooled.map.topology.pools[&POOL].clone();
@@ -306,7 +305,7 @@ fn what_lacks_nothing_moves_a_little_at_a_time() {
     topology.disks.insert(DiskId(7), disk);
     pooled.set(7, DiskState::In);
     let first = pooled.plan().unwrap();
-    assert_eq!(first.rows.len(), MOVING_MAX);
+    assert_eq!(first.rows.len(), Space::default().moves_max() as usize);
     // A lost disk does not wait for that.
     pooled.down.insert(1);
     let urgent = pooled.plan().unwrap();
@@ -315,5 +314,9 @@ fn what_lacks_nothing_moves_a_little_at_a_time() {
         .iter()
         .filter(|row| row.contains(&1))
         .count();
-    assert_eq!(urgent.rows.len(), lost + MOVING_MAX);
+    assert_eq!(urgent.rows.len(), lost);
+    for (pg, members) in urgent.rows {
+        let mut others = pooled.map.rows[&POOL][pg.0 as usize].chain();
+        assert!(others.all(|disk| disk == DiskId(1) || members.contains(&Some(disk))));
+    }
 }

@@ -8,6 +8,7 @@
 
 mod backfill;
 mod checks;
+mod cluster;
 mod steps;
 mod traces;
 mod walks;

@@ -54,6 +54,8 @@ pub enum SystemKey {
     Scrub,
     /// The progress of key rotation.
     Rotation,
+    /// Whether an admin has paused balancing.
+    BalancePaused,
     /// How many times `quarry fsck` has corrected counts.
     CountCorrections,
 }
@@ -83,6 +85,7 @@ const PERIOD: &[u8] = b"period/";
 const ROTATION: &[u8] = b"rotation";
 const SCRUB: &[u8] = b"scrub";
 const SPARE: &[u8] = b"spare/";
+const BALANCE_PAUSED: &[u8] = b"balance_paused";
 const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
 
 /// `system`: what the state knows of itself.
@@ -113,6 +116,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::SnapshotsChanged => SNAPSHOTS_CHANGED.to_vec(),
         SystemKey::Released(at) => join(&[RELEASED, &at.0.to_be_bytes()]),
         SystemKey::Rotation => ROTATION.to_vec(),
+        SystemKey::BalancePaused => BALANCE_PAUSED.to_vec(),
         SystemKey::Scrub => SCRUB.to_vec(),
         SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),

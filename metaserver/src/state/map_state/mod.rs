@@ -3,6 +3,7 @@
 //! The topology is one record, and each placement group's row is another. A server compares the epoch in `system` with
 //! that of its own map, and reloads the map if it has changed.
 
+pub mod balance;
 pub mod bootstrap;
 pub mod downs;
 mod homes;

@@ -5,6 +5,7 @@ mod backups;
 mod dataservers;
 mod disks;
 mod figures;
+mod growth;
 mod metaserver_damage;
 mod metaservers;
 mod power;

@@ -1,0 +1,380 @@
+//! An assignment of placement groups to disks, and the moves that make it even.
+//!
+//! It starts from where the data is, so moves that have not started cost nothing to change. Every move goes from a fuller
+//! disk to one that stays emptier than that one was, so the search ends and never reverses itself.
+
+use super::space::Space;
+use crate::controller::counts::{has_old_chunks, row_of};
+use quarry_common::ids::{DiskId, PgId, PoolId};
+use quarry_common::map::placement::target;
+use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Row};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A disk within this percentage of the mean causes no move. The rest of the promised tenth is for differences in the
+/// sizes of the groups.
+const TOLERANCE_PERCENT: u128 = 5;
+
+/// The disks that are out or draining and stay in a group's exception, so that they get the group back if they return.
+const ABSENT_MAX: usize = 2;
+
+/// Groups per capacity, as a fixed-point number.
+type Load = u128;
+
+fn load(groups: usize, weight: u64) -> Load {
+    ((groups as u128) << 64) / u128::from(weight.max(1))
+}
+
+/// How much of a group's data a disk has. A disk gives away the groups of which it has the least.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Stored {
+    Nothing,
+    Part,
+    All,
+}
+
+impl Stored {
+    fn on(row: &Row, disk: DiskId) -> Stored {
+        if has_old_chunks(row, disk) {
+            Stored::All
+        } else if row.chain().any(|member| member == disk) {
+            Stored::Part
+        } else {
+            Stored::Nothing
+        }
+    }
+}
+
+/// A disk that is in.
+struct Bin {
+    disk: DiskId,
+    weight: u64,
+    host: usize,
+    rack: usize,
+    is_full: bool,
+    /// Its groups, in the order in which it gives them away.
+    groups: BTreeSet<(Stored, u64, usize)>,
+}
+
+impl Bin {
+    fn load(&self) -> Load {
+        load(self.groups.len(), self.weight)
+    }
+
+    fn load_with_one_more(&self) -> Load {
+        load(self.groups.len() + 1, self.weight)
+    }
+}
+
+/// The assignment of one pool. Disks are indexes into `bins`, and groups are indexes into `members`.
+pub(super) struct Layout<'a> {
+    map: &'a ClusterMap,
+    id: PoolId,
+    pool: &'a Pool,
+    bins: Vec<Bin>,
+    index: BTreeMap<DiskId, usize>,
+    hosts: usize,
+    racks: usize,
+    /// The disks that are not full, by their load with one more group.
+    receivers: BTreeSet<(Load, usize)>,
+    members: Vec<Vec<usize>>,
+    /// The targets in the map.
+    targets: Vec<Vec<usize>>,
+}
+
+impl<'a> Layout<'a> {
+    /// Assigns every group to the disks that have its data, as far as they are in and the failure domains allow, and
+    /// fills the gaps from the emptiest disks. `None` if no disk is in.
+    pub(super) fn current(
+        map: &'a ClusterMap,
+        (id, pool): (PoolId, &'a Pool),
+        space: &Space,
+    ) -> Option<Layout<'a>> {
+        let mut layout = Layout::empty(map, (id, pool), space);
+        if layout.bins.is_empty() {
+            return None;
+        }
+        let groups = 0..layout.members.len();
+        let settled: Vec<_> = groups.map(|pg| layout.settled(pg, space)).collect();
+        for (pg, settled) in settled.iter().enumerate() {
+            layout.extend(pg, settled, Layout::spreads);
+        }
+        // After all that stays has been counted, so that the emptiest disks are known.
+        for (pg, settled) in settled.iter().enumerate() {
+            layout.fill(pg, Layout::spreads);
+            layout.extend(pg, settled, Layout::is_new);
+            layout.fill(pg, Layout::is_new);
+        }
+        Some(layout)
+    }
+
+    fn empty(map: &'a ClusterMap, (id, pool): (PoolId, &'a Pool), space: &Space) -> Layout<'a> {
+        let (mut hosts, mut racks) = (BTreeMap::new(), BTreeMap::new());
+        let number = |numbers: &mut BTreeMap<&'a str, usize>, name: &'a str| {
+            let next = numbers.len();
+            *numbers.entry(name).or_insert(next)
+        };
+        let mut bins = Vec::new();
+        for (disk, known) in &map.topology.disks {
+            let server = map.topology.servers.get(&known.server);
+            if let Some(server) = server.filter(|_| known.state == DiskState::In) {
+                bins.push(Bin {
+                    disk: *disk,
+                    weight: u64::from(known.weight.max(1)),
+                    host: number(&mut hosts, &server.host),
+                    rack: number(&mut racks, &server.rack),
+                    is_full: space.full.contains(disk),
+                    groups: BTreeSet::new(),
+                });
+            }
+        }
+        let numbered = || bins.iter().enumerate();
+        let index: BTreeMap<_, _> = numbered().map(|(at, bin)| (bin.disk, at)).collect();
+        let open = numbered().filter(|(_, bin)| !bin.is_full);
+        let receivers = open
+            .map(|(at, bin)| (bin.load_with_one_more(), at))
+            .collect();
+        let target_of = |pg| -> Vec<usize> {
+            let disks = target(&map.topology, id, pool, PgId(pg))
+                .into_iter()
+                .flatten();
+            disks.filter_map(|disk| index.get(&disk).copied()).collect()
+        };
+        let targets = (0..pool.pg_count).map(target_of).collect();
+        Layout {
+            map,
+            id,
+            pool,
+            bins,
+            index,
+            hosts: hosts.len(),
+            racks: racks.len(),
+            receivers,
+            members: vec![Vec::new(); pool.pg_count as usize],
+            targets,
+        }
+    }
+
+    fn row(&self, pg: usize) -> &'a Row {
+        row_of(self.map, self.id, PgId(pg as u32))
+    }
+
+    fn exception(&self, pg: usize) -> &'a [DiskId] {
+        let named = self.pool.exceptions.get(&(pg as u32));
+        named.map_or(&[][..], Vec::as_slice)
+    }
+
+    fn replicas(&self) -> usize {
+        self.pool.redundancy.members()
+    }
+
+    /// The disks on which a group may stay without a new move, the best first.
+    fn settled(&self, pg: usize, space: &Space) -> Vec<usize> {
+        let row = self.row(pg);
+        // A disk that was out or draining is in again, and may still have most of the data.
+        let named = self.exception(pg).iter();
+        let has_returned =
+            named.filter(|disk| self.index.contains_key(*disk)).count() > self.replicas();
+        let stays = |at: &usize| {
+            let bin = &self.bins[*at];
+            match Stored::on(row, bin.disk) {
+                Stored::All => true,
+                Stored::Part => !space.is_overfull(bin.disk),
+                Stored::Nothing => !bin.is_full && (has_returned || !self.pool.in_use),
+            }
+        };
+        let complete = row.members.iter().flatten();
+        let complete = complete.filter(|member| member.state == MemberState::Complete);
+        let holders = row.holders.iter().map(|holder| holder.disk);
+        let others = complete.map(|member| member.disk).chain(holders);
+        let others = others.filter(|disk| has_old_chunks(row, *disk));
+        let others = others.filter_map(|disk| self.index.get(&disk).copied());
+        let targets = self.targets[pg].iter().copied();
+        targets.filter(stays).chain(others).collect()
+    }
+
+    /// Whether a disk can join a group under the host and rack rules.
+    fn spreads(&self, pg: usize, at: usize) -> bool {
+        let (members, bin) = (&self.members[pg], &self.bins[at]);
+        let mut others = members.iter().map(|member| &self.bins[*member]);
+        let is_last = !members.is_empty() && members.len() + 1 == self.replicas();
+        let one_rack = is_last && others.clone().all(|other| other.rack == bin.rack);
+        others.all(|other| other.host != bin.host) && !(one_rack && self.racks > 1)
+    }
+
+    fn is_new(&self, pg: usize, at: usize) -> bool {
+        !self.members[pg].contains(&at)
+    }
+
+    /// Adds those of `disks` that `allowed` accepts to a group, while it has free positions.
+    fn extend(&mut self, pg: usize, disks: &[usize], allowed: fn(&Self, usize, usize) -> bool) {
+        for at in disks {
+            if self.members[pg].len() < self.replicas() && allowed(self, pg, *at) {
+                self.assign(pg, *at);
+            }
+        }
+    }
+
+    /// Fills the free positions of a group with the emptiest disks that `allowed` accepts.
+    ///
+    /// A full disk is the last resort. The planner then moves the group there only to rebuild it.
+    fn fill(&mut self, pg: usize, allowed: fn(&Self, usize, usize) -> bool) {
+        while self.members[pg].len() < self.replicas() {
+            let open = self.receivers.iter().map(|(_, at)| *at);
+            let any = self.targets[pg].iter().copied().chain(0..self.bins.len());
+            let found = open.chain(any).find(|at| allowed(self, pg, *at));
+            let Some(at) = found else { return };
+            self.assign(pg, at);
+        }
+    }
+
+    /// The key of a group in a disk's set. Each disk shuffles its groups differently, which keeps the member sets
+    /// diverse, and so spreads a rebuild over many disks.
+    fn key(&self, pg: usize, at: usize) -> (Stored, u64, usize) {
+        let disk = self.bins[at].disk;
+        let mut mixed = ((pg as u64) << 32) | u64::from(disk.0);
+        for _ in 0..2 {
+            mixed = (mixed ^ (mixed >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        }
+        (Stored::on(self.row(pg), disk), mixed, pg)
+    }
+
+    fn assign(&mut self, pg: usize, at: usize) {
+        let key = self.key(pg, at);
+        self.members[pg].push(at);
+        self.change(at, |bin| bin.groups.insert(key));
+    }
+
+    fn transfer(&mut self, pg: usize, from: usize, to: usize) {
+        let key = self.key(pg, from);
+        self.members[pg].retain(|member| *member != from);
+        self.change(from, |bin| bin.groups.remove(&key));
+        self.assign(pg, to);
+    }
+
+    fn change(&mut self, at: usize, change: impl FnOnce(&mut Bin) -> bool) {
+        let bin = &mut self.bins[at];
+        let is_open = self.receivers.remove(&(bin.load_with_one_more(), at));
+        let changed = change(bin);
+        debug_assert!(changed, "a disk's groups match the groups' members");
+        if is_open {
+            self.receivers.insert((bin.load_with_one_more(), at));
+        }
+    }
+
+    /// Whether a group keeps its hosts and a second rack if `to` replaces `from`.
+    fn can_transfer(&self, pg: usize, from: usize, to: usize) -> bool {
+        let others = self.members[pg].iter().filter(|member| **member != from);
+        let others = || others.clone().map(|member| &self.bins[*member]);
+        let adds_host = |bin: &Bin| others().all(|other| other.host != bin.host);
+        let has_two_racks = |bin: &Bin| others().any(|other| other.rack != bin.rack);
+        let (old, new) = (&self.bins[from], &self.bins[to]);
+        self.is_new(pg, to)
+            && (adds_host(new) || !adds_host(old))
+            && (has_two_racks(new) || !has_two_racks(old))
+    }
+
+    /// Plans the moves that bring the disks close to the mean.
+    pub(super) fn balance(&mut self) {
+        let groups = self.members.iter().map(Vec::len).sum();
+        let mean = load(groups, self.bins.iter().map(|bin| bin.weight).sum());
+        self.keep_earlier_moves(mean);
+        let tolerance = match self.pool.in_use {
+            true => mean / 100 * TOLERANCE_PERCENT,
+            false => 0,
+        };
+        // On their own at first, so that a new disk causes no moves between the old ones.
+        let bins = self.bins.iter();
+        let too_empty: Vec<bool> = bins.map(|bin| bin.load() < mean - tolerance).collect();
+        if too_empty.contains(&true) {
+            self.level(&too_empty);
+        }
+        if self.bins.iter().any(|bin| bin.load() > mean + tolerance) {
+            self.level(&vec![true; self.bins.len()]);
+        }
+    }
+
+    /// Repeats the moves of the targets in the map that are still useful, so that a new plan changes little.
+    fn keep_earlier_moves(&mut self, mean: Load) {
+        for pg in 0..self.members.len() {
+            for to in self.targets[pg].clone() {
+                let bin = &self.bins[to];
+                if !self.is_new(pg, to) || bin.is_full || bin.load() >= mean {
+                    continue;
+                }
+                let above = mean.max(bin.load_with_one_more());
+                let from = self.members[pg].iter().copied().find(|from| {
+                    !self.targets[pg].contains(from)
+                        && self.bins[*from].load() > above
+                        && self.can_transfer(pg, *from, to)
+                });
+                if let Some(from) = from {
+                    self.transfer(pg, from, to);
+                }
+            }
+        }
+    }
+
+    /// Moves groups from the fullest disks to the emptiest of those that `may_receive`, while that helps.
+    fn level(&mut self, may_receive: &[bool]) {
+        let mut has_moved = true;
+        // A disk that could give nothing away may be able to after others have.
+        while std::mem::take(&mut has_moved) {
+            let bins = self.bins.iter().enumerate();
+            let mut donors: BTreeSet<_> = bins.map(|(at, bin)| (bin.load(), at)).collect();
+            while let Some((_, from)) = donors.pop_last() {
+                let Some((pg, to)) = self.find_move(from, may_receive) else {
+                    continue;
+                };
+                donors.remove(&(self.bins[to].load(), to));
+                self.transfer(pg, from, to);
+                donors.extend([from, to].map(|at| (self.bins[at].load(), at)));
+                has_moved = true;
+            }
+        }
+    }
+
+    /// A group of `from`, and the emptiest disk that can take it and stay emptier than `from` is now.
+    fn find_move(&self, from: usize, may_receive: &[bool]) -> Option<(usize, usize)> {
+        let donor = &self.bins[from];
+        let mut refused = BTreeSet::new();
+        for (_, to) in self.receivers.range(..(donor.load(), 0)) {
+            let domain = (self.bins[*to].host, self.bins[*to].rack);
+            if !may_receive[*to] || refused.contains(&domain) {
+                continue;
+            }
+            let mut groups = donor.groups.iter().map(|(_, _, pg)| *pg);
+            if let Some(pg) = groups.find(|pg| self.can_transfer(*pg, from, *to)) {
+                return Some((pg, *to));
+            }
+            // Unless groups are crowded, the other disks of that host can take none of these groups either.
+            if self.hosts >= self.replicas() {
+                refused.insert(domain);
+            }
+        }
+        None
+    }
+
+    /// The exceptions that have to change for the targets to become this layout.
+    pub(super) fn changed_exceptions(&self) -> Vec<(PgId, Vec<DiskId>)> {
+        let changed = |pg: usize| {
+            let members = self.members[pg].iter().map(|at| self.bins[*at].disk);
+            let members: Vec<DiskId> = members.collect();
+            let is_absent = |disk: &DiskId| {
+                self.map.topology.disks.contains_key(disk) && !self.index.contains_key(disk)
+            };
+            // The disks that stay keep their order, so an absent disk that returns displaces its substitute.
+            let (mut disks, mut absent) = (self.exception(pg).to_vec(), 0);
+            disks.retain(|disk| {
+                absent += usize::from(is_absent(disk));
+                members.contains(disk) || (is_absent(disk) && absent <= ABSENT_MAX)
+            });
+            for disk in members {
+                if !disks.contains(&disk) {
+                    disks.push(disk);
+                }
+            }
+            (disks != self.exception(pg)).then_some((PgId(pg as u32), disks))
+        };
+        (0..self.members.len()).filter_map(changed).collect()
+    }
+}

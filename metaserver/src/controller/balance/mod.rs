@@ -1,0 +1,93 @@
+//! The balancer: chooses a target for every placement group, so that each disk holds its share by capacity.
+//!
+//! It stores the targets as the pool's exceptions, once per change of the disks. The [planner](super::Planner) then moves
+//! the groups at its own pace. The result depends on the map and on which disks are nearly full, but not on how many
+//! bytes each holds, so writes and deletions cannot make it oscillate.
+
+mod layout;
+mod space;
+mod survey;
+#[cfg(test)]
+mod tests;
+
+pub use space::{FULL_PERCENT, Space};
+pub(crate) use survey::survey;
+
+use crate::state::command::Action;
+use crate::state::map_state::balance::Change;
+use crate::state::map_state::split::{Split, pg_count_max};
+use layout::Layout;
+use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::map::{ClusterMap, DiskState, Pool, Topology};
+use std::collections::BTreeSet;
+
+/// A pool splits when its disks would be in at most this many groups afterwards, so each is in half as many or more.
+const GROUPS_PER_DISK: u64 = 100;
+
+/// The groups that a pool should have: the count with which a cluster of this size is created.
+pub fn wanted_pg_count(topology: &Topology, pool: &Pool) -> u32 {
+    let disks = topology.disks.values();
+    let disks = disks.filter(|disk| disk.state == DiskState::In).count();
+    let wanted = disks as u64 * GROUPS_PER_DISK / pool.redundancy.members().max(1) as u64;
+    1 << wanted.clamp(1, u64::from(pg_count_max(pool))).ilog2()
+}
+
+/// Whether the topology can hold a target for each group of a pool.
+fn can_balance(pool: &Pool) -> bool {
+    pool.pg_count <= pg_count_max(pool)
+}
+
+/// The next command of the balancer for a pool: a split if one is due, and otherwise the targets that have to change.
+///
+/// While `paused` it only takes groups off disks that are no longer in, and cancels the moves that have not started.
+pub fn next_command(map: &ClusterMap, id: PoolId, space: &Space, paused: bool) -> Option<Action> {
+    let pool = map
+        .topology
+        .pools
+        .get(&id)
+        .filter(|pool| can_balance(pool))?;
+    if !paused && wanted_pg_count(&map.topology, pool) > pool.pg_count {
+        let from = pool.pg_count;
+        return Some(Action::Split(Split { pool: id, from }));
+    }
+    let mut layout = Layout::current(map, (id, pool), space)?;
+    if !paused {
+        layout.balance();
+    }
+    let groups = layout.changed_exceptions();
+    (!groups.is_empty()).then_some(Action::Balance(Change::Targets {
+        topology: map.topology.changed_at,
+        pool: id,
+        groups,
+    }))
+}
+
+/// The conditions under which targets were chosen. The balancer runs again only when they change.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Conditions {
+    /// The state, weight, host and rack of each disk.
+    disks: Vec<(DiskId, DiskState, u32, String, String)>,
+    pg_counts: Vec<u32>,
+    full: BTreeSet<DiskId>,
+    overfull: BTreeSet<DiskId>,
+    paused: bool,
+}
+
+impl Conditions {
+    /// The present conditions.
+    pub fn of(map: &ClusterMap, space: &Space, paused: bool) -> Conditions {
+        let describe = |id: &DiskId| {
+            let (disk, server) = map.disk(*id).ok()?;
+            let (host, rack) = (server.host.clone(), server.rack.clone());
+            Some((*id, disk.state, disk.weight, host, rack))
+        };
+        let pools = map.topology.pools.values();
+        Conditions {
+            disks: map.topology.disks.keys().filter_map(describe).collect(),
+            pg_counts: pools.map(|pool| pool.pg_count).collect(),
+            full: space.full.clone(),
+            overfull: space.overfull.clone(),
+            paused,
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Derives from the disks' reports how many placement groups may move at once, and onto which disks.
+
+use quarry_common::ids::DiskId;
+use quarry_common::limits::kept_from_clients;
+use quarry_common::map::ClusterMap;
+use quarry_common::wire::meta::DiskReport;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// No move fills a disk beyond this percentage. Rebuilds may.
+pub const FULL_PERCENT: u64 = 90;
+
+/// A nearly full disk is given groups again once it has this percentage more free, so that it does not flap.
+const REOPEN_PERCENT: u64 = 2;
+
+/// The data of the moves in which one disk takes part at a time. A rebuild or a pause waits for no more than this.
+const MOVING_BYTES_MAX: u64 = 64 << 30;
+
+/// The same in groups: enough to keep a disk busy between two heartbeats, however large or small they are.
+const MOVES_MIN: u32 = 4;
+const MOVES_MAX: u32 = 64;
+
+/// The space on the disks, in placement groups. The default stands for empty disks.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Space {
+    /// The limit on the moves of one disk, if the size of the groups lowers it.
+    moves_max: Option<u32>,
+    /// The groups for which a disk has space, if they are fewer than that limit.
+    fitting: BTreeMap<DiskId, u32>,
+    /// Disks that are given no further groups.
+    pub(super) full: BTreeSet<DiskId>,
+    /// Disks that are too full for clients. Their unfinished groups go elsewhere.
+    pub(super) overfull: BTreeSet<DiskId>,
+}
+
+impl Space {
+    /// The space after these reports. A disk with a `total` of zero has not reported yet.
+    pub fn after(&self, map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> Space {
+        let group_len = group_len(map, reports).max(1);
+        let groups = |bytes: u64| (bytes / group_len).min(u64::from(MOVES_MAX)) as u32;
+        let moves_max = groups(MOVING_BYTES_MAX).max(MOVES_MIN);
+        let mut space = Space {
+            moves_max: Some(moves_max),
+            ..Space::default()
+        };
+        for (disk, DiskReport { total, free, .. }) in reports {
+            let spare = |percent: u64| groups(free.saturating_sub(total / 100 * percent));
+            let reserve = match self.full.contains(disk) {
+                true => 100 - FULL_PERCENT + REOPEN_PERCENT,
+                false => 100 - FULL_PERCENT,
+            };
+            let fitting = spare(reserve);
+            if fitting < moves_max {
+                space.fitting.insert(*disk, fitting);
+            }
+            if *total > 0 && fitting == 0 {
+                space.full.insert(*disk);
+            }
+            if *free < kept_from_clients(*total) {
+                space.overfull.insert(*disk);
+            }
+        }
+        space
+    }
+
+    /// The moves in which one disk may take part at a time.
+    pub(crate) fn moves_max(&self) -> u32 {
+        self.moves_max.unwrap_or(MOVES_MAX)
+    }
+
+    /// Whether a disk that is receiving `incoming` groups has space for one more.
+    pub(crate) fn fits(&self, disk: DiskId, incoming: u32) -> bool {
+        self.fitting
+            .get(&disk)
+            .is_none_or(|fitting| incoming < *fitting)
+    }
+
+    /// Whether a disk is too full for clients.
+    pub(crate) fn is_overfull(&self, disk: DiskId) -> bool {
+        self.overfull.contains(&disk)
+    }
+}
+
+/// An upper estimate of the bytes in one replica of a group. The used space of a file system may include other data.
+fn group_len(map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> u64 {
+    let pools = map.topology.pools.values();
+    let chunk_len = pools.clone().map(|pool| pool.chunk_len_max).max();
+    let chunk_len = u64::from(chunk_len.unwrap_or(0));
+    let replicas = pools.map(|pool| u64::from(pool.pg_count) * pool.redundancy.members() as u64);
+    let used = reports.iter().map(|(_, report)| {
+        let used = report.total.saturating_sub(report.free);
+        used.min(report.chunks.saturating_mul(chunk_len))
+    });
+    used.fold(0, u64::saturating_add) / replicas.sum::<u64>().max(1)
+}

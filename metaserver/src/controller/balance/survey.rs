@@ -1,0 +1,119 @@
+//! Measures how evenly a pool is spread over the disks, now and after its moves.
+
+use super::can_balance;
+use super::space::Space;
+use crate::controller::counts::{has_old_chunks, row_of};
+use quarry_common::ids::{DiskId, PgId, PoolId};
+use quarry_common::map::placement::target;
+use quarry_common::map::{ClusterMap, DiskState, MemberState, Pool, Server};
+use quarry_common::wire::meta::balance::{BalanceLimit, DiskBalance, PoolBalance};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The distribution of every pool.
+pub(crate) fn survey(map: &ClusterMap, space: &Space) -> Vec<PoolBalance> {
+    let pools = map.topology.pools.iter();
+    pools
+        .map(|(id, pool)| survey_pool(map, (*id, pool), space))
+        .collect()
+}
+
+fn survey_pool(map: &ClusterMap, (id, pool): (PoolId, &Pool), space: &Space) -> PoolBalance {
+    let blank = |id: &DiskId| {
+        let (disk, server) = map.disk(*id).ok()?;
+        let blank = DiskBalance {
+            disk: *id,
+            host: server.host.clone(),
+            state: disk.state,
+            weight: disk.weight.max(1),
+            groups: 0,
+            target: 0,
+            fill: 0,
+            target_fill: 0,
+        };
+        (disk.state != DiskState::Out).then_some((*id, blank))
+    };
+    let mut disks: BTreeMap<_, _> = map.topology.disks.keys().filter_map(blank).collect();
+    let (mut moving, mut waiting) = (0, 0);
+    for pg in (0..pool.pg_count).map(PgId) {
+        let row = row_of(map, id, pg);
+        let target = target(&map.topology, id, pool, pg);
+        let is_target = |disk: DiskId| target.contains(&Some(disk));
+        let holders = row.holders.iter().map(|holder| holder.disk);
+        for disk in row.chain().chain(holders).collect::<BTreeSet<_>>() {
+            if let Some(found) = disks.get_mut(&disk) {
+                found.groups += u32::from(has_old_chunks(row, disk));
+            }
+        }
+        for disk in target.iter().flatten() {
+            disks.entry(*disk).and_modify(|found| found.target += 1);
+        }
+        let mut members = row.members.iter().flatten();
+        if members.any(|member| member.state == MemberState::Filling && is_target(member.disk)) {
+            moving += 1;
+        } else {
+            // A disk that is merely down has its data, and no move waits for it.
+            let mut target = target.iter().flatten();
+            waiting += u32::from(target.any(|disk| !has_old_chunks(row, *disk)));
+        }
+    }
+    let mut disks: Vec<DiskBalance> = disks.into_values().collect();
+    let replicas: u128 = disks.iter().map(|disk| u128::from(disk.target)).sum();
+    let taking_part = disks.iter().filter(|disk| disk.state == DiskState::In);
+    let capacity: u128 = taking_part.map(|disk| u128::from(disk.weight)).sum();
+    for disk in &mut disks {
+        let share = (replicas * u128::from(disk.weight)).max(1);
+        [disk.fill, disk.target_fill] = [disk.groups, disk.target].map(|groups| {
+            u32::try_from(u128::from(groups) * capacity * 1_000 / share).unwrap_or(u32::MAX)
+        });
+    }
+    PoolBalance {
+        pool: id,
+        name: pool.name.clone(),
+        pg_count: pool.pg_count,
+        moving,
+        waiting,
+        limit: limit(map, pool, &disks, space),
+        disks,
+    }
+}
+
+/// What keeps the balancer's targets uneven, if they are.
+fn limit(
+    map: &ClusterMap,
+    pool: &Pool,
+    disks: &[DiskBalance],
+    space: &Space,
+) -> Option<BalanceLimit> {
+    let disks = || disks.iter().filter(|disk| disk.state == DiskState::In);
+    if disks().all(|disk| disk.target_fill <= PoolBalance::FILL_MAX) {
+        return None;
+    }
+    if !can_balance(pool) {
+        return Some(BalanceLimit::TooManyGroups);
+    }
+    if let Some(disk) =
+        disks().find(|disk| space.full.contains(&disk.disk) && disk.target_fill < 1_000)
+    {
+        return Some(BalanceLimit::DiskFull(disk.disk));
+    }
+    let capacity: u64 = disks().map(|disk| u64::from(disk.weight)).sum();
+    let replicas = pool.redundancy.members() as u64;
+    // The largest failure domain, if its share exceeds the `most` replicas of a group that it may hold.
+    let too_large = |domain_of: fn(&Server) -> &String, most: u64| {
+        let mut sizes: BTreeMap<&String, u64> = BTreeMap::new();
+        for disk in disks() {
+            let (_, server) = map.disk(disk.disk).ok()?;
+            *sizes.entry(domain_of(server)).or_default() += u64::from(disk.weight);
+        }
+        let (name, size) = sizes.into_iter().max_by_key(|(_, size)| *size)?;
+        (most > 0 && size * replicas > capacity * most).then(|| (name.clone(), size))
+    };
+    let rack = too_large(|server| &server.rack, replicas - 1);
+    let host = || too_large(|server| &server.host, 1);
+    Some(match rack.filter(|(_, size)| *size < capacity) {
+        Some((rack, _)) => BalanceLimit::Rack(rack),
+        None => host().map_or(BalanceLimit::TooFewGroups, |(host, _)| {
+            BalanceLimit::Host(host)
+        }),
+    })
+}

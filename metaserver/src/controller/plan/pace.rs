@@ -1,0 +1,125 @@
+//! Decides which moves may start. A move takes a group off a disk that has all its data and is serving.
+
+use super::{DiskLiveness, Group};
+use crate::controller::balance::Space;
+use crate::controller::counts::{copies, has_old_chunks};
+use quarry_common::ids::DiskId;
+use quarry_common::map::{DiskState, MemberState, Topology};
+use quarry_common::wire::meta::balance::Delay;
+use std::collections::{BTreeSet, HashMap};
+
+/// The moves and rebuilds in progress.
+pub(super) struct Pace<'a> {
+    topology: &'a Topology,
+    space: &'a Space,
+    liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
+    /// The moves in which each disk takes part, and those in which it receives.
+    busy: HashMap<DiskId, u32>,
+    incoming: HashMap<DiskId, u32>,
+    is_rebuilding: bool,
+    /// A disk that is in but not up.
+    down: Option<DiskId>,
+}
+
+/// Why a move may not start: for a delay, or because one of its disks takes part in enough moves.
+pub(super) type Refusal = Option<Delay>;
+
+impl<'a> Pace<'a> {
+    pub(super) fn new(
+        topology: &'a Topology,
+        space: &'a Space,
+        liveness: &'a dyn Fn(DiskId) -> DiskLiveness,
+    ) -> Pace<'a> {
+        let taking_part = topology
+            .disks
+            .iter()
+            .filter(|(_, disk)| disk.state == DiskState::In);
+        let down = taking_part
+            .map(|(id, _)| *id)
+            .find(|id| liveness(*id) != DiskLiveness::Up);
+        Pace {
+            topology,
+            space,
+            liveness,
+            busy: HashMap::new(),
+            incoming: HashMap::new(),
+            is_rebuilding: false,
+            down,
+        }
+    }
+
+    /// Counts a group if one of its members is backfilling.
+    pub(super) fn count(&mut self, group: &Group<'_>) {
+        let members = group.row.members.iter().flatten();
+        let filling = members.filter(|member| member.state == MemberState::Filling);
+        let filling: Vec<DiskId> = filling.map(|member| member.disk).collect();
+        let is_urgent = group.row.present() - filling.len() <= 1;
+        let backfills = |disk: &DiskId| is_urgent || group.is_target(*disk);
+        let receivers: Vec<DiskId> = filling.into_iter().filter(backfills).collect();
+        if receivers.is_empty() {
+            return;
+        }
+        // A rebuild that cannot proceed delays nothing: moves may be what makes space for it.
+        let copies = copies(group.row, |disk| {
+            (self.liveness)(disk) != DiskLiveness::Down
+        });
+        self.is_rebuilding |= (1..group.target.len()).contains(&copies)
+            && receivers.iter().any(|disk| !self.space.is_overfull(*disk));
+        self.add(group, &receivers);
+    }
+
+    /// Counts a move if it may start now. One that `is_drain` does not wait for unrelated disks that are down.
+    pub(super) fn admit(&mut self, group: &Group<'_>, is_drain: bool) -> Result<(), Refusal> {
+        let target = || group.target.iter().flatten().copied();
+        if let Some(disk) = target().find(|disk| (self.liveness)(*disk) != DiskLiveness::Up) {
+            return Err(Some(Delay::DiskDown(disk)));
+        }
+        let lacks = |disk: &DiskId| !has_old_chunks(group.row, *disk);
+        let receivers: Vec<DiskId> = target().filter(lacks).collect();
+        // A disk that takes its position back copies only what it has missed.
+        if receivers.is_empty() {
+            return Ok(());
+        }
+        if self.is_rebuilding {
+            return Err(Some(Delay::Rebuild));
+        }
+        if let Some(disk) = self.down.filter(|_| !is_drain) {
+            return Err(Some(Delay::DiskDown(disk)));
+        }
+        let count = |counts: &HashMap<DiskId, u32>, disk| counts.get(&disk).copied().unwrap_or(0);
+        let is_busy = |disk| count(&self.busy, disk) >= self.space.moves_max();
+        if self.involved(group).into_iter().any(is_busy) {
+            return Err(None);
+        }
+        for disk in &receivers {
+            let incoming = count(&self.incoming, *disk);
+            if !self.space.fits(*disk, incoming) {
+                return Err((incoming == 0).then_some(Delay::DiskFull(*disk)));
+            }
+        }
+        self.add(group, &receivers);
+        Ok(())
+    }
+
+    /// The disks that a move of a group may read from or write to. A draining disk is left out, since the members that
+    /// stay are the sources, and counting it would limit a drain to the pace of one disk.
+    fn involved(&self, group: &Group<'_>) -> BTreeSet<DiskId> {
+        let holders = group.row.holders.iter().map(|holder| holder.disk);
+        let target = group.target.iter().flatten().copied();
+        let is_in = |disk: &DiskId| {
+            let disk = self.topology.disks.get(disk);
+            disk.is_some_and(|disk| disk.state == DiskState::In)
+        };
+        let disks = group.row.chain().chain(holders).chain(target);
+        disks.filter(is_in).collect()
+    }
+
+    fn add(&mut self, group: &Group<'_>, receivers: &[DiskId]) {
+        for disk in self.involved(group) {
+            *self.busy.entry(disk).or_default() += 1;
+        }
+        for disk in receivers {
+            *self.incoming.entry(*disk).or_default() += 1;
+        }
+    }
+}

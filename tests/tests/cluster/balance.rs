@@ -1,0 +1,106 @@
+//! `quarry balance`, and the runbook for growing a cluster.
+
+use anyhow::{Context, Result, ensure};
+use quarry_tests::power::LoopDisk;
+use quarry_tests::processes::Processes;
+use quarry_tests::run::{tool, wait_until};
+use quarry_tests::runbook::Runbook;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use std::fs;
+use std::path::{Path, PathBuf};
+
+/// Makes the runbook's dataserver record its process id.
+const RECORD_PID: &str = r#"
+if [ "$1" = dataserver ]; then
+    echo "$BASHPID" > pid
+    exec quarry "$@"
+fi
+command quarry "$@""#;
+
+/// Kills the process whose id is in this file when dropped.
+struct Background(PathBuf);
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let text = fs::read_to_string(&self.0).unwrap_or_default();
+        if let Some(pid) = text.trim().parse().ok().and_then(Pid::from_raw) {
+            kill_process(pid, Signal::KILL).ok();
+            // Its file system is unmounted next.
+            let has_ended = || Ok(fs::read_link(format!("/proc/{}/exe", text.trim())).is_err());
+            wait_until("the dataserver has ended", has_ended).ok();
+        }
+    }
+}
+
+fn json(cluster: &Processes<'_>, args: &[&str]) -> Result<Value> {
+    let output = cluster.ok([args, &["--json"]].concat())?;
+    Ok(serde_json::from_slice(&output.stdout)?)
+}
+
+fn per_disk(disks: &Value, key: &str) -> Result<Vec<u64>> {
+    let disks = disks.as_array().context("a list")?.iter();
+    disks
+        .map(|disk| disk[key].as_u64().context("a number"))
+        .collect()
+}
+
+fn text(path: &Path) -> Result<&str> {
+    path.to_str().context("utf-8")
+}
+
+#[test]
+fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result<()> {
+    const FILES: u8 = 40;
+    let scratch = tempfile::tempdir()?;
+    let disk = LoopDisk::new(scratch.path(), "disk", 8 << 30)?;
+    let addresses = Processes::free_addresses(4)?;
+    let mut cluster = Processes::init(&disk.path().join("cluster"), &addresses, None)?;
+    cluster.start_all(3)?;
+    let [tree, copy, bob] = ["tree", "copy", "bob.toml"].map(|name| scratch.path().join(name));
+    fs::create_dir(&tree)?;
+    for number in 0..FILES {
+        fs::write(tree.join(number.to_string()), vec![number; 1_000])?;
+    }
+    cluster.ok(["put", "-r", text(&tree)?, "/tree"])?;
+
+    cluster.ok(["user", "add", "bob", "--uid", "1234", "--out", text(&bob)?])?;
+    cluster.ok(["--cluster", text(&bob)?, "balance", "status"])?;
+    let refused = cluster
+        .quarry(["--cluster", text(&bob)?, "balance", "pause"])
+        .output()?;
+    ensure!(refused.status.code() == Some(1), "{refused:?}");
+    ensure!(json(&cluster, &["balance", "status"])?["mode"] == "on");
+
+    let book = Runbook::open("growing")?
+        .cluster(&cluster.client_file())
+        .set("DISK", disk.path().join("new"))
+        .set("QUARRY_LISTEN", "127.0.0.1:0")
+        .stub("quarry", RECORD_PID);
+    let _server = Background(book.dir().join("pid"));
+    book.run_section("Before you start")?;
+    book.run_section("Add the servers")?;
+    let paused = json(&cluster, &["balance", "status", "--wait"])?;
+    let groups = per_disk(&paused["pools"][0]["disks"], "groups")?;
+    ensure!(
+        paused["mode"] == "paused" && groups == [64, 64, 64, 0],
+        "{paused:#}"
+    );
+    ensure!(json(&cluster, &["status"])?["balance"]["mode"] == "paused");
+
+    book.run_section("Let the data move")?;
+    book.run_section("Verify")?;
+    let after = json(&cluster, &["balance", "status"])?;
+    let groups = per_disk(&after["pools"][0]["disks"], "groups")?;
+    ensure!(
+        after["pools"][0]["pg_count"] == 128 && groups == [96; 4],
+        "{after:#}"
+    );
+    wait_until("the old disks have deleted what moved", || {
+        let chunks = per_disk(&json(&cluster, &["disk", "list"])?, "chunks")?;
+        Ok(chunks[3] > 0 && chunks.iter().sum::<u64>() == 3 * u64::from(FILES))
+    })?;
+    cluster.ok(["get", "-r", "/tree", text(&copy)?])?;
+    tool("diff", ["-r", text(&tree)?, text(&copy)?])?;
+    Ok(())
+}
