@@ -194,6 +194,20 @@ impl Snapshots {
     }
 }
 
+/// The metadata of the newest snapshot in `dir` and the directory of its state. Changes nothing.
+pub(super) fn newest(dir: &Path) -> Result<Option<(SnapshotMeta, PathBuf)>> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+        entries => entries.map_err(|error| io_error(dir, "cannot be listed", error))?,
+    };
+    let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
+    let complete = names.filter(|name| !name.starts_with(BUILDING) && !name.starts_with(RECEIVING));
+    let Some(path) = complete.max().map(|name| dir.join(name)) else {
+        return Ok(None);
+    };
+    Ok(Some((read_meta(&path)?, path.join(COPY))))
+}
+
 /// A snapshot as Raft hands it around.
 pub(crate) fn as_raft(found: (SnapshotMeta, SnapshotCopy)) -> openraft::Snapshot<Types> {
     openraft::Snapshot {
@@ -225,11 +239,7 @@ fn read_meta(dir: &Path) -> Result<SnapshotMeta> {
     let damaged = || {
         Error::new(
             Code::ChecksumMismatch,
-            format!(
-                "{} is damaged: remove the snapshot {}",
-                path.display(),
-                dir.display()
-            ),
+            format!("{} does not match its checksum", path.display()),
         )
     };
     let Some((&[version, a, b, c, d], body)) = bytes.split_first_chunk::<5>() else {

@@ -1,4 +1,4 @@
-//! `quarry metaserver add`, `remove` and `status`: changes and shows the Raft membership.
+//! `quarry metaserver add`, `remove`, `transfer-leader` and `status`: changes and shows the Raft group.
 
 use crate::commands::status::Role;
 use crate::context::Context;
@@ -32,9 +32,45 @@ pub struct Remove {
 #[derive(Debug, clap::Args)]
 pub struct Status {}
 
-/// Parses a metaserver id.
+#[derive(Debug, clap::Args)]
+pub struct TransferLeader {
+    /// Id of the new leader, as shown by 'quarry metaserver status' [default: the follower with the longest log]
+    #[arg(value_name = "ID", value_parser = number)]
+    id: Option<ServerId>,
+}
+
+impl TransferLeader {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// A request to the cluster fails, or the metaserver cannot take over.
+    pub async fn run(self, context: &Context) -> Result<()> {
+        let id = self.id;
+        let ask = async |client: &Client| {
+            let before = client
+                .metaservers()
+                .await?
+                .into_iter()
+                .find(|one| one.leads);
+            Ok((before.map(|one| one.id), client.transfer_leader(id).await?))
+        };
+        let (before, leader) = context.with_client(ask).await?;
+        match (context.json, before == Some(leader)) {
+            (true, _) => context.print_json(&json!({ "leader": leader, "previous": before })),
+            (false, true) => context.print(&format!("metaserver {leader} is already the leader\n")),
+            (false, false) => context.print(&format!("metaserver {leader} is now the leader\n")),
+        }
+    }
+}
+
+/// Parses a metaserver id: `3`, `metaserver 3`, `metaserver-3` or `meta-3`.
 fn number(text: &str) -> Result<ServerId, String> {
-    let number = text.parse().map(ServerId);
+    let cleaned = quarry_common::typed::clean(text).to_lowercase();
+    let after_word = ["metaserver", "meta"]
+        .iter()
+        .find_map(|word| cleaned.strip_prefix(word));
+    let digits = after_word.map_or(&*cleaned, |rest| rest.trim_start_matches([' ', '-', '_']));
+    let number = digits.parse().map(ServerId);
     number.map_err(|_| {
         format!("invalid metaserver id '{text}': list the ids with 'quarry metaserver status'")
     })
@@ -193,6 +229,7 @@ fn json(metaserver: &MetaserverStatus) -> Value {
         "server": metaserver.id,
         "address": metaserver.address,
         "role": Role::of(metaserver),
+        "rebuilding": Role::of(metaserver) == Role::Rebuilding,
         "votes": metaserver.votes,
         "leads": metaserver.leads,
         "answers": standing.is_some(),

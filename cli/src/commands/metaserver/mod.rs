@@ -46,7 +46,13 @@ enum Action {
     #[command(verbatim_doc_comment)]
     Remove(Remove),
     /// Show each metaserver's role and replication progress
+    #[command(visible_alias = "list")]
     Status(Status),
+    /// Make another metaserver the leader, for example before a planned restart
+    ///
+    /// Clients wait for about a second, and none of their requests fails.
+    #[command(verbatim_doc_comment)]
+    TransferLeader(members::TransferLeader),
 }
 
 impl Metaserver {
@@ -60,6 +66,7 @@ impl Metaserver {
             Action::Add(add) => run_client(add.run(context)),
             Action::Remove(remove) => run_client(remove.run(context)),
             Action::Status(status) => run_client(status.run(context)),
+            Action::TransferLeader(transfer) => run_client(transfer.run(context)),
         }
     }
 }

@@ -1,0 +1,77 @@
+//! Checkpoints of the metadata, and the confirmation of a restore.
+
+use crate::client::Client;
+use crate::meta::unexpected;
+use bytes::Bytes;
+use quarry_common::error::Result;
+use quarry_common::wire::meta::AdminOp;
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::recovery::{
+    Checkpoint, CheckpointSchedule, ExportCursor, RecoveryOp, RecoveryReply, RecoveryStatus,
+};
+
+impl Client {
+    /// Returns the newest checkpoint, the schedule, and the progress of the last restore.
+    ///
+    /// # Errors
+    /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
+    pub async fn recovery_status(&self) -> Result<RecoveryStatus> {
+        match self.recovery(RecoveryOp::Status).await? {
+            RecoveryReply::Status(status) => Ok(*status),
+            _ => Err(unexpected("the status of checkpoints")),
+        }
+    }
+
+    /// Reads one frame of a checkpoint, and returns it with the position of the next. `None` begins a new checkpoint.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; `Changed` if the leader has changed, so that the checkpoint must be
+    /// begun again.
+    pub async fn checkpoint_frame(
+        &self,
+        at: Option<ExportCursor>,
+    ) -> Result<(Bytes, Option<ExportCursor>)> {
+        match self.recovery(RecoveryOp::Export(at)).await? {
+            RecoveryReply::Frame { payload, next } => Ok((payload, next)),
+            _ => Err(unexpected("a part of a checkpoint")),
+        }
+    }
+
+    /// Records a checkpoint for [`Client::recovery_status`]. Does nothing at feature level 1.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin.
+    pub async fn note_checkpoint(&self, checkpoint: Checkpoint) -> Result<()> {
+        self.recovery(RecoveryOp::NoteCheckpoint(checkpoint))
+            .await
+            .map(drop)
+    }
+
+    /// Replaces or removes the schedule of checkpoints. A new schedule runs at once.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; `NotSupported` below feature level 2; `Invalid` for a bad schedule.
+    pub async fn set_checkpoint_schedule(
+        &self,
+        schedule: Option<CheckpointSchedule>,
+    ) -> Result<()> {
+        self.recovery(RecoveryOp::SetSchedule(schedule))
+            .await
+            .map(drop)
+    }
+
+    /// Lets a restored cluster delete data again. This cannot be undone.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; `Busy` if some disks have not been searched, unless `force` is set.
+    pub async fn confirm_restore(&self, force: bool) -> Result<()> {
+        self.recovery(RecoveryOp::Confirm { force }).await.map(drop)
+    }
+
+    async fn recovery(&self, op: RecoveryOp) -> Result<RecoveryReply> {
+        match self.admin(AdminOp::Recovery(op)).await? {
+            AdminReply::Recovery(reply) => Ok(reply),
+            _ => Err(unexpected("a reply about checkpoints")),
+        }
+    }
+}

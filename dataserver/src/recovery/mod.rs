@@ -1,0 +1,148 @@
+//! The dataserver's part in a restore of the metadata.
+//!
+//! `follower` learns of the restore before any other reply from the new metaservers, and suspends deletion. The task here
+//! then saves the incarnation (`saved`), registers the disks again, and has each one searched (`search`).
+
+mod follower;
+pub(crate) mod saved;
+mod search;
+
+pub(crate) use follower::Follower;
+
+use crate::metaservers::Metaservers;
+use crate::node::Node;
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
+use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply, Registration};
+use quarry_common::worker::{Pace, Worker};
+use quarry_common::{Error, Result};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+/// The interval between checks, and so the delay of a confirmation.
+const EVERY: Duration = Duration::from_secs(1);
+
+/// The reply timeout. A request may need a write to the metaservers' log.
+const ANSWER_WAIT: Duration = Duration::from_secs(10);
+
+/// Follows restores until it is dropped. `registration` has this server's address and labels.
+pub(crate) async fn run(node: Arc<Node>, metaservers: Metaservers, registration: Registration) {
+    let (mut worker, mut registered) = (None::<Worker>, None);
+    loop {
+        let is_outage = node.membership.check_lease().is_err();
+        node.disks
+            .all()
+            .for_each(|disk| disk.hold().set_outage(is_outage));
+        let has_work = |orders: &Orders| {
+            let mut disks = node.disks.all().map(|disk| disk.identity().disk);
+            orders.held
+                || registered != Some(orders.incarnation)
+                || disks.any(|disk| orders.must_search(disk))
+        };
+        match metaservers.follower().orders().filter(has_work) {
+            Some(orders) => {
+                let worker = worker
+                    .get_or_insert_with(|| node.workers.register("restore", Pace::Every(EVERY)));
+                worker
+                    .step(round(
+                        &node,
+                        &metaservers,
+                        &registration,
+                        orders,
+                        &mut registered,
+                    ))
+                    .await;
+            }
+            None => worker = None,
+        }
+        tokio::time::sleep(EVERY).await;
+    }
+}
+
+async fn round(
+    node: &Arc<Node>,
+    metaservers: &Metaservers,
+    registration: &Registration,
+    orders: Orders,
+    registered: &mut Option<Incarnation>,
+) -> Result<()> {
+    if *registered != Some(orders.incarnation) {
+        rejoin(node, metaservers, registration, orders.incarnation).await?;
+        *registered = Some(orders.incarnation);
+    }
+    // Disks that were unknown before the registration may have been searched already.
+    let orders = refresh(metaservers).await?;
+    if *registered != Some(orders.incarnation) {
+        return Ok(());
+    }
+    let mut searches = JoinSet::new();
+    for disk in node
+        .disks
+        .all()
+        .filter(|disk| orders.must_search(disk.identity().disk))
+    {
+        searches.spawn(search::run(
+            Arc::clone(node),
+            disk.clone(),
+            metaservers.clone(),
+            orders.incarnation,
+        ));
+    }
+    searches.join_all().await.into_iter().collect()
+}
+
+/// Registers the disks again, because the restored state may have outdated records of them, or none.
+async fn rejoin(
+    node: &Arc<Node>,
+    metaservers: &Metaservers,
+    registration: &Registration,
+    incarnation: Incarnation,
+) -> Result<()> {
+    // Chunks that the lost history deleted may be referenced again.
+    node.doomed.clear();
+    let own = Arc::clone(node);
+    let disks = blocking(move || {
+        for disk in own.disks.all() {
+            if let Err(error) = saved::write(disk.path(), incarnation) {
+                tracing::warn!(
+                    "cannot save the incarnation on {}: {error}",
+                    disk.path().display()
+                );
+            }
+        }
+        let mut reports = own.reports();
+        reports.retain(|report| report.disk.is_some_and(|disk| own.disks.get(disk).is_ok()));
+        Ok(reports)
+    });
+    let registration = Registration {
+        disks: disks.await?,
+        ..registration.clone()
+    };
+    metaservers
+        .call(MetaBody::Register(registration), ANSWER_WAIT)
+        .await
+        .map(drop)
+}
+
+async fn refresh(metaservers: &Metaservers) -> Result<Orders> {
+    let follower = metaservers.follower();
+    follower.obey(metaservers.call(follower.request(), ANSWER_WAIT).await?)
+}
+
+async fn call(metaservers: &Metaservers, op: RecoveryOp) -> Result<RecoveryReply> {
+    match metaservers
+        .call(MetaBody::Admin(AdminOp::Recovery(op)), ANSWER_WAIT)
+        .await?
+    {
+        MetaReply::Admin(AdminReply::Recovery(reply)) => Ok(reply),
+        _ => Err(Error::malformed("unexpected reply type")),
+    }
+}
+
+async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T> + Send + 'static,
+) -> Result<T> {
+    let done = tokio::task::spawn_blocking(work).await;
+    done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
+}

@@ -1,0 +1,110 @@
+//! Turns a view of the state into the frames of a checkpoint, one bounded step at a time.
+
+use super::format::{Frame, Header};
+use crate::kv::{Family, KvRead};
+use crate::state::keys::{self, SystemKey};
+use crate::state::records::NumberRecord;
+use crate::state::txn::load;
+use crate::state::{level, map_state, recovery};
+use bytes::Bytes;
+use quarry_common::identity::Authority;
+use quarry_common::ids::{ServerId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::recovery::ExportCursor;
+use quarry_common::{Result, codec};
+use std::ops::ControlFlow;
+
+/// A block ends before it would exceed this many bytes, unless it has only one record.
+const BLOCK_LEN_MAX: usize = 1 << 20;
+
+/// The keys in `system` that belong to one Raft group. A restore starts another.
+const RAFT_KEYS: &[u8] = b"raft/";
+
+/// The header for `state` on metaserver `server` at the time `now`.
+pub(crate) fn header(
+    state: &dyn KvRead,
+    server: ServerId,
+    authority: &Authority,
+    settings: Vec<(String, u64)>,
+    now: Nanos,
+) -> Result<Header> {
+    let map = map_state::load(state)?;
+    let last = keys::system(SystemKey::LastVersion);
+    let NumberRecord(version) = load(state, Family::System, &last)?.unwrap_or_default();
+    Ok(Header {
+        cluster: map.topology.cluster,
+        level: level::load(state)?,
+        taken_at: now,
+        version: Version(version),
+        epoch: map.epoch,
+        incarnation: recovery::last_restore(state)?.map(|restore| restore.incarnation),
+        server,
+        metaservers: map.topology.metaservers,
+        settings,
+        authority: authority.to_pem(),
+    })
+}
+
+/// The position of the first block of the export with this number.
+pub(super) fn start(export: u64) -> ExportCursor {
+    ExportCursor {
+        export,
+        family: 0,
+        key: Bytes::new(),
+        records: 0,
+    }
+}
+
+/// The payload of the first frame, and the position of the second.
+pub(crate) fn first_frame(header: Header, export: u64) -> (Bytes, ExportCursor) {
+    (
+        codec::encode(&Frame::Header(Box::new(header))).into(),
+        start(export),
+    )
+}
+
+/// The payload of the last frame, if `at` is its position. It needs no view.
+pub(crate) fn last_frame(at: &ExportCursor) -> Option<Bytes> {
+    (usize::from(at.family) >= Family::COUNT).then(|| codec::encode(&Frame::End(at.records)).into())
+}
+
+/// The payload of the frame at `at`, and the position of the next one.
+pub(crate) fn frame(
+    state: &dyn KvRead,
+    at: &ExportCursor,
+) -> Result<(Bytes, Option<ExportCursor>)> {
+    let mut next = at.clone();
+    Ok(match next_block(state, &mut next)? {
+        Some((family, block)) => (
+            codec::encode(&Frame::Block(family.name().into(), block)).into(),
+            Some(next),
+        ),
+        None => (codec::encode(&Frame::End(at.records)).into(), None),
+    })
+}
+
+/// Records of one family.
+type Block = (Family, Vec<(Bytes, Bytes)>);
+
+/// Reads the block at `at`, which may be empty, and advances `at`. Returns `None` after the last family.
+pub(super) fn next_block(state: &dyn KvRead, at: &mut ExportCursor) -> Result<Option<Block>> {
+    let Some(family) = Family::ALL.get(usize::from(at.family)).copied() else {
+        return Ok(None);
+    };
+    let (mut block, mut len, mut rest) = (Vec::new(), 0, None);
+    state.scan(family, &at.key, None, &mut |key, value| {
+        len += key.len() + value.len();
+        if len > BLOCK_LEN_MAX && !block.is_empty() {
+            rest = Some(Bytes::copy_from_slice(key));
+            return ControlFlow::Break(());
+        }
+        if family != Family::System || !key.starts_with(RAFT_KEYS) {
+            block.push((Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
+        }
+        ControlFlow::Continue(())
+    })?;
+    at.records = at.records.saturating_add(block.len() as u64);
+    at.family += u8::from(rest.is_none());
+    at.key = rest.unwrap_or_default();
+    Ok(Some((family, block)))
+}

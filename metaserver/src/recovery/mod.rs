@@ -1,0 +1,37 @@
+//! Checkpoints of the metadata, and the restore of a metaserver from a checkpoint or from a survivor's directory.
+//!
+//! `format` defines a checkpoint file, `export` turns a view of the state into its frames, and `store` keeps the files in
+//! a directory. `source` opens what is restored, and `restore` builds the new metaserver's directory from it. `markers`
+//! has the small files that tell incarnations apart. See `docs/design/restore.md`.
+
+pub(crate) mod export;
+mod format;
+mod markers;
+mod restore;
+mod source;
+mod store;
+#[cfg(test)]
+mod tests;
+
+pub use format::{Header, Summary};
+pub use markers::check_not_superseded;
+pub(crate) use markers::mark_superseded;
+pub use restore::{RestorePlan, Restored, restore};
+pub use source::Source;
+pub(crate) use store::prune;
+pub use store::{NewCheckpoint, newest_checkpoint};
+
+use quarry_common::{Code, Error};
+use std::io;
+use std::path::Path;
+
+/// An error of the local file system, such as `failed("read", path, error)`.
+fn failed(verb: &str, path: &Path, error: io::Error) -> Error {
+    let code = match error.kind() {
+        io::ErrorKind::NotFound => Code::NotFound,
+        io::ErrorKind::PermissionDenied => Code::AccessDenied,
+        io::ErrorKind::StorageFull => Code::DiskFull,
+        _ => Code::Io,
+    };
+    Error::new(code, format!("cannot {verb} {}: {error}", path.display()))
+}

@@ -1,0 +1,184 @@
+//! Opens and verifies what is restored: a checkpoint, or the directory of a metaserver that survived.
+
+use super::format::{Header, Reader};
+use super::{export, failed, markers};
+use crate::kv::{Batch, Family, Kv, Rocks, RocksOptions};
+use crate::raft::{self, Replayed};
+use crate::server::{DirectoryLock, has_state};
+use crate::state::apply::Machine;
+use crate::state::level;
+use bytes::Bytes;
+use quarry_common::identity::Authority;
+use quarry_common::ids::Epoch;
+use quarry_common::time::Nanos;
+use quarry_common::version::Build;
+use quarry_common::{Code, Error, Result};
+use std::fs::{self, DirBuilder};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// A verified copy of the state.
+pub struct Source {
+    /// What it is.
+    pub header: Header,
+    /// How far a survivor's log reaches. `None` for a checkpoint.
+    pub log: Option<Replayed>,
+    /// The directory that remembers restores from this source.
+    home: PathBuf,
+    records: Records,
+}
+
+enum Records {
+    File(PathBuf),
+    /// The fields are dropped in this order, so the state is closed before it is removed.
+    State {
+        kv: Arc<dyn Kv>,
+        _scratch: Scratch,
+    },
+}
+
+/// A directory that is removed when this is dropped.
+struct Scratch(PathBuf);
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        fs::remove_dir_all(&self.0).ok();
+    }
+}
+
+impl Source {
+    /// Reads a checkpoint in full. Blocks.
+    ///
+    /// # Errors
+    /// `ChecksumMismatch` if it is damaged or incomplete; `Invalid` if it is no checkpoint; IO errors.
+    pub fn checkpoint(path: &Path) -> Result<Source> {
+        let header = Reader::read_all(path, |_, _| Ok(()))?.header;
+        Build::current().check_level("this program", header.level)?;
+        Ok(Source {
+            header,
+            log: None,
+            home: path.parent().unwrap_or(Path::new(".")).to_owned(),
+            records: Records::File(path.to_owned()),
+        })
+    }
+
+    /// Copies a stopped metaserver's directory `dir` to the new directory `scratch`, and applies every entry of its log
+    /// there. An entry that this metaserver did not know to be committed may have been acknowledged. Blocks.
+    ///
+    /// # Errors
+    /// `Configuration` if the metaserver is running, has no state, or belongs to another CA; `ChecksumMismatch` if its
+    /// files are damaged; IO errors.
+    pub fn survivor(dir: &Path, authority: &Authority, scratch: &Path) -> Result<Source> {
+        let refuse =
+            |what: String| Error::new(Code::Configuration, format!("{} {what}", dir.display()));
+        let empty = || {
+            refuse(
+                "holds no metadata: restore from another metaserver, or from a checkpoint".into(),
+            )
+        };
+        if !has_state(dir) {
+            return Err(empty());
+        }
+        let _stopped =
+            DirectoryLock::take(dir).map_err(|error| error.context("stop the metaserver first"))?;
+        DirBuilder::new()
+            .mode(0o700)
+            .create(scratch)
+            .map_err(|error| failed("create", scratch, error))?;
+        let cleanup = Scratch(scratch.to_owned());
+        for part in ["state", "log", "snapshots"]
+            .into_iter()
+            .filter(|part| dir.join(part).exists())
+        {
+            copy_tree(&dir.join(part), &scratch.join(part))?;
+        }
+        let replay = || {
+            let kv: Arc<dyn Kv> = Arc::new(Rocks::open(
+                &scratch.join("state"),
+                RocksOptions::default(),
+            )?);
+            level::check_supported(&*kv, dir)?;
+            let log = raft::replay(scratch, Arc::clone(&kv), Arc::new(Machine::new()))?;
+            Ok::<_, Error>((kv, log))
+        };
+        let (kv, log) = replay()
+            .map_err(|error| error.context(format!("cannot read a copy of {}", dir.display())))?;
+        let mut header = export::header(&*kv, log.server, authority, Vec::new(), Nanos::now())?;
+        header.taken_at = header.taken_at.min(header.version.time());
+        if header.epoch == Epoch::ZERO {
+            return Err(empty());
+        }
+        if header.cluster != authority.cluster() {
+            let (own, other) = (header.cluster, authority.cluster());
+            return Err(refuse(format!(
+                "belongs to cluster {own}, but the CA file to cluster {other}: use its own CA file"
+            )));
+        }
+        Ok(Source {
+            header,
+            log: Some(log),
+            home: dir.to_owned(),
+            records: Records::State {
+                kv,
+                _scratch: cleanup,
+            },
+        })
+    }
+
+    /// Takes a number for a new incarnation, above the source's own and those restored from here before.
+    pub(super) fn take_number(&self) -> u16 {
+        let cluster = self.header.cluster;
+        let last = markers::last_restored(&self.home, cluster).max(self.header.epoch.incarnation());
+        let number = last.saturating_add(1);
+        markers::note_restored(&self.home, cluster, number);
+        number
+    }
+
+    /// Writes all records to an empty state, durably. Blocks.
+    pub(super) fn load_into(&self, target: &dyn Kv) -> Result<()> {
+        let write = |family: Family, block: Vec<(Bytes, Bytes)>| {
+            let mut batch = Batch::new();
+            for (key, value) in block {
+                batch.put(family, key, value);
+            }
+            target.write(&batch)
+        };
+        match &self.records {
+            Records::File(path) => {
+                if Reader::read_all(path, write)?.header != self.header {
+                    let text = format!(
+                        "{} was replaced during the restore: try again",
+                        path.display()
+                    );
+                    return Err(Error::new(Code::Changed, text));
+                }
+            }
+            Records::State { kv, .. } => {
+                let mut at = export::start(0);
+                while let Some((family, block)) = export::next_block(&**kv, &mut at)? {
+                    write(family, block)?;
+                }
+            }
+        }
+        target.flush()
+    }
+}
+
+/// Copies a directory. RocksDB never changes a table file, so those are linked where that is possible.
+fn copy_tree(from: &Path, to: &Path) -> Result<()> {
+    fs::create_dir(to).map_err(|error| failed("create", to, error))?;
+    for entry in fs::read_dir(from).map_err(|error| failed("list", from, error))? {
+        let entry = entry.map_err(|error| failed("list", from, error))?;
+        let (source, target) = (entry.path(), to.join(entry.file_name()));
+        let is_table = source
+            .extension()
+            .is_some_and(|extension| extension == "sst");
+        if source.is_dir() {
+            copy_tree(&source, &target)?;
+        } else if !is_table || fs::hard_link(&source, &target).is_err() {
+            fs::copy(&source, &target).map_err(|error| failed("copy", &source, error))?;
+        }
+    }
+    Ok(())
+}
