@@ -40,6 +40,11 @@ impl PendingDeletes {
         }
     }
 
+    /// Forgets all chunks, because a restore of the metadata has undone the decisions.
+    pub fn clear(&self) {
+        *self.lock() = State::default();
+    }
+
     /// Whether a chunk is known to be doomed.
     pub fn contains(&self, pool: PoolId, chunk: ChunkId) -> bool {
         self.lock().chunks.contains(&(pool, chunk))

@@ -19,8 +19,9 @@ impl Service {
     ) -> Result<AdminReply> {
         self.consensus.read_barrier().await?;
         self.check_admin(peer)?;
-        self.level()?
-            .require(FeatureLevel::V2, "splitting placement groups")?;
+        let what = "splitting placement groups";
+        self.level()?.require(FeatureLevel::V2, what)?;
+        self.check_not_held(what)?;
         self.change_map(Action::Split(Split { pool, from })).await?;
         tracing::info!(%pool, from, by = %peer.name, "split the placement groups on request");
         Ok(AdminReply::Done)
