@@ -87,7 +87,8 @@ pub fn report(command: &str, error: &anyhow::Error) -> ExitCode {
     if error.is::<Incomplete>() {
         return ExitCode::from(3);
     }
-    eprintln!("quarry: {command}: {}", text(error));
+    // `command` is the name of a module.
+    eprintln!("quarry: {}: {}", command.replace('_', "-"), text(error));
     if error.is::<UsageError>() {
         ExitCode::from(2)
     } else if error.chain().any(|cause| cause.is::<Interrupted>()) {

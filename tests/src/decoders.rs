@@ -29,6 +29,7 @@ use quarry_metaserver::raft::entry::{Entry, decode_answers, encode_answers};
 use quarry_metaserver::state::command::{Answer, Command};
 use quarry_metaserver::state::history::{self, CoverId};
 use quarry_metaserver::state::keys::{self, CoverKey, MapKey, SecretKey, SessionKey, SystemKey};
+use quarry_metaserver::state::map_state::retirement;
 use quarry_metaserver::state::records::{self, Record};
 use quarry_metaserver::state::schedules::ScheduleRecord;
 use quarry_metaserver::state::undelete::RemovedRecord;
@@ -134,6 +135,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<gateway::leases::LeaseRecord>("LeaseRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
+        record::<retirement::PlansRecord>("PlansRecord"),
+        record::<retirement::RemovedDiskRecord>("RemovedDiskRecord"),
         record::<quarry_metaserver::state::scrub::ScrubRecord>("ScrubRecord"),
         state_keys(),
     ];

@@ -20,6 +20,7 @@ pub mod network;
 pub mod power;
 pub mod processes;
 pub mod run;
+pub mod runbook;
 pub mod sampler;
 
 /// Defines one test for each scenario. Every test gets a fixture of its own from `$start`, and ends it with its `end`

@@ -1,8 +1,12 @@
-//! `quarry dataserver run`: resolves a dataserver's settings and runs it.
+//! `quarry dataserver`: resolves a dataserver's settings and runs it, or takes one out of service.
 
 mod join;
+mod maintenance;
 
+use crate::commands::disk::retire;
 use crate::context::Context;
+use crate::context::runtime::run_client;
+use crate::parse::id;
 use crate::parse::value::setting;
 use crate::server;
 use anyhow::Result;
@@ -10,6 +14,8 @@ use clap::Subcommand;
 use quarry_common::config::ConfigFile;
 use quarry_common::config::units::Unit;
 use quarry_common::identity::{Identity, Role};
+use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::retirement::Device;
 use quarry_dataserver::DataserverConfig;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,7 +36,7 @@ pub const KEYS: &[&str] = &[
     "collect_every_seconds",
 ];
 
-/// Run a dataserver, which stores file data on disks
+/// Run a dataserver, which stores file data on disks, or take one out of service
 #[derive(Debug, clap::Args)]
 pub struct Dataserver {
     #[command(subcommand)]
@@ -44,7 +50,51 @@ enum Action {
     /// Flags override environment variables, which override the configuration file.
     /// Relative paths in the file are resolved from the file's directory.
     #[command(verbatim_doc_comment)]
-    Run(Run),
+    Run(Box<Run>),
+    /// Move all data off a dataserver while the cluster serves
+    ///
+    /// Its disks keep each replica until its replacement is complete. The drain is refused
+    /// if too few hosts would remain or the data would not fit.
+    #[command(verbatim_doc_comment)]
+    Drain {
+        /// The dataserver, as 'quarry status' shows it
+        #[arg(value_parser = id::dataserver)]
+        id: ServerId,
+        /// Show the progress, and return when all its disks are drained
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Cancel a drain or a pending removal, and use all of the dataserver's disks again
+    Undrain {
+        /// The dataserver, as 'quarry status' shows it
+        #[arg(value_parser = id::dataserver)]
+        id: ServerId,
+        /// Return when data has stopped moving
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Drain a dataserver, and then take it out of the cluster for good
+    ///
+    /// A dead dataserver is removed once its data is rebuilt. Its certificate is revoked,
+    /// and its id is never used again.
+    #[command(verbatim_doc_comment)]
+    Remove {
+        /// The dataserver, as 'quarry status' shows it
+        #[arg(value_parser = id::dataserver)]
+        id: ServerId,
+        /// Show the progress, and return when the dataserver is removed
+        #[arg(long)]
+        wait: bool,
+        /// Remove a dead dataserver even if it may have the last replica of some data, which is then lost
+        #[arg(long)]
+        force: bool,
+    },
+    /// Announce a planned outage, such as a reboot, so that it starts no rebuild
+    ///
+    /// Data that is down to its last replica is still rebuilt at once. The window is refused
+    /// if reads or writes would stop without this dataserver and the others in maintenance.
+    #[command(verbatim_doc_comment)]
+    Maintenance(maintenance::Maintenance),
 }
 
 /// Flags of `quarry dataserver run`. Each one overrides the configuration key of the same name.
@@ -124,14 +174,32 @@ impl Settings {
 }
 
 impl Dataserver {
-    /// Runs the server.
+    /// Runs the command.
     ///
     /// # Errors
-    /// The configuration is invalid, or the server fails.
-    pub fn run(self, _context: &Context) -> Result<()> {
-        let Action::Run(mut run) = self.action;
-        run.enrol_if_new()?;
-        let settings = run.settings()?;
+    /// The configuration is invalid, the server fails, or the cluster refuses a request.
+    pub fn run(self, context: &Context) -> Result<()> {
+        match self.action {
+            Action::Run(run) => run.serve(),
+            Action::Drain { id, wait } => {
+                run_client(retire::drain(context, Device::Server(id), wait))
+            }
+            Action::Undrain { id, wait } => {
+                run_client(retire::undrain(context, Device::Server(id), wait))
+            }
+            Action::Remove { id, wait, force } => {
+                run_client(retire::remove(context, Device::Server(id), force, wait))
+            }
+            Action::Maintenance(maintenance) => run_client(maintenance.run(context)),
+        }
+    }
+}
+
+impl Run {
+    /// Runs the server until it is stopped.
+    fn serve(mut self) -> Result<()> {
+        self.enrol_if_new()?;
+        let settings = self.settings()?;
         let identity = settings.identity()?;
         server::run(async move |mut stopped| {
             let starting = quarry_dataserver::Dataserver::start(settings.server, identity);
@@ -145,9 +213,7 @@ impl Dataserver {
             Ok(server.stop().await?)
         })
     }
-}
 
-impl Run {
     /// Merges flags, environment variables and the file, in that order of precedence.
     ///
     /// # Errors

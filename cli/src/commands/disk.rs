@@ -1,17 +1,27 @@
-//! `quarry disk list`, and the disk usage calculations that `quarry status` shares.
+//! `quarry disk`, and the disk usage calculations that `quarry status` shares.
 
+pub mod progress;
+pub mod retire;
+
+pub use progress::status_section;
+
+use self::progress::DrainProgress;
 use crate::context::Context;
 use crate::output::format::{grouped, human};
 use crate::output::table::Table;
+use crate::parse::id;
 use crate::parse::path::escaped;
 use anyhow::Result;
 use clap::Subcommand;
+use quarry_common::Code;
+use quarry_common::ids::DiskId;
 use quarry_common::limits::kept_from_clients;
 use quarry_common::map::DiskState;
+use quarry_common::wire::meta::retirement::{Device, Retirements};
 use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus, Status};
 use serde_json::{Value, json};
 
-/// Inspect the cluster's disks
+/// List, drain and remove the cluster's disks
 #[derive(Debug, clap::Args)]
 pub struct Disk {
     #[command(subcommand)]
@@ -22,10 +32,49 @@ pub struct Disk {
 enum Action {
     /// List all disks with their state and usage
     ///
-    /// A replaced disk stays in the list with the state 'replaced'. Disk ids are never
-    /// reused.
+    /// A replaced disk stays in the list with the state 'replaced' until you remove it.
+    /// Disk ids are never reused.
     #[command(verbatim_doc_comment)]
     List,
+    /// Move all data off a disk while the cluster serves
+    ///
+    /// The disk keeps each replica until its replacement is complete. The drain is refused
+    /// if too few hosts would remain or the data would not fit. For a disk that is down, it
+    /// starts the rebuild at once.
+    #[command(verbatim_doc_comment)]
+    Drain {
+        /// The disk, as 'quarry disk list' shows it
+        #[arg(value_parser = id::disk)]
+        id: DiskId,
+        /// Show the progress, and return when the disk is drained
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Cancel a drain or a pending removal, and use the disk again
+    Undrain {
+        /// The disk, as 'quarry disk list' shows it
+        #[arg(value_parser = id::disk)]
+        id: DiskId,
+        /// Return when data has stopped moving
+        #[arg(long)]
+        wait: bool,
+    },
+    /// Drain a disk, and then take it out of the cluster for good
+    ///
+    /// A dead disk is removed once its data is rebuilt. A removed disk is never admitted
+    /// again; its emptied directory becomes a new disk.
+    #[command(verbatim_doc_comment)]
+    Remove {
+        /// The disk, as 'quarry disk list' shows it
+        #[arg(value_parser = id::disk)]
+        id: DiskId,
+        /// Show the progress, and return when the disk is removed
+        #[arg(long)]
+        wait: bool,
+        /// Remove a dead disk even if it may have the last replica of some data, which is then lost
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 impl Disk {
@@ -36,12 +85,25 @@ impl Disk {
     pub async fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::List => {
-                let ask = async |client: &quarry_client::Client| Ok(client.status().await?);
-                let status = context.ask(ask).await?;
+                let ask = async |client: &quarry_client::Client| {
+                    let status = client.status().await?;
+                    let drains = match client.retirements().await {
+                        // The leader runs the first release.
+                        Err(error) if error.code == Code::NotSupported => Retirements::default(),
+                        drains => drains?,
+                    };
+                    Ok((status, drains))
+                };
+                let (status, drains) = context.ask(ask).await?;
                 match context.json {
-                    true => context.print_json(&json(&status)),
-                    false => context.print(&text(&status)),
+                    true => context.print_json(&json(&status, &drains)),
+                    false => context.print(&text(&status, &drains)),
                 }
+            }
+            Action::Drain { id, wait } => retire::drain(context, Device::Disk(id), wait).await,
+            Action::Undrain { id, wait } => retire::undrain(context, Device::Disk(id), wait).await,
+            Action::Remove { id, wait, force } => {
+                retire::remove(context, Device::Disk(id), force, wait).await
             }
         }
     }
@@ -92,7 +154,7 @@ fn state(server: &ServerStatus, disk: &DiskStatus) -> String {
     }
 }
 
-fn text(status: &Status) -> String {
+fn text(status: &Status, drains: &Retirements) -> String {
     let head = [
         "disk",
         "state",
@@ -127,11 +189,16 @@ fn text(status: &Status) -> String {
             text.push_str(&format!("  disk {} has failed: {why}\n", disk.disk));
         }
     }
+    let section = progress::section(drains);
+    for line in section.notes.iter().chain(&section.problems) {
+        text.push_str(&format!("  {line}\n"));
+    }
     text
 }
 
-fn json(status: &Status) -> Value {
+fn json(status: &Status, drains: &Retirements) -> Value {
     let disk = |(server, disk): (&ServerStatus, &DiskStatus)| {
+        let drain = DrainProgress::of(drains, Device::Disk(disk.disk));
         json!({
             "disk": disk.disk,
             "server": server.server,
@@ -147,6 +214,7 @@ fn json(status: &Status) -> Value {
             "chunks": disk.report.chunks,
             "groups": disk.groups,
             "path": disk.report.path,
+            "drain": (drain.disks() > 0).then(|| drain.json()),
         })
     };
     disks(status).map(disk).collect()

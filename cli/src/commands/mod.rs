@@ -69,6 +69,7 @@ pub mod umount;
 pub mod undelete;
 pub mod upgrade;
 pub mod user;
+pub mod what_if;
 pub mod whoami;
 pub mod xattr;
 

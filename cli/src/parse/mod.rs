@@ -5,6 +5,7 @@
 pub mod address;
 pub mod at;
 pub mod exclude;
+pub mod id;
 pub mod local;
 pub mod location;
 pub mod mode;

@@ -20,6 +20,6 @@ pub use certificate::Identity;
 pub use credential::{Credential, hash_of};
 pub use join_token::{JoinToken, NEW_TOKEN_ADVICE};
 pub use name::{PeerName, Role};
-pub use revocation::Revocations;
+pub use revocation::{Revocations, removed_dataserver};
 pub use validity::{Stage, Validity};
 pub use verify::{Refusal, name_in, verify};

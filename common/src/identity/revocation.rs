@@ -3,9 +3,10 @@
 use super::credential::Credential;
 use super::name::Role;
 use crate::error::{Code, Error, Result};
+use crate::ids::ServerId;
 use crate::time::Nanos;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// For each revoked peer, the time up to which its certificates were issued. A certificate that is issued later is
 /// valid, and a renewal counts as issued when its first certificate was.
@@ -13,6 +14,17 @@ use std::collections::BTreeMap;
 pub struct Revocations {
     /// By `ROLE/ID`.
     issued_until: BTreeMap<String, Nanos>,
+    /// Dataservers that were removed from the cluster. No certificate of theirs is valid, whenever it was issued.
+    removed: BTreeSet<ServerId>,
+}
+
+/// The error that a removed dataserver gets.
+pub fn removed_dataserver(server: ServerId) -> Error {
+    let text = format!(
+        "dataserver {server} was removed from the cluster: to use its machine again, empty its data \
+         directories and join as a new server ('quarry cluster join-token')"
+    );
+    Error::new(Code::WrongRole, text)
 }
 
 impl Revocations {
@@ -21,6 +33,11 @@ impl Revocations {
         let entry = self.issued_until.entry(format!("{role}/{id}"));
         let known = entry.or_insert(until);
         *known = until.max(*known);
+    }
+
+    /// Refuses a dataserver for good.
+    pub fn insert_removed(&mut self, server: ServerId) {
+        self.removed.insert(server);
     }
 
     /// The time up to which the peer's certificates are revoked, if any are.
@@ -34,6 +51,12 @@ impl Revocations {
     /// `WrongRole`, with the way to get a new certificate.
     pub fn check(&self, credential: &Credential) -> Result<()> {
         let (role, id) = (credential.name.role, credential.name.id());
+        if role == Role::Dataserver
+            && let Ok(server) = credential.name.server_id()
+            && self.removed.contains(&server)
+        {
+            return Err(removed_dataserver(server));
+        }
         let Some(until) = self
             .get(role, id)
             .filter(|until| credential.issued <= *until)

@@ -5,6 +5,7 @@ mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
 mod new_disks;
+mod removal;
 mod reports;
 pub mod startup;
 
@@ -112,20 +113,25 @@ impl Dataserver {
         let (cancel, tasks) = (CancellationToken::new(), TaskTracker::new());
         let every = Duration::from_secs(config.collect_every_seconds);
         for disk in node.disks.all() {
+            let cancel = removal::until_removed(&node, disk, &cancel, &tasks);
             let (node, disk) = (Arc::clone(&node), disk.clone());
             let repair = repair::run(Arc::clone(&node), disk.clone(), metaservers.clone());
             let ends = cancel.clone();
             tasks.spawn(async move { Box::pin(ends.run_until_cancelled(repair)).await });
             let asked = metaservers.clone();
-            tasks.spawn(gc::run(node, disk, asked, every, cancel.clone()));
-        }
-        for disk in node.disks.all() {
-            let (node, asked) = (Arc::clone(&node), metaservers.clone());
-            tasks.spawn(scrub::scrubber::run(
-                node,
+            let gc = gc::run(
+                Arc::clone(&node),
                 disk.clone(),
                 asked,
+                every,
                 cancel.clone(),
+            );
+            tasks.spawn(gc);
+            tasks.spawn(scrub::scrubber::run(
+                node,
+                disk,
+                metaservers.clone(),
+                cancel,
             ));
         }
         let orders = scrub::orders::run(Arc::clone(&node), metaservers.clone());

@@ -1,5 +1,8 @@
 //! Tracks dataserver heartbeats and derives the liveness of each disk from them. This is soft state of the leader.
 
+mod planned;
+
+use self::planned::Planned;
 use super::counts::groups_per_disk;
 use super::liveness::{DiskLiveness, Event};
 use quarry_common::ids::{DiskId, ServerId};
@@ -64,6 +67,7 @@ pub struct Health {
     refused: BTreeMap<ServerId, (Instant, String)>,
     /// Whether a life has changed since [`Health::advance`] last said so.
     changed: bool,
+    planned: Planned,
 }
 
 #[derive(Debug)]
@@ -176,6 +180,7 @@ impl Health {
             gone: BTreeSet::new(),
             refused: BTreeMap::new(),
             changed: true,
+            planned: Planned::default(),
         }
     }
 
@@ -343,7 +348,8 @@ impl Health {
             let history = self.lives.get(id)?;
             let down_for = self.down_for(*id, now);
             let long = down_for.is_some_and(|down_for| down_for >= self.timeouts.out_after);
-            Some((*id, history.liveness.state(disk.state, long && !many)?))
+            let is_held = many || self.planned.maintenance.contains_key(&disk.server);
+            Some((*id, history.liveness.state(disk.state, long && !is_held)?))
         };
         map.topology.disks.iter().filter_map(state).collect()
     }
@@ -402,7 +408,7 @@ impl Health {
                 DiskLiveness::Up | DiskLiveness::Returning
             );
             match (self.down_for(*id, now), noted) {
-                (Some(down_for), noted) if disk.state == DiskState::In => {
+                (Some(down_for), noted) if disk.state != DiskState::Out => {
                     let next =
                         noted.map(|noted| noted.saturating_add(self.timeouts.out_after / NOTES));
                     next.is_none_or(|next| down_for >= next)
@@ -426,8 +432,8 @@ impl Health {
     }
 
     /// Whether this looks like one failure of many: more than a fifth of the disks, in more than one host, or a whole
-    /// rack of several hosts where there are several racks. Rebuilding all that elsewhere would take longer than mending
-    /// it, and may not even fit.
+    /// rack of several hosts where there are several racks. Rebuilding all that elsewhere would take longer than repairing
+    /// it, and may not even fit. Dataservers in maintenance do not count.
     pub fn many_are_down(&self, map: &ClusterMap) -> bool {
         let (mut all, mut down) = (0u32, 0u32);
         let mut hosts_down: BTreeSet<&str> = BTreeSet::new();
@@ -438,6 +444,9 @@ impl Health {
             let (Some(server), DiskState::In) = (server, disk.state) else {
                 continue;
             };
+            if self.planned.maintenance.contains_key(&disk.server) {
+                continue;
+            }
             let (hosts, serves) = racks.entry(&server.rack).or_default();
             hosts.insert(&server.host);
             all += 1;
@@ -560,8 +569,10 @@ impl Health {
             DiskLiveness::Unheard => *self.down_before.get(&id)?,
             DiskLiveness::Up | DiskLiveness::Returning => return None,
         };
-        let left = self.timeouts.out_after.saturating_sub(down_for).as_millis() as u64;
-        (disk.state == DiskState::In).then_some(left)
+        let left = self.timeouts.out_after.saturating_sub(down_for);
+        let window = self.planned.maintenance.get(&disk.server);
+        let left = left.max(window.copied().unwrap_or_default());
+        (disk.state != DiskState::Out).then_some(left.as_millis() as u64)
     }
 
     fn returns_in(&self, disk: DiskId, now: Instant) -> Option<u64> {

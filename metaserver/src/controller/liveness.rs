@@ -67,11 +67,13 @@ impl DiskLiveness {
         }
     }
 
-    /// What becomes of a disk in the map, if anything. `long`: it has been down for `out_after`, and nothing says that
-    /// this is a failure of many at once. A disk that is *draining* is so by an operator's word.
+    /// The disk's next state in the map, if it changes. `long`: it has been down for `out_after`, and neither a mass
+    /// failure nor a maintenance window holds it. The state machine turns *in* into *draining* during a drain.
     pub fn state(self, state: DiskState, long: bool) -> Option<DiskState> {
         match (state, self) {
-            (DiskState::In, DiskLiveness::Down) if long => Some(DiskState::Out),
+            (DiskState::In | DiskState::Draining, DiskLiveness::Down) if long => {
+                Some(DiskState::Out)
+            }
             (DiskState::Out, DiskLiveness::Up) => Some(DiskState::In),
             (DiskState::In | DiskState::Out | DiskState::Draining, _) => None,
         }
@@ -140,7 +142,7 @@ mod tests {
         for liveness in DiskLiveness::ALL {
             for state in [DiskState::In, DiskState::Draining, DiskState::Out] {
                 for long in [false, true] {
-                    let out = state == DiskState::In && liveness == DiskLiveness::Down && long;
+                    let out = state != DiskState::Out && liveness == DiskLiveness::Down && long;
                     let back = state == DiskState::Out && liveness == DiskLiveness::Up;
                     let expected = match (out, back) {
                         (true, _) => Some(DiskState::Out),

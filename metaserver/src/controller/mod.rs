@@ -6,6 +6,7 @@ mod health;
 mod liveness;
 mod plan;
 mod reclaim;
+pub(crate) mod retirement;
 #[cfg(test)]
 mod simulation;
 mod summary;

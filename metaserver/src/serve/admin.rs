@@ -38,6 +38,7 @@ impl Service {
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
+            AdminOp::Retirement(op) => self.retirement(peer, op).await.map(AdminReply::Retirement),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))

@@ -82,6 +82,8 @@ pub async fn lead(
         let part = stop.part();
         part.spawn_cancellable("housekeeping", run_maintenance(Arc::clone(&service)));
         part.spawn_cancellable("placement", place(Arc::clone(&service)));
+        let removals = super::retirement::complete_removals(Arc::clone(&service));
+        part.spawn_cancellable("drain", removals);
         part.spawn_cancellable("collection", collect_garbage(Arc::clone(&service)));
         part.spawn_cancellable("clients", expire_dead_clients(Arc::clone(&service)));
         part.spawn_cancellable("merging", merge(Arc::clone(&service)));

@@ -251,6 +251,7 @@ async fn control(
 ) -> Result<()> {
     let now = Instant::now();
     let map = service.map();
+    service.follow_maintenance()?;
     let (changed, states, notes) = {
         let mut health = service.health();
         let changed = health.advance(&map, now);
@@ -263,7 +264,7 @@ async fn control(
         for (disk, state) in &states {
             match state {
                 DiskState::In => {
-                    tracing::info!("disk {disk} is back in and takes part in placement")
+                    tracing::info!("disk {disk} is no longer out")
                 }
                 DiskState::Draining => tracing::info!("disk {disk} is draining"),
                 DiskState::Out => tracing::warn!(

@@ -27,6 +27,7 @@ mod merging;
 mod overload;
 mod publishing;
 mod requests;
+mod retirement;
 mod rotation;
 mod schedules;
 mod scrub;

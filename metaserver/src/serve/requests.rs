@@ -309,7 +309,8 @@ impl Service {
                 false => Ok(false),
             };
         }
-        let here = map.topology.servers.len();
+        let removed = crate::state::map_state::retirement::removed_servers(&*self.kv)?;
+        let here = map.topology.servers.len() + removed.len();
         if here >= self.settings.dataservers_wanted {
             return Ok(true);
         }

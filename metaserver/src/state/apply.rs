@@ -359,6 +359,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
         Action::Scrub(change) => super::scrub::apply(txn, change).map(|()| Reply::Nothing),
         Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Retire(change) => {
+            map_state::retirement::apply(txn, change).map(|()| Reply::Nothing)
+        }
     }
 }
 

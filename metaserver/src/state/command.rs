@@ -187,6 +187,8 @@ pub enum Action {
     Join(join::Change),
     /// Replaces capability and receipt keys. → `Nothing`
     Rotate(rotation::Change),
+    /// Changes drains, removals and maintenance windows. → `Nothing`
+    Retire(super::map_state::retirement::Change),
     /// Sets the targets of placement groups, or pauses the balancer. → `Nothing`
     Balance(super::map_state::balance::Change),
     /// Starts or stops a scrub, or sets its interval. → `Nothing`
@@ -206,6 +208,7 @@ impl Action {
             }
             Action::Mutate { op, .. } | Action::MutateConfirmed { op, .. } => op.level(),
             Action::Split(_) => FeatureLevel::V2,
+            Action::Retire(_) => FeatureLevel::V2,
             Action::Balance(_) => FeatureLevel::V2,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Scrub(_) => FeatureLevel::V2,

@@ -110,6 +110,8 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
 fn number_dataserver(txn: &mut Txn<'_>, reserved: u32) -> OpResult<ServerId> {
     let topology = map_state::topology(txn)?;
     let registered = topology.servers.keys().next_back().map_or(0, |id| id.0);
+    let removed = map_state::retirement::removed_servers(txn.state()).map_err(OpError::Broken)?;
+    let registered = registered.max(removed.last().map_or(0, |id| id.0));
     let enrolled: Option<NumberRecord> = txn.get(Family::Servers, LAST_DATASERVER)?;
     let next = u64::from(registered.max(reserved)).max(enrolled.unwrap_or_default().0) + 1;
     let id = u32::try_from(next)

@@ -26,6 +26,7 @@ mod metaserver_recovery;
 mod mounts;
 mod networks;
 mod power_cut;
+mod retirement;
 mod same_host;
 mod snapshot_figures;
 mod snapshots;

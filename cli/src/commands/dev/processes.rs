@@ -4,7 +4,7 @@
 use super::control::{self, Call, Reply, Request};
 use super::directory::{DevDir, Topology};
 use super::log::{log_len, log_tail};
-use super::readiness::wait_until_ready;
+use super::readiness::{is_retired, wait_until_ready};
 use super::servers::{Action, Server, ServerInfo, State};
 use crate::error::{Interrupted, text};
 use crate::server::Stopped;
@@ -48,7 +48,7 @@ struct Processes<'a> {
     program: PathBuf,
     all: Vec<Member>,
     /// Unexpected exits that have not been reported yet.
-    deaths: Vec<String>,
+    deaths: Vec<(Server, String)>,
 }
 
 /// A server.
@@ -153,7 +153,8 @@ impl<'a> Processes<'a> {
         for at in 0..self.all.len() {
             self.start(at, &[])?;
         }
-        let mut taking = pin!(wait_until_ready(file, self.topology));
+        let mut taking = pin!(wait_until_ready(file.clone(), self.topology));
+        let mut retired = Vec::new();
         let mut takes_writes = false;
         let mut announce = Some(announce);
         loop {
@@ -168,7 +169,8 @@ impl<'a> Processes<'a> {
                 }
                 // The servers announce readiness a moment later.
                 () = tokio::time::sleep(POLL_INTERVAL), if takes_writes && announce.is_some() => {
-                    let are_running = self.all.iter().all(|member| member.state() == State::Running);
+                    let mut wanted = self.all.iter().filter(|member| !retired.contains(&member.server));
+                    let are_running = wanted.all(|member| member.state() == State::Running);
                     if are_running && let Some(announce) = announce.take() {
                         announce().await?;
                     }
@@ -180,11 +182,15 @@ impl<'a> Processes<'a> {
                 }
                 _ = children.recv() => self.reap(),
             }
-            for death in self.deaths.drain(..) {
-                if announce.is_some() {
-                    bail!("{death}");
+            for (server, death) in std::mem::take(&mut self.deaths) {
+                match server {
+                    _ if announce.is_none() => tracing::error!("{death}"),
+                    Server::Data(id) if is_retired(file.clone(), id).await => {
+                        tracing::warn!("running without {server}: it or its last disk was removed");
+                        retired.push(server);
+                    }
+                    _ => bail!("{death}"),
                 }
-                tracing::error!("{death}");
             }
         }
     }
@@ -347,12 +353,13 @@ impl<'a> Processes<'a> {
             };
             if !running.is_ending {
                 let name = member.server;
-                self.deaths.push(format!(
+                let death = format!(
                     "{name} exited unexpectedly ({status}); restart it with 'quarry dev start \
                      {name}{place}'; last lines of {}:\n{}",
                     member.log.display(),
                     log_tail(&member.log, member.log_from)
-                ));
+                );
+                self.deaths.push((name, death));
             }
             member.ended = Some(status);
             member.running = None;

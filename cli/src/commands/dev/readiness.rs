@@ -3,11 +3,34 @@
 use super::directory::Topology;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
+use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::{Liveness, Status};
 use std::time::{Duration, Instant};
 
 /// How long a cluster may take to become ready.
 pub const READY_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// How long a leader that has just refused a dataserver may take to answer.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whether a dataserver fails to start because it, or its last disk, was removed from the cluster. The others then run
+/// without it.
+pub async fn is_retired(file: ClientFile, server: ServerId) -> bool {
+    let ask = async {
+        let client = Client::connect_with(file, Options::default()).await?;
+        let is_removed = client
+            .retirements()
+            .await?
+            .removed_servers
+            .contains(&server);
+        let mut servers = client.status().await?.servers.into_iter();
+        let has_no_disk = servers.any(|one| one.server == server && one.disks.is_empty());
+        client.close().await?;
+        anyhow::Ok(is_removed || has_no_disk)
+    };
+    let answer = tokio::time::timeout(ANSWER_TIMEOUT, Box::pin(ask)).await;
+    matches!(answer, Ok(Ok(true)))
+}
 
 /// Waits until a client sees that every dataserver has registered and every placement group accepts
 /// writes.
@@ -19,9 +42,14 @@ pub async fn wait_until_ready(file: ClientFile, topology: &Topology) -> Result<(
     };
     let client = Client::connect_with(file, options).await?;
     let until = Instant::now() + READY_TIMEOUT;
+    let removed = client.retirements().await?.removed_servers;
+    let removed = topology
+        .servers()
+        .filter(|server| removed.contains(server))
+        .count();
     loop {
         let status = client.status().await?;
-        let Some(missing) = missing(&status, topology) else {
+        let Some(missing) = missing(&status, topology.dataservers as usize - removed) else {
             break;
         };
         if Instant::now() > until {
@@ -35,13 +63,13 @@ pub async fn wait_until_ready(file: ClientFile, topology: &Topology) -> Result<(
     Ok(client.close().await?)
 }
 
-/// Describes the first unmet condition for readiness, if any.
-pub fn missing(status: &Status, topology: &Topology) -> Option<String> {
+/// Describes the first unmet condition for readiness of a cluster with this many dataservers, if any.
+pub fn missing(status: &Status, dataservers: usize) -> Option<String> {
     let heard = status
         .servers
         .iter()
-        .filter(|server| server.heard_ms_ago.is_some());
-    if (heard.count() as u32) < topology.dataservers {
+        .filter(|server| server.heard_ms_ago.is_some() || server.disks.is_empty());
+    if heard.count() < dataservers {
         return Some("not all dataservers have registered".into());
     }
     let mut disks = status.servers.iter().flat_map(|server| &server.disks);

@@ -6,7 +6,7 @@ use super::hdfs;
 use super::lock::{Holder, Lock, holder};
 use super::log::{log_len, log_tail};
 use super::processes;
-use super::readiness::{READY_TIMEOUT, wait_until_ready};
+use super::readiness::{READY_TIMEOUT, is_retired, wait_until_ready};
 use crate::commands::metaserver::BootstrapMarker;
 use crate::context::Context;
 use crate::error::Interrupted;
@@ -148,15 +148,22 @@ async fn start(dev_dir: &DevDir, topology: &Topology, file: ClientFile) -> Resul
     }
     let mut settings = Vec::new();
     for server in topology.servers() {
-        settings.push(dev_dir.dataserver(&authority, topology, server)?);
+        settings.push((server, dev_dir.dataserver(&authority, topology, server)?));
     }
     let mut starting = tokio::task::JoinSet::new();
-    for (config, identity) in settings {
-        starting.spawn(Dataserver::start(config, identity));
+    for (server, (config, identity)) in settings {
+        starting
+            .spawn(async move { (server, Box::pin(Dataserver::start(config, identity)).await) });
     }
     let mut dataservers = Vec::new();
-    for started in starting.join_all().await {
-        dataservers.push(started.map_err(|error| with_ports(dev_dir, error))?);
+    for (server, started) in starting.join_all().await {
+        match started {
+            Ok(dataserver) => dataservers.push(dataserver),
+            Err(error) if is_retired(file.clone(), server).await => {
+                tracing::warn!("running without dataserver {server}: {error}");
+            }
+            Err(error) => return Err(with_ports(dev_dir, error)),
+        }
     }
     wait_until_ready(file, topology).await?;
     Ok(Servers {
@@ -455,15 +462,11 @@ mod tests {
     #[test]
     fn ready_needs_all_dataservers_and_writable_pools() {
         let mut status = healthy().report;
-        assert_eq!(missing(&status, &topology()), None);
+        assert_eq!(missing(&status, 1), None);
         status.pools[0].2.unwritable = 1;
-        assert!(missing(&status, &topology()).unwrap().contains("no writes"));
+        assert!(missing(&status, 1).unwrap().contains("no writes"));
         status.servers[0].heard_ms_ago = None;
-        assert!(
-            missing(&status, &topology())
-                .unwrap()
-                .contains("registered")
-        );
+        assert!(missing(&status, 1).unwrap().contains("registered"));
     }
 
     #[test]

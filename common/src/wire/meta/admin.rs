@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request about taking disks and dataservers out of service. → `Retirement`
+    Retirement(super::retirement::RetirementOp),
     /// A request about the balancer. → `Balance`
     Balance(super::balance::BalanceOp),
     /// A request about background work. → `Workers`
@@ -91,6 +93,7 @@ impl AdminOp {
             | AdminOp::Certificate(_)
             | AdminOp::TransferLeader(_)
             | AdminOp::Keys(_)
+            | AdminOp::Retirement(_)
             | AdminOp::Scrub(_)
             | AdminOp::Split { .. }
             | AdminOp::Gateway(_)
@@ -144,6 +147,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Retirement`.
+    Retirement(super::retirement::RetirementReply),
     /// To `Balance`.
     Balance(super::balance::BalanceStatus),
     /// To `Workers`.

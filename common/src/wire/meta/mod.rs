@@ -15,6 +15,7 @@ pub mod op;
 pub mod push;
 pub mod read;
 mod removed;
+pub mod retirement;
 mod schedule;
 pub mod scrub;
 pub mod servers;

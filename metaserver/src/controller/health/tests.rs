@@ -477,3 +477,20 @@ fn room_is_made_as_soon_as_a_disk_refuses_a_chunk() {
     leader.health.handle_goodbye(&map, ServerId(1), now);
     assert_eq!(leader.health.shortage(&map), 0, "it may be full for ever");
 }
+
+#[test]
+fn a_dataserver_in_maintenance_stays_in_and_does_not_hold_back_others() {
+    let mut leader = Leader::new(5);
+    leader
+        .health
+        .set_maintenance([(ServerId(1), secs(7_200))].into());
+    for _ in 0..OUT_AFTER.as_secs() + 10 {
+        leader.second(3..=5);
+    }
+    assert_eq!(leader.states(), [(DiskId(2), DiskState::Out)]);
+    let servers = leader.health.servers(&leader.map, leader.now);
+    assert_eq!(servers[0].disks[0].out_in_ms, Some(7_200_000));
+    leader.map.topology.disks.get_mut(&DiskId(2)).unwrap().state = DiskState::Out;
+    leader.health.set_maintenance(BTreeMap::new());
+    assert_eq!(leader.states(), [(DiskId(1), DiskState::Out)]);
+}

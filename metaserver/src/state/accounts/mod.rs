@@ -19,6 +19,7 @@ use super::op_error::{OpError, OpResult};
 use super::txn::Txn;
 use super::{certificates, rotation};
 use quarry_common::identity::Role;
+use quarry_common::ids::ServerId;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::AccountChange;
 use serde::{Deserialize, Serialize};
@@ -75,6 +76,12 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
         }
     }
     records::note_applied(txn, request)?;
+    records::count_change(txn)
+}
+
+/// Revokes the certificates of a dataserver that is being removed.
+pub(super) fn revoke_dataserver(txn: &mut Txn<'_>, id: ServerId, clock: Nanos) -> OpResult<()> {
+    revoke(txn, Role::Dataserver, &id.to_string(), clock)?;
     records::count_change(txn)
 }
 

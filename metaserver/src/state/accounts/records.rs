@@ -12,7 +12,7 @@
 
 use crate::kv::{Family, KvRead, read_all};
 use crate::state::data_records::Present;
-use crate::state::map_state::users;
+use crate::state::map_state::{retirement, users};
 use crate::state::op_error::OpResult;
 use crate::state::records::{NumberRecord, Record};
 use crate::state::txn::{Txn, load};
@@ -123,6 +123,9 @@ pub fn revocations(state: &dyn KvRead) -> Result<Revocations> {
             all.insert(role, text(&key[prefix.len()..])?, until);
             Ok(())
         })?;
+    }
+    for server in retirement::removed_servers(state)? {
+        all.insert_removed(server);
     }
     Ok(all)
 }

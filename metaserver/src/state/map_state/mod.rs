@@ -10,6 +10,7 @@ mod homes;
 pub mod keys;
 pub mod place;
 pub mod register;
+pub mod retirement;
 pub mod split;
 #[cfg(test)]
 mod tests;
@@ -184,6 +185,7 @@ pub fn register(
     check_begun(txn)?;
     let before = topology(txn)?;
     let mut after = Topology::clone(&*before);
+    retirement::check_registration(txn, server, registration)?;
     let next = txn.number(SystemKey::NextDisk)?.max(1);
     let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;
@@ -264,9 +266,9 @@ pub fn set_disks(txn: &mut Txn<'_>, disks: &[(DiskId, DiskState)]) -> OpResult<R
     check_begun(txn)?;
     let before = topology(txn)?;
     let mut after = Topology::clone(&*before);
-    for (disk, state) in disks {
-        if let Some(disk) = after.disks.get_mut(disk) {
-            disk.state = *state;
+    for (id, state) in disks {
+        if let Some(disk) = after.disks.get_mut(id) {
+            disk.state = retirement::state_for(txn, *id, *state)?;
         }
     }
     if after != *before {

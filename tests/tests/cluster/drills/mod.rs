@@ -4,6 +4,7 @@ mod appends;
 mod backups;
 mod dataservers;
 mod disks;
+mod drain;
 mod figures;
 mod growth;
 mod metaserver_damage;

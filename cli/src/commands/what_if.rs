@@ -1,0 +1,177 @@
+//! `quarry what-if`: the effect that the loss of disks, dataservers or racks would have on files.
+
+use crate::context::Context;
+use crate::output::format::{counted, human};
+use crate::parse::id;
+use anyhow::Result;
+use quarry_client::Client;
+use quarry_common::ids::{DiskId, ServerId};
+use quarry_common::typed::clean;
+use quarry_common::wire::meta::fsck::{FileUse, Kept, Selection};
+use quarry_common::wire::meta::retirement::{Device, Impact};
+use serde_json::{Value, json};
+
+/// Show what the loss of disks, dataservers or racks would do
+///
+/// Lists the files that would be degraded (fewer replicas) or unavailable (no replica that
+/// is up), and says whether the rebuild would fit. Everything named is lost at once, in
+/// addition to what is down now. Changes nothing.
+#[derive(Debug, clap::Args)]
+#[command(verbatim_doc_comment)]
+#[command(group = clap::ArgGroup::new("lost").required(true).multiple(true).args(["disk", "server", "rack"]))]
+pub struct WhatIf {
+    /// A disk; repeat the flag or separate ids by commas
+    #[arg(long, value_name = "ID", value_delimiter = ',', value_parser = id::disk)]
+    disk: Vec<DiskId>,
+    /// A dataserver with all its disks
+    #[arg(long, visible_alias = "dataserver", value_name = "ID", value_delimiter = ',', value_parser = id::dataserver)]
+    server: Vec<ServerId>,
+    /// All dataservers with this rack label
+    #[arg(long, value_name = "LABEL", value_delimiter = ',')]
+    rack: Vec<String>,
+    /// Count placement groups only, which saves a scan of all files
+    #[arg(long)]
+    no_files: bool,
+}
+
+/// The numbers of affected files.
+#[derive(Default)]
+struct Counts {
+    degraded: u64,
+    unavailable: u64,
+}
+
+impl WhatIf {
+    /// Runs the command. Files are printed as they are found, also in JSON, so that memory does not grow with them.
+    ///
+    /// # Errors
+    /// Something named does not exist, or a request fails.
+    pub async fn run(self, context: &Context) -> Result<()> {
+        let disks = self.disk.iter().copied().map(Device::Disk);
+        let devices = disks.chain(self.server.iter().copied().map(Device::Server));
+        let racks = self.rack.iter().map(|rack| clean(rack));
+        let (devices, racks) = (devices.collect(), racks.collect());
+        let work = async |client: &Client| {
+            let impact = client.what_if(devices, racks).await?;
+            if context.json {
+                context.print("{\n  \"files\": [")?;
+            }
+            let counts = match self.no_files {
+                true => None,
+                false => Some(print_files(context, client, &impact).await?),
+            };
+            if !context.json {
+                return context.print(&summary(&impact, counts.as_ref()));
+            }
+            let rest = serde_json::to_string_pretty(&summary_json(&impact, counts.as_ref()))?;
+            context.print(&format!("\n  ],{}\n", rest.trim_start_matches('{')))
+        };
+        context.with_client(work).await
+    }
+}
+
+async fn print_files(context: &Context, client: &Client, impact: &Impact) -> Result<Counts> {
+    let (mut counts, mut printed) = (Counts::default(), Ok(()));
+    if impact.count(Impact::DEGRADED) + impact.count(Impact::UNAVAILABLE) == 0 {
+        return Ok(counts);
+    }
+    let visit = |file: FileUse| {
+        let is_first = counts.degraded + counts.unavailable == 0;
+        let (count, state) = match file.rank {
+            Impact::UNAVAILABLE => (&mut counts.unavailable, "unavailable"),
+            _ => (&mut counts.degraded, "degraded"),
+        };
+        *count += 1;
+        if printed.is_ok() {
+            printed = print_file(context, &file, state, is_first);
+        }
+    };
+    let selection = Selection::Groups(impact.groups.clone());
+    client.files_using(selection, visit).await?;
+    printed.map(|()| counts)
+}
+
+fn print_file(context: &Context, file: &FileUse, state: &str, is_first: bool) -> Result<()> {
+    if context.json {
+        let value = json!({
+            "path": String::from_utf8_lossy(&file.path),
+            "inode": file.inode,
+            "state": state,
+            "kept": file.kept.name(),
+            "bytes": file.bytes,
+        });
+        return context.print(&format!("{}\n    {value}", if is_first { "" } else { "," }));
+    }
+    let remark = match file.kept {
+        Kept::Live | Kept::Snapshot => String::new(),
+        Kept::Removed => " (removed)".to_owned(),
+        Kept::Unnamed => format!("(inode {} without a name)", file.inode),
+    };
+    let (state, name) = (format!("{state:<11}  "), context.name(&file.path));
+    context.print_bytes(&[state.as_bytes(), &name[..], remark.as_bytes(), &b"\n"[..]].concat())
+}
+
+fn summary(impact: &Impact, counts: Option<&Counts>) -> String {
+    let ids: Vec<String> = impact.disks.iter().map(DiskId::to_string).collect();
+    let mut text = match ids.len() {
+        0 => "no disk would be lost:\n".to_owned(),
+        1 => format!("without disk {}:\n", ids[0]),
+        _ => format!("without disks {}:\n", ids.join(", ")),
+    };
+    for (label, rank, files) in [
+        (
+            "unavailable",
+            Impact::UNAVAILABLE,
+            counts.map(|counts| counts.unavailable),
+        ),
+        (
+            "degraded",
+            Impact::DEGRADED,
+            counts.map(|counts| counts.degraded),
+        ),
+    ] {
+        let files = files.map(|files| format!("{} in ", counted(files, "file", "files")));
+        let groups = counted(
+            impact.count(rank) as u64,
+            "placement group",
+            "placement groups",
+        );
+        text.push_str(&format!(
+            "  {label:<11}  {}{groups}\n",
+            files.unwrap_or_default()
+        ));
+    }
+    let writes = match impact.writable {
+        true => "continue",
+        false => "stop: too few disks would remain",
+    };
+    let mut rebuild = match &impact.obstacle {
+        Some(obstacle) => format!("does not fit: {obstacle}"),
+        None => format!(
+            "fits: about {} to copy, {} available",
+            human(impact.rebuild_bytes),
+            human(impact.available_bytes)
+        ),
+    };
+    if impact.count(Impact::UNAVAILABLE) > 0 {
+        rebuild.push_str("; unavailable data cannot be rebuilt");
+    }
+    text + &format!("  writes       {writes}\n  rebuild      {rebuild}\n")
+}
+
+fn summary_json(impact: &Impact, counts: Option<&Counts>) -> Value {
+    json!({
+        "disks": impact.disks,
+        "degraded_files": counts.map(|counts| counts.degraded),
+        "unavailable_files": counts.map(|counts| counts.unavailable),
+        "degraded_groups": impact.count(Impact::DEGRADED),
+        "unavailable_groups": impact.count(Impact::UNAVAILABLE),
+        "writable": impact.writable,
+        "rebuild": {
+            "fits": impact.obstacle.is_none(),
+            "bytes": impact.rebuild_bytes,
+            "available_bytes": impact.available_bytes,
+            "obstacle": impact.obstacle,
+        },
+    })
+}

@@ -1,0 +1,249 @@
+//! Decides whether disks can be taken out of service, and what their loss would do. Pure.
+
+mod progress;
+mod space;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use progress::{Remaining, due_removal, share_of};
+
+use super::counts::copies;
+use quarry_common::ids::{DiskId, PgId, PoolId};
+use quarry_common::map::{ClusterMap, DiskState, Pool, Row, Topology};
+use quarry_common::wire::meta::retirement::Impact;
+use quarry_common::wire::meta::{DiskStatus, Liveness, ServerStatus};
+use quarry_common::{Code, Error, Result};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The estimated bytes of a placement group.
+pub(crate) type Sizes<'a> = &'a dyn Fn(PoolId, PgId) -> u64;
+
+/// A placement group of a pool that holds data.
+#[derive(Clone, Copy)]
+struct Group<'a> {
+    id: (PoolId, PgId),
+    pool: &'a Pool,
+    row: &'a Row,
+}
+
+impl Group<'_> {
+    /// Its members and holders.
+    fn disks(&self) -> impl Iterator<Item = DiskId> {
+        let holders = self.row.holders.iter().map(|holder| holder.disk);
+        self.row.chain().chain(holders)
+    }
+
+    fn uses(&self, disks: &BTreeSet<DiskId>) -> bool {
+        self.disks().any(|disk| disks.contains(&disk))
+    }
+}
+
+/// The cluster map together with what the leader knows of each disk.
+pub(crate) struct Outlook<'a> {
+    map: &'a ClusterMap,
+    disks: BTreeMap<DiskId, DiskStatus>,
+}
+
+impl<'a> Outlook<'a> {
+    /// Combines a map with the status of its dataservers.
+    pub(crate) fn new(map: &'a ClusterMap, servers: Vec<ServerStatus>) -> Outlook<'a> {
+        let disks = servers.into_iter().flat_map(|server| server.disks);
+        Outlook {
+            map,
+            disks: disks.map(|disk| (disk.disk, disk)).collect(),
+        }
+    }
+
+    /// The groups of all pools, in use or not.
+    fn all_groups(&self) -> impl Iterator<Item = Group<'a>> + use<'a> {
+        let map = self.map;
+        map.topology.pools.iter().flat_map(move |(id, pool)| {
+            let rows = map.rows.get(id).into_iter().flatten();
+            (0..).zip(rows).map(move |(pg, row)| Group {
+                id: (*id, PgId(pg)),
+                pool,
+                row,
+            })
+        })
+    }
+
+    /// The groups that may hold data.
+    fn groups(&self) -> impl Iterator<Item = Group<'a>> + use<'a> {
+        self.all_groups().filter(|group| group.pool.in_use)
+    }
+
+    /// Whether a disk serves reads, as far as the leader knows.
+    pub(crate) fn is_up(&self, disk: DiskId) -> bool {
+        let status = self.disks.get(&disk);
+        status.is_some_and(|disk| disk.serves != Liveness::Down || disk.returns_in_ms.is_some())
+    }
+
+    /// Whether a disk is up and reports that it has no chunks.
+    pub(crate) fn is_empty(&self, disk: DiskId) -> bool {
+        let status = self.disks.get(&disk);
+        status.is_some_and(|disk| disk.serves == Liveness::Up && disk.report.chunks == 0)
+    }
+
+    /// Checks that the leader knows of every disk whether it is up, which takes a new leader a few seconds.
+    ///
+    /// # Errors
+    /// `Overloaded`, so that the client sends the request again.
+    pub(crate) fn check_heard(&self) -> Result<()> {
+        let mut disks = self.disks.values();
+        match disks.find(|disk| disk.serves == Liveness::Unknown) {
+            None => Ok(()),
+            Some(disk) => {
+                let text = format!("the leader has not heard from disk {} yet", disk.disk);
+                Err(Error::new(Code::Overloaded, text))
+            }
+        }
+    }
+
+    /// Checks that the data of `leaving` can move to the other disks.
+    ///
+    /// # Errors
+    /// `Busy` if some of it cannot be read or too few hosts would remain; `ClusterFull`.
+    pub(crate) fn check_drain(&self, leaving: &BTreeSet<DiskId>, sizes: Sizes<'_>) -> Result<()> {
+        self.check_readable(self.groups().filter(|group| group.uses(leaving)))?;
+        check_hosts(&self.map.topology, leaving, &|disk| self.is_up(disk))?;
+        let is_rebuild = !leaving.iter().any(|disk| self.is_up(*disk));
+        self.place(leaving, sizes, is_rebuild).check()
+    }
+
+    /// Checks that disks which may still have chunks can be given up: the others have everything, on enough hosts.
+    ///
+    /// # Errors
+    /// `Busy`.
+    pub(crate) fn check_dispensable(&self, leaving: &BTreeSet<DiskId>) -> Result<()> {
+        self.check_readable(self.groups())?;
+        let mut others = self.disks.values().filter(|disk| self.is_up(disk.disk));
+        if let Some(disk) =
+            others.find(|disk| disk.report.lost > 0 && !leaving.contains(&disk.disk))
+        {
+            let text = format!(
+                "disk {} is missing {} chunks that it found on no disk that is up: start any disk that may have \
+                 them, or delete the files that 'quarry fsck' lists as lost",
+                disk.disk, disk.report.lost
+            );
+            return Err(Error::new(Code::Busy, text));
+        }
+        check_hosts(&self.map.topology, leaving, &|disk| self.is_up(disk))
+    }
+
+    fn check_readable(&self, groups: impl Iterator<Item = Group<'a>>) -> Result<()> {
+        let unreadable = groups.filter(|group| copies(group.row, |disk| self.is_up(disk)) == 0);
+        match unreadable.count() {
+            0 => Ok(()),
+            count => {
+                let text = format!(
+                    "{count} placement groups have data whose only replicas are on disks that are down: start those \
+                     disks ('quarry disk list' shows them)"
+                );
+                Err(Error::new(Code::Busy, text))
+            }
+        }
+    }
+
+    /// Checks that reads and writes go on while `pausing` are down, in addition to those in `excused`, which may go
+    /// down at any time.
+    ///
+    /// # Errors
+    /// `Busy`.
+    pub(crate) fn check_outage(
+        &self,
+        pausing: &BTreeSet<DiskId>,
+        excused: &BTreeSet<DiskId>,
+    ) -> Result<()> {
+        let before = |disk: DiskId| self.is_up(disk) && !excused.contains(&disk);
+        let after = |disk: DiskId| before(disk) && !pausing.contains(&disk);
+        let affected = self.groups().filter(|group| group.uses(pausing));
+        let unreadable =
+            affected.filter(|group| copies(group.row, after) == 0 && copies(group.row, before) > 0);
+        let text = match unreadable.count() {
+            0 if self.is_writable(after) || !self.is_writable(before) => return Ok(()),
+            0 => "too few disks would remain to accept writes".to_owned(),
+            count => format!("{count} placement groups would have data with no replica that is up"),
+        };
+        Err(Error::new(Code::Busy, text))
+    }
+
+    fn is_writable(&self, up: impl Fn(DiskId) -> bool) -> bool {
+        let topology = &self.map.topology;
+        let disks = topology.disks.iter();
+        let usable = disks.filter(|(id, disk)| disk.state != DiskState::Out && up(**id));
+        let (usable, mut pools) = (usable.count(), topology.pools.values());
+        pools.all(|pool| usable >= pool.redundancy.min_members())
+    }
+
+    /// What would happen if `failing` were lost now.
+    pub(crate) fn impact(&self, failing: &BTreeSet<DiskId>, sizes: Sizes<'_>) -> Impact {
+        let up = |disk: DiskId| self.is_up(disk) && !failing.contains(&disk);
+        let mut groups: BTreeMap<PoolId, Vec<u8>> = BTreeMap::new();
+        for group in self.groups() {
+            let left = group.uses(failing).then(|| copies(group.row, up));
+            groups.entry(group.id.0).or_default().push(match left {
+                Some(0) => Impact::UNAVAILABLE,
+                Some(left) if left < group.pool.redundancy.members() => Impact::DEGRADED,
+                Some(_) | None => 0,
+            });
+        }
+        let placed = self.place(failing, sizes, true);
+        let fits = check_hosts(&self.map.topology, failing, &up).and_then(|()| placed.check());
+        Impact {
+            disks: failing.iter().copied().collect(),
+            groups: groups.into_iter().collect(),
+            writable: self.is_writable(up),
+            rebuild_bytes: placed.needed,
+            available_bytes: placed.available,
+            obstacle: fits.err().map(|error| error.text),
+        }
+    }
+}
+
+/// Checks that the disks that are in and `up` can hold every group without `leaving`, on as many hosts as before.
+///
+/// # Errors
+/// `Busy`.
+pub(crate) fn check_hosts(
+    topology: &Topology,
+    leaving: &BTreeSet<DiskId>,
+    up: &dyn Fn(DiskId) -> bool,
+) -> Result<()> {
+    let (mut before, mut after, mut down) = (Vec::new(), Vec::new(), None);
+    for (id, disk) in &topology.disks {
+        let server = topology.servers.get(&disk.server);
+        let Some(server) = server.filter(|_| disk.state == DiskState::In || leaving.contains(id))
+        else {
+            continue;
+        };
+        before.push(server.host.as_str());
+        match (leaving.contains(id), up(*id)) {
+            (true, _) => {}
+            (false, true) => after.push(server.host.as_str()),
+            (false, false) => down = down.or(Some(*id)),
+        }
+    }
+    let hosts = |disks: &[&str]| disks.iter().collect::<BTreeSet<_>>().len();
+    let counts = [
+        ("host", hosts(&before), hosts(&after)),
+        ("disk", before.len(), after.len()),
+    ];
+    for pool in topology.pools.values() {
+        let replicas = pool.redundancy.members();
+        for (what, before, after) in counts {
+            if after < replicas.min(before) {
+                let remedy = match down {
+                    Some(disk) => format!("start disk {disk}, which is down, or add a {what}"),
+                    None => format!("add a {what} first"),
+                };
+                let text = format!(
+                    "only {after} {what}{} would remain for the {replicas} replicas of pool '{}': {remedy}",
+                    if after == 1 { "" } else { "s" },
+                    pool.name
+                );
+                return Err(Error::new(Code::Busy, text));
+            }
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,170 @@
+//! Derives the progress of drains from the cluster map, and decides when a disk may be removed.
+//!
+//! A removal needs two reasons. No placement group names the disk, which the state machine checks again. And either
+//! the disk reports itself empty, having seen each of its chunks on all members, or no other disk misses a chunk.
+
+use super::Outlook;
+use crate::state::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
+use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::limits::HEARTBEAT_EVERY;
+use quarry_common::map::placement::target;
+use quarry_common::map::{MemberState, Topology};
+use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
+use quarry_common::{Code, Error, Result};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// How long after a disk's last group has moved the new members' reports of missing chunks have arrived.
+const REPORTED_WITHIN: Duration = HEARTBEAT_EVERY.saturating_mul(3);
+
+/// A disk that deletes nothing for this long keeps its other chunks for now, such as those that are pending deletion.
+const DELETES_WITHIN: Duration = Duration::from_secs(12);
+
+/// What is left on a draining disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Remaining {
+    /// The groups that have it as a member or a holder.
+    pub groups: u32,
+    /// The sum of their [`share_of`].
+    pub share: u64,
+    /// The chunks that it last reported.
+    pub chunks: u64,
+}
+
+/// The part of a pool that one of its groups holds, in units of 2^-32.
+pub(crate) fn share_of(pg_count: u32) -> u64 {
+    (1 << 32) / u64::from(pg_count.max(1))
+}
+
+/// `amount` times `part` divided by `whole`, which is at least `part`.
+fn scaled(amount: u64, part: u64, whole: u64) -> u64 {
+    (u128::from(amount) * u128::from(part) / u128::from(whole.max(part).max(1))) as u64
+}
+
+impl Outlook<'_> {
+    /// What is left on each draining disk, and the rate at which their groups' new members are copying.
+    pub(crate) fn remaining(&self, plans: &PlansRecord) -> (BTreeMap<DiskId, Remaining>, u64) {
+        let draining: BTreeSet<DiskId> = plans.drains.keys().copied().collect();
+        let mut all: BTreeMap<DiskId, Remaining> = BTreeMap::new();
+        for disk in draining.iter().filter_map(|disk| self.disks.get(disk)) {
+            all.entry(disk.disk).or_default().chunks = disk.report.chunks;
+        }
+        let mut receivers = BTreeSet::new();
+        for group in self.all_groups().filter(|group| group.uses(&draining)) {
+            for disk in group.row.sources() {
+                if let Some(remaining) = all.get_mut(&disk) {
+                    remaining.groups += 1;
+                    remaining.share += share_of(group.pool.pg_count);
+                }
+            }
+            let members = group.row.members.iter().flatten();
+            let filling = members.filter(|member| member.state == MemberState::Filling);
+            receivers.extend(filling.map(|member| member.disk));
+        }
+        let receivers = receivers.iter().filter(|disk| self.is_up(**disk));
+        let receivers = receivers.filter_map(|disk| self.disks.get(disk));
+        (all, receivers.map(|disk| disk.copies_per_second).sum())
+    }
+
+    /// The status of one drain. `unchanged_for` is how long this leader has seen the same `remaining`.
+    pub(crate) fn drain_status(
+        &self,
+        plans: &PlansRecord,
+        disk: DiskId,
+        remaining: Remaining,
+        unchanged_for: Duration,
+    ) -> Option<DrainStatus> {
+        let (drain, server) = (plans.drains.get(&disk)?, self.map.disk(disk).ok()?.0.server);
+        let of_server = plans.leaving.get(&server).copied();
+        let goal = drain.goal.max(of_server.unwrap_or(Goal::Empty));
+        let (phase, obstacle) = self.phase(disk, (drain, goal), remaining, unchanged_for);
+        let left = |amount| scaled(amount, remaining.share, drain.load.share);
+        Some(DrainStatus {
+            disk,
+            server,
+            since: drain.since,
+            removes: goal > Goal::Empty,
+            phase,
+            groups_left: remaining.groups,
+            percent: (100 - left(100).max(u64::from(remaining.groups > 0))) as u8,
+            bytes_left: left(drain.load.bytes),
+            obstacle,
+        })
+    }
+
+    fn phase(
+        &self,
+        disk: DiskId,
+        (drain, goal): (&Drain, Goal),
+        remaining: Remaining,
+        unchanged_for: Duration,
+    ) -> (DrainPhase, Option<String>) {
+        let leaving = BTreeSet::from([disk]);
+        let is_heard = self.check_heard().is_ok();
+        if remaining.groups > 0 {
+            let mean_size = |pool: PoolId, _| {
+                let pg_count = self.map.pool(pool).map_or(1, |pool| pool.pg_count);
+                scaled(drain.load.bytes, share_of(pg_count), drain.load.share)
+            };
+            // Groups keep a dead disk while there is no other to take its place.
+            let is_stuck = !self.is_writable(|disk| self.is_up(disk));
+            let is_checked = is_heard && (goal < Goal::Abandon || self.is_up(disk) || is_stuck);
+            let checked = is_checked.then(|| {
+                self.check_drain(&leaving, &mean_size)?;
+                self.check_targets(&leaving)
+            });
+            let obstacle = checked.and_then(Result::err).map(|error| error.text);
+            return (DrainPhase::Moving, obstacle);
+        }
+        let settles_in = match self.is_up(disk) {
+            true => DELETES_WITHIN,
+            false => REPORTED_WITHIN,
+        };
+        if self.is_empty(disk) {
+            (DrainPhase::Drained, None)
+        } else if !is_heard || unchanged_for < settles_in {
+            (DrainPhase::Finishing, None)
+        } else {
+            match self.check_dispensable(&leaving) {
+                Err(error) if goal < Goal::Abandon => (DrainPhase::Finishing, Some(error.text)),
+                Ok(()) | Err(_) => (DrainPhase::Drained, None),
+            }
+        }
+    }
+
+    /// Checks that the targets of the groups that still have one of `leaving` as a member are up. The planner moves
+    /// only those groups.
+    fn check_targets(&self, leaving: &BTreeSet<DiskId>) -> Result<()> {
+        let waiting = self
+            .groups()
+            .filter(|group| group.row.chain().any(|disk| leaving.contains(&disk)));
+        let targets = waiting
+            .flat_map(|group| target(&self.map.topology, group.id.0, group.pool, group.id.1));
+        match targets.flatten().find(|disk| !self.is_up(*disk)) {
+            None => Ok(()),
+            Some(disk) => {
+                let text = format!("disk {disk} is down: start it, or remove it if it is dead");
+                Err(Error::new(Code::Busy, text))
+            }
+        }
+    }
+}
+
+/// A dataserver or a disk that is to be removed and is drained. A dataserver goes together with all its disks.
+pub(crate) fn due_removal(
+    topology: &Topology,
+    plans: &PlansRecord,
+    drains: &[DrainStatus],
+) -> Option<Device> {
+    let drained = drains
+        .iter()
+        .filter(|drain| drain.phase == DrainPhase::Drained);
+    let drained: BTreeSet<DiskId> = drained.map(|drain| drain.disk).collect();
+    let servers = plans.leaving.keys().map(|server| Device::Server(*server));
+    let disks = plans
+        .drains
+        .iter()
+        .filter(|(_, drain)| drain.goal > Goal::Empty);
+    let mut all = servers.chain(disks.map(|(disk, _)| Device::Disk(*disk)));
+    all.find(|device| disks_of(topology, *device).is_ok_and(|disks| disks.is_subset(&drained)))
+}

@@ -1,0 +1,191 @@
+//! Dataservers are drained under load, with kills and a power cut in the middle. Redundancy never drops by itself, every
+//! drain ends, and nothing is lost.
+
+use anyhow::{Context, Result, bail, ensure};
+use quarry_common::ids::ServerId;
+use quarry_common::map::DiskState;
+use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
+use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
+use quarry_tests::load::Plan;
+use rand::seq::SliceRandom;
+use std::process::{Child, Stdio};
+use std::time::{Duration, Instant};
+
+/// The time for a drain, with the faults in it.
+const WITHIN: Duration = Duration::from_secs(240);
+
+fn name(server: ServerId) -> String {
+    format!("dataserver-{server}")
+}
+
+fn wait_for<T>(what: &str, mut find: impl FnMut() -> Result<Option<T>>) -> Result<T> {
+    let begun = Instant::now();
+    loop {
+        if let Some(found) = find()? {
+            return Ok(found);
+        }
+        ensure!(begun.elapsed() < WITHIN, "not within {WITHIN:?}: {what}");
+        std::thread::sleep(Duration::from_millis(50));
+    }
+}
+
+fn progress(drill: &Drill, server: ServerId) -> Result<Option<DrainStatus>> {
+    let client = drill.load.client();
+    let list = drill
+        .load
+        .on_host(async move { client.retirements().await })??;
+    let found = list.drains_of(Device::Server(server)).next().cloned();
+    Ok(found)
+}
+
+fn disk_state(drill: &Drill, server: ServerId) -> Result<Option<DiskState>> {
+    let status = drill.status()?;
+    let found = status.servers.iter().find(|one| one.server == server);
+    Ok(found.map(|found| found.disks[0].state))
+}
+
+/// `quarry dataserver VERB ID --wait`, which is killed if the drill fails.
+struct Waiting(Child);
+
+impl Waiting {
+    /// Starts the command, and returns when the drain is under way and has groups left.
+    fn start(drill: &Drill, verb: &str, server: ServerId) -> Result<Waiting> {
+        let mut command = drill
+            .cluster
+            .quarry(["dataserver", verb, &server.to_string(), "--wait"]);
+        let mut waiting = Waiting(command.stdout(Stdio::null()).spawn()?);
+        let begun = wait_for("the drain begins", || {
+            ensure!(waiting.0.try_wait()?.is_none(), "{command:?} ended early");
+            let is_copying = drill.status()?.pools[0].2.rebuilding > 0;
+            Ok(progress(drill, server)?.filter(|_| is_copying))
+        })?;
+        ensure!(
+            begun.phase == DrainPhase::Moving,
+            "the drain is over: {begun:?}"
+        );
+        drill.say(&format!(
+            "{verb} {}: {} groups left",
+            name(server),
+            begun.groups_left
+        ));
+        Ok(waiting)
+    }
+
+    fn finish(mut self, drill: &Drill) -> Result<()> {
+        let status = wait_for("--wait returns", || Ok(self.0.try_wait()?))?;
+        ensure!(status.success(), "--wait ended with {status}");
+        drill.say("--wait has returned");
+        Ok(())
+    }
+}
+
+impl Drop for Waiting {
+    fn drop(&mut self) {
+        // It has usually ended by itself.
+        self.0.kill().ok();
+        self.0.wait().ok();
+    }
+}
+
+fn undrain(drill: &Drill, server: ServerId) -> Result<()> {
+    drill
+        .cluster
+        .ok(["dataserver", "undrain", &server.to_string()])?;
+    drill.wait_until_clean()
+}
+
+fn every_group_keeps_three_replicas(drill: &mut Drill, server: ServerId) -> Result<()> {
+    drill.load.begin_period();
+    let waiting = Waiting::start(drill, "drain", server)?;
+    let mut samples = 0;
+    wait_for("the drain ends", || {
+        let (_, pool, counts) = drill.status()?.pools.remove(0);
+        ensure!(
+            counts.copies[3..].iter().sum::<u32>() == pool.pg_count,
+            "{counts:?}"
+        );
+        samples += 1;
+        Ok(progress(drill, server)?.filter(|drain| drain.phase != DrainPhase::Moving))
+    })?;
+    drill.say(&format!(
+        "all groups had three replicas in {samples} samples"
+    ));
+    waiting.finish(drill)?;
+    drill.end_period(GAP_MAX)?;
+    undrain(drill, server)
+}
+
+fn the_source_and_the_leader_are_killed(drill: &mut Drill, server: ServerId) -> Result<()> {
+    let (leader, _) = drill.leader()?;
+    let waiting = Waiting::start(drill, "drain", server)?;
+    drill.strike_and(
+        &Fault::Killed(vec![name(server), leader.clone()]),
+        |drill| {
+            drill.wait_for_another_leader(&leader)?;
+            let is_out = || Ok(disk_state(drill, server)?.filter(|state| *state == DiskState::Out));
+            wait_for("the draining disk goes out", is_out)?;
+            Ok(GAP_MAX)
+        },
+    )?;
+    let is_back = || Ok(disk_state(drill, server)?.filter(|state| *state != DiskState::Out));
+    let state = wait_for("the disk returns", is_back)?;
+    ensure!(
+        state == DiskState::Draining,
+        "the disk returned as {state:?}"
+    );
+    waiting.finish(drill)?;
+    undrain(drill, server)
+}
+
+fn a_receiver_is_killed_and_power_is_cut(
+    drill: &mut Drill,
+    server: ServerId,
+    receiver: ServerId,
+) -> Result<()> {
+    let waiting = Waiting::start(drill, "remove", server)?;
+    drill.cluster.kill(&name(receiver))?;
+    drill.say(&format!("SIGKILL of {}", name(receiver)));
+    // The groups that wait for the receiver cannot finish before it is out.
+    std::thread::sleep(Duration::from_secs(1));
+    let left = progress(drill, server)?
+        .context("the removal is over")?
+        .groups_left;
+    ensure!(left > 0, "the drain was over before the power cut");
+    drill.say(&format!("{left} groups left"));
+    drill.cut_power()?;
+    waiting.finish(drill)?;
+    ensure!(
+        disk_state(drill, server)?.is_none(),
+        "it is still in the cluster"
+    );
+    drill.cluster.kill(&name(server))?;
+    ensure!(
+        drill.cluster.start(&name(server)).is_err(),
+        "a removed dataserver started"
+    );
+    std::fs::remove_dir_all(drill.cluster.folder(&name(server)).join("disk-1"))?;
+    drill.wait_until_clean_without(&name(server))
+}
+
+#[test]
+fn drains_survive_kills_and_a_power_cut() -> Result<()> {
+    let setup = Setup {
+        name: "drains_survive_kills_and_a_power_cut",
+        metaservers: 3,
+        dataservers: 5,
+        plan: Plan::MIXED,
+        settings: &[("QUARRY_OUT_AFTER_SECONDS", "4")],
+    };
+    run(setup, |drill| {
+        let mut servers: Vec<ServerId> = (1..=5).map(ServerId).collect();
+        servers.shuffle(&mut drill.random);
+        let [a, b, c, d, _] = servers[..] else {
+            bail!("five dataservers");
+        };
+        drill.wait_until_clean()?;
+        every_group_keeps_three_replicas(drill, a)?;
+        the_source_and_the_leader_are_killed(drill, b)?;
+        a_receiver_is_killed_and_power_is_cut(drill, c, d)?;
+        drill.load.wait_for_progress(3, GAP_MAX)
+    })
+}
