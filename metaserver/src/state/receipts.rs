@@ -98,7 +98,11 @@ pub fn check_signatures(
     let mut keys = Vec::with_capacity(disks.len());
     for disk in disks.iter().copied() {
         let word = receipt.macs.iter().find(|word| word.disk == disk);
-        let server = topology.disks.get(&disk).map(|disk| disk.server);
+        let server = match topology.disks.get(&disk) {
+            Some(disk) => Some(disk.server),
+            // An upload can outlast the removal of a disk that signed for it.
+            None => map_state::retirement::removed_disk(state, disk)?.map(|disk| disk.server),
+        };
         keys.push((disk, find_key(state, server, word.map(|word| word.key))?));
     }
     let key_of = |disk: DiskId, number: KeyNumber| {
