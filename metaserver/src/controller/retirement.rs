@@ -175,7 +175,7 @@ impl<'a> Outlook<'a> {
         pools.all(|pool| usable >= pool.redundancy.min_members())
     }
 
-    /// What would happen if `failing` were lost now.
+    /// Computes the effect of losing `failing` now.
     pub(crate) fn impact(&self, failing: &BTreeSet<DiskId>, sizes: Sizes<'_>) -> Impact {
         let up = |disk: DiskId| self.is_up(disk) && !failing.contains(&disk);
         let mut groups: BTreeMap<PoolId, Vec<u8>> = BTreeMap::new();

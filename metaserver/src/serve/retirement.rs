@@ -305,7 +305,7 @@ impl Service {
     }
 }
 
-/// What each of `disks` holds.
+/// Measures the data on each of `disks`.
 fn loads(map: &ClusterMap, disks: &BTreeSet<DiskId>, sizes: &GroupSizes) -> BTreeMap<DiskId, Load> {
     let mut all: BTreeMap<DiskId, Load> = BTreeMap::new();
     for (pool, rows) in &map.rows {

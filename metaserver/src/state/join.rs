@@ -107,6 +107,12 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
     Ok(())
 }
 
+/// Leaves the next `count` dataserver ids unused.
+pub(super) fn skip_dataservers(txn: &mut Txn<'_>, count: u32) -> OpResult<()> {
+    let first = number_dataserver(txn, 0)?;
+    number_dataserver(txn, first.0.saturating_add(count).saturating_sub(2)).map(drop)
+}
+
 fn number_dataserver(txn: &mut Txn<'_>, reserved: u32) -> OpResult<ServerId> {
     let topology = map_state::topology(txn)?;
     let registered = topology.servers.keys().next_back().map_or(0, |id| id.0);

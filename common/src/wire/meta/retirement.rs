@@ -38,7 +38,7 @@ pub enum RetirementOp {
     Undrain(Device),
     /// Drains, and then deletes from the cluster map for good. → `List`
     Remove {
-        /// What to remove.
+        /// The disk or dataserver.
         device: Device,
         /// Gives up data that only its disks may have.
         force: bool,
@@ -146,7 +146,7 @@ pub struct Maintenance {
     pub left_ms: u64,
 }
 
-/// What the loss of some disks would do.
+/// The effect that the loss of some disks would have.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Impact {
     /// The disks.

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 pub(super) struct Planned {
     /// The time left in each open maintenance window.
     pub maintenance: BTreeMap<ServerId, Duration>,
-    /// What is left on each draining disk, and since when.
+    /// The data left on each draining disk, and when it last changed.
     drains: BTreeMap<DiskId, (Remaining, Instant)>,
 }
 

@@ -20,7 +20,7 @@ const REPORTED_WITHIN: Duration = HEARTBEAT_EVERY.saturating_mul(3);
 /// A disk that deletes nothing for this long keeps its other chunks for now, such as those that are pending deletion.
 const DELETES_WITHIN: Duration = Duration::from_secs(12);
 
-/// What is left on a draining disk.
+/// The data that is left on a draining disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Remaining {
     /// The groups that have it as a member or a holder.
@@ -42,7 +42,7 @@ fn scaled(amount: u64, part: u64, whole: u64) -> u64 {
 }
 
 impl Outlook<'_> {
-    /// What is left on each draining disk, and the rate at which their groups' new members are copying.
+    /// The data left on each draining disk, and the rate at which their groups' new members are copying.
     pub(crate) fn remaining(&self, plans: &PlansRecord) -> (BTreeMap<DiskId, Remaining>, u64) {
         let draining: BTreeSet<DiskId> = plans.drains.keys().copied().collect();
         let mut all: BTreeMap<DiskId, Remaining> = BTreeMap::new();

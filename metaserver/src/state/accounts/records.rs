@@ -99,6 +99,17 @@ pub(super) fn count_change(txn: &mut Txn<'_>) -> OpResult<()> {
     Ok(())
 }
 
+/// Advances the counter of [`changes`] by `count`.
+pub(in crate::state) fn count_changes(txn: &mut Txn<'_>, count: u64) -> OpResult<()> {
+    let NumberRecord(before) = txn.get(Family::System, CHANGES)?.unwrap_or_default();
+    txn.put(
+        Family::System,
+        CHANGES.to_vec(),
+        &NumberRecord(before + count),
+    );
+    Ok(())
+}
+
 /// Whether a request is among the latest that were applied.
 pub fn was_applied(state: &dyn KvRead, request: u64) -> Result<bool> {
     let record: Option<AppliedRecord> = load(state, Family::System, APPLIED)?;

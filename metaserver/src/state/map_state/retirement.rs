@@ -36,27 +36,27 @@ const REMOVED_SERVER: &[u8] = b"retirement/server/";
 pub struct Change {
     /// The [`PlansRecord::changes`] that those checks saw. Two requests may each be safe, but not both.
     pub seen: u64,
-    /// What to do.
+    /// The change itself.
     pub step: Step,
 }
 
-/// What a [`Change`] does.
+/// The kinds of [`Change`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Step {
     /// Starts a drain, or raises the goal of one that is running.
     Drain {
         /// The disk or dataserver.
         device: Device,
-        /// What happens at the end.
+        /// Whether it is removed at the end.
         goal: Goal,
-        /// What each of its disks holds now.
+        /// The data on each of its disks.
         loads: BTreeMap<DiskId, Load>,
         /// Those of its disks that are dead and go out at once.
         out: Vec<DiskId>,
     },
     /// Cancels drains and removals.
     Undrain(Device),
-    /// Deletes what was drained from the map.
+    /// Deletes a drained disk or dataserver from the map.
     Remove {
         /// The disk or dataserver.
         device: Device,
@@ -67,7 +67,7 @@ pub enum Step {
     Maintain(ServerId, Option<Nanos>),
 }
 
-/// What happens at the end of a drain.
+/// The outcome of a drain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Goal {
     /// The disk stays in the map.
@@ -92,13 +92,13 @@ pub struct Load {
 pub struct Drain {
     /// When it began.
     pub since: Nanos,
-    /// What the disk held then.
+    /// The disk's data at that time.
     pub load: Load,
-    /// What was requested for this disk alone. Its dataserver may have a higher goal.
+    /// The goal of this disk alone. Its dataserver may have a higher one.
     pub goal: Goal,
 }
 
-/// `system`: what operators have requested.
+/// `system`: the requests of operators.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlansRecord {
     /// The number of changes so far.
