@@ -202,7 +202,8 @@ pub(super) fn check_registration(
         if let Some(removed) = removed_disk(txn.state(), disk).map_err(OpError::Broken)? {
             let text = format!(
                 "{} of dataserver {server} is disk {disk}, which was removed from the cluster at {:.0}: take the \
-                 directory out of the dataserver's configuration, or empty it to use it as a new disk",
+                 directory out of the dataserver's configuration, or use it as a new disk by deleting everything in it \
+                 except a 'server' directory",
                 report.path,
                 removed.at.timestamp()
             );
