@@ -15,6 +15,7 @@ pub mod metaservers;
 pub mod node;
 pub mod pipeline;
 pub mod read;
+mod recovery;
 pub mod repair;
 mod scrub;
 pub mod server;

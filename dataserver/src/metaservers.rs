@@ -1,5 +1,6 @@
 //! Sends a dataserver's requests to the current metaserver leader.
 
+use crate::recovery::Follower;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerAddress, ServerId};
 use quarry_common::net::{Dial, MetaCall};
@@ -16,6 +17,7 @@ pub struct Metaservers {
     dial: Dial,
     cluster: ClusterId,
     tracker: Arc<Mutex<LeaderTracker>>,
+    follower: Arc<Follower>,
 }
 
 impl Metaservers {
@@ -29,9 +31,15 @@ impl Metaservers {
             dial,
             cluster,
             tracker: Arc::default(),
+            follower: Arc::default(),
         };
         metaservers.learn(&addresses.into_iter().collect());
         metaservers
+    }
+
+    /// What is known of restores of the metadata.
+    pub(crate) fn follower(&self) -> &Follower {
+        &self.follower
     }
 
     fn tracker(&self) -> MutexGuard<'_, LeaderTracker> {
@@ -106,7 +114,7 @@ impl Metaservers {
         let address = &to.address;
         let asking = async {
             let peer = self.dial.get(&name, address).await?;
-            request.send(&peer, wait).await
+            self.follower.send(request, &peer, wait).await
         };
         let late = |_| {
             Err(Error::new(

@@ -2,7 +2,8 @@
 //!
 //! Each layer builds on the previous ones: [`kv`] stores the state, [`state`] applies commands to it, and [`raft`]
 //! orders the commands. [`session`] and [`controller`] hold the leader's in-memory state and decisions, and [`clock`]
-//! the cluster's time. [`serve`] handles requests, and [`server`] starts and stops it all.
+//! the cluster's time. [`serve`] handles requests, and [`server`] starts and stops it all. [`recovery`] writes and
+//! restores checkpoints.
 
 pub mod clock;
 pub mod config;
@@ -10,6 +11,7 @@ pub mod controller;
 mod deprecated;
 pub mod kv;
 pub mod raft;
+pub mod recovery;
 pub mod serve;
 pub mod server;
 pub mod session;

@@ -50,6 +50,7 @@ pub mod pg;
 pub mod policy;
 pub mod put;
 pub mod readlink;
+pub mod recovery_status;
 pub mod rm;
 pub mod rmdir;
 pub mod schedule;

@@ -16,6 +16,7 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::membership::Membership;
 use crate::read::files::{self, Files};
+use crate::recovery;
 use crate::repair;
 use crate::scrub;
 use crate::server::startup::Directories;
@@ -87,6 +88,11 @@ impl Dataserver {
             .flat_map(|disk| contacts::read(&disk.path));
         let known = noted.chain(config.metaservers.iter().cloned());
         let metaservers = Metaservers::new(dial.clone(), name.cluster, known);
+        let saved = config
+            .disks
+            .iter()
+            .filter_map(|disk| recovery::saved::read(&disk.path));
+        metaservers.follower().remember(saved);
 
         let (directories, registered) =
             disks(&config, &name, (address, endpoint.process()), &metaservers).await?;
@@ -94,6 +100,7 @@ impl Dataserver {
         rules.apply(insist(&metaservers, rules.request()).await)?;
         let membership = Membership::new(registered.keys);
         let disks = directories.into_disks();
+        metaservers.follower().attach(disks.all());
         if disks.all().next().is_none() {
             tracing::error!(
                 "this dataserver has no working disk: it stores nothing until you fix a disk and restart it"
@@ -143,6 +150,13 @@ impl Dataserver {
         tasks.spawn(cancel.clone().run_until_cancelled_owned(Box::pin(renewal)));
         let (asked, ends) = (metaservers.clone(), cancel.clone());
         tasks.spawn(admission::run(rules, Arc::clone(&node), asked, ends));
+        let labels = registration(&config, address, Vec::new());
+        let following = recovery::run(Arc::clone(&node), metaservers.clone(), labels);
+        tasks.spawn(
+            cancel
+                .clone()
+                .run_until_cancelled_owned(Box::pin(following)),
+        );
         let beats = heartbeat::run(Arc::clone(&node), metaservers, cancel.clone());
         let beats = tasks.spawn(beats);
         if !node.membership.wait_for_lease(FIRST_BEAT_WAIT).await {
@@ -218,6 +232,20 @@ async fn accept(node: Arc<Node>, endpoint: Endpoint, tasks: TaskTracker) {
     }
 }
 
+fn registration(
+    config: &DataserverConfig,
+    address: SocketAddr,
+    disks: Vec<DiskReport>,
+) -> Registration {
+    Registration {
+        address: config.advertised(address),
+        host: config.host_label(),
+        rack: config.rack.clone(),
+        zone: config.zone.clone(),
+        disks,
+    }
+}
+
 /// Opens, registers and formats.
 async fn disks(
     config: &DataserverConfig,
@@ -246,13 +274,7 @@ async fn disks(
         };
         directories = blocking(screen).await?;
     }
-    let registration = |disks: Vec<DiskReport>| Registration {
-        address: config.advertised(address),
-        host: config.host_label(),
-        rack: config.rack.clone(),
-        zone: config.zone.clone(),
-        disks,
-    };
+    let registration = |disks: Vec<DiskReport>| registration(config, address, disks);
     loop {
         let (with_reports, reports) = blocking(move || {
             let reports = directories.reports();

@@ -19,6 +19,7 @@ impl Service {
             AdminOp::Account(_)
                 | AdminOp::Scrub(_)
                 | AdminOp::Certificate(_)
+                | AdminOp::Recovery(_)
                 | AdminOp::Join(_)
                 | AdminOp::Workers(_)
         ) {
@@ -34,6 +35,7 @@ impl Service {
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
+            AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
             AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),

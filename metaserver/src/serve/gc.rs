@@ -83,6 +83,9 @@ pub async fn collect_garbage(service: Arc<Service>) {
 }
 
 async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
+    if service.is_held()? {
+        return Ok(());
+    }
     service.discard_incomplete_queue().await?;
     let mut from = None;
     loop {
@@ -130,6 +133,9 @@ fn candidates(service: &Service, from: Option<(PoolId, ChunkId)>) -> Result<Chun
 impl Service {
     async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
         if chunks.is_empty() {
+            return Ok(());
+        }
+        if self.is_held()? {
             return Ok(());
         }
         // The command may be applied although it fails or this future is dropped.
@@ -202,6 +208,9 @@ impl Service {
         from: Option<(PoolId, ChunkId)>,
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, 0)?;
+        if self.is_held()? {
+            return Ok(reply(ChunkPage::default()));
+        }
         // Before the barrier, which then covers what earlier leaders marked.
         let term = *self.consensus.leading().borrow();
         self.consensus.read_barrier().await?;
@@ -244,6 +253,9 @@ impl Service {
     ) -> Result<MetaReply> {
         self.check_disk(peer, disk, chunks.len())?;
         self.consensus.read_barrier().await?;
+        if self.is_held()? {
+            return Ok(reply(ChunkPage::default()));
+        }
         let nobodys = blocking(|| self.with_status(&chunks, ChunkStatus::Nobodys))?;
         self.doom(nobodys).await?;
         let map = self.map();

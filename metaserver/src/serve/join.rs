@@ -89,7 +89,7 @@ impl Service {
         Ok(enrolment)
     }
 
-    fn shared_settings(&self) -> Vec<(String, u64)> {
+    pub(super) fn shared_settings(&self) -> Vec<(String, u64)> {
         let settings = &self.settings;
         let seconds = [
             ("doom_grace_seconds", settings.doom_grace),

@@ -90,6 +90,14 @@ pub async fn lead(
         part.spawn_cancellable("schedules", run_schedules(Arc::clone(&service)));
         part.spawn_cancellable("keys", super::rotation::rotate_keys(Arc::clone(&service)));
         part.spawn_cancellable("members", reconcile_members(Arc::clone(&service)));
+        part.spawn_cancellable(
+            "checkpoints",
+            super::recovery::take_checkpoints(Arc::clone(&service)),
+        );
+        part.spawn_cancellable(
+            "fencing",
+            super::recovery::fence_former(Arc::clone(&service)),
+        );
         part.spawn_cancellable("last leader", outlast(Arc::clone(&service), elected_at));
         tokio::select! {
             () = stop.stopped() => {}

@@ -78,6 +78,9 @@ async fn pass(
         // Every purge also ends the undelete periods that are over at its time.
         return Ok(());
     }
+    if service.is_held()? {
+        return Ok(());
+    }
     let mut room = match undelete::first(&*service.kv)? {
         Some(_) => {
             let within =

@@ -26,6 +26,7 @@ mod members;
 mod merging;
 mod overload;
 mod publishing;
+mod recovery;
 mod requests;
 mod retirement;
 mod rotation;
@@ -141,6 +142,7 @@ pub struct Service {
     scrub_reports: scrub::ScrubReports,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
+    exports: recovery::Exports,
     balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
@@ -195,6 +197,7 @@ impl Service {
             introducing: Mutex::default(),
             status_cache: Default::default(),
             pending_deletes: Default::default(),
+            exports: Default::default(),
             balancing: Default::default(),
             admitted: tokio::sync::watch::Sender::new(None),
             map_changed: Notify::new(),

@@ -12,6 +12,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{ChunkId, PoolId, ShardId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
+use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{
     AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, OpReply, RangeGrant, Read,
     ReadReply, Shown, Watched, shown_by_op, shown_by_read,
@@ -74,9 +75,13 @@ impl Service {
                 "a join token can only enrol a server",
             ));
         }
-        // The one question that is not for the leader alone.
-        if !matches!(request.body, MetaBody::Admin(AdminOp::Members)) {
+        // The requests that followers serve too.
+        if !matches!(
+            request.body,
+            MetaBody::Admin(AdminOp::Members | AdminOp::Recovery(RecoveryOp::Supersede(_)))
+        ) {
             self.check_leading()?;
+            self.check_follows(peer, &request.body)?;
         }
         // The first request of a client and of a dataserver.
         if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_)) {

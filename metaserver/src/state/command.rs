@@ -187,6 +187,8 @@ pub enum Action {
     Join(join::Change),
     /// Replaces capability and receipt keys. → `Nothing`
     Rotate(rotation::Change),
+    /// Records checkpoints, or a step of a restore. → `Nothing`
+    Recovery(super::recovery::Change),
     /// Changes drains, removals and maintenance windows. → `Nothing`
     Retire(super::map_state::retirement::Change),
     /// Sets the targets of placement groups, or pauses the balancer. → `Nothing`
@@ -212,6 +214,7 @@ impl Action {
             Action::Balance(_) => FeatureLevel::V2,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Scrub(_) => FeatureLevel::V2,
+            Action::Recovery(_) => FeatureLevel::V2,
             _ => FeatureLevel::V1,
         }
     }

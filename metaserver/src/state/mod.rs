@@ -30,6 +30,7 @@ pub mod purge;
 pub mod read;
 pub mod receipts;
 pub mod records;
+pub mod recovery;
 mod refusal;
 pub mod rotation;
 pub mod schedules;

@@ -1,7 +1,10 @@
 //! `quarry metaserver`: runs a metaserver and manages the cluster's set of metaservers.
 
 mod bootstrap_marker;
+mod checkpoint;
+mod confirm;
 mod members;
+mod restore;
 mod run;
 
 pub use bootstrap_marker::BootstrapMarker;
@@ -53,6 +56,28 @@ enum Action {
     /// Clients wait for about a second, and none of their requests fails.
     #[command(verbatim_doc_comment)]
     TransferLeader(members::TransferLeader),
+    /// Write a consistent copy of the metadata while the cluster serves, once or on a schedule
+    ///
+    /// Without --every, the checkpoint is written on this machine. It contains the
+    /// private key of the cluster's certificate authority (CA). Keep it secret, and
+    /// away from the metaservers' disks.
+    #[command(verbatim_doc_comment)]
+    Checkpoint(checkpoint::Checkpoint),
+    /// Create a metaserver from a checkpoint or a survivor, after the quorum is lost for good
+    ///
+    /// Run this on the machine of the new metaserver, with the former ones stopped.
+    /// SOURCE keeps its data. Changes that SOURCE does not have are lost. The restored
+    /// cluster deletes nothing until you run 'quarry metaserver confirm-restore'.
+    #[command(verbatim_doc_comment)]
+    Restore(restore::Restore),
+    /// Show the progress of a restore, and the files whose data is gone
+    RestoreStatus(confirm::RestoreStatus),
+    /// Let a restored cluster delete data again
+    ///
+    /// The cluster then deletes all data that the restored metadata does not refer to,
+    /// so a newer checkpoint that turns up later may be useless.
+    #[command(verbatim_doc_comment)]
+    ConfirmRestore(confirm::ConfirmRestore),
 }
 
 impl Metaserver {
@@ -67,6 +92,10 @@ impl Metaserver {
             Action::Remove(remove) => run_client(remove.run(context)),
             Action::Status(status) => run_client(status.run(context)),
             Action::TransferLeader(transfer) => run_client(transfer.run(context)),
+            Action::Checkpoint(checkpoint) => run_client(checkpoint.run(context)),
+            Action::Restore(restore) => run_client(restore.run(context)),
+            Action::RestoreStatus(status) => run_client(status.run(context)),
+            Action::ConfirmRestore(confirm) => run_client(confirm.run(context)),
         }
     }
 }

@@ -138,6 +138,7 @@ impl Run {
     pub fn run(mut self) -> Result<()> {
         self.enrol_if_new()?;
         let settings = self.settings()?;
+        quarry_metaserver::recovery::check_not_superseded(&settings.server.dir)?;
         let Files {
             identity,
             authority,

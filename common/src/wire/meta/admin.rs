@@ -61,6 +61,8 @@ pub enum AdminOp {
     Keys(KeysOp),
     /// A request of a gateway. → `Gateway`
     Gateway(super::GatewayOp),
+    /// A request about checkpoints or a restore. → `Recovery`
+    Recovery(super::recovery::RecoveryOp),
     /// A request about taking disks and dataservers out of service. → `Retirement`
     Retirement(super::retirement::RetirementOp),
     /// A request about the balancer. → `Balance`
@@ -88,6 +90,7 @@ impl AdminOp {
         match self {
             AdminOp::Servers
             | AdminOp::Upgrade(_)
+            | AdminOp::Recovery(_)
             | AdminOp::Account(_)
             | AdminOp::Balance(_)
             | AdminOp::Certificate(_)
@@ -147,6 +150,8 @@ pub enum AdminReply {
     Keys(KeyStatus),
     /// The reply to a request of a gateway.
     Gateway(super::GatewayReply),
+    /// To `Recovery`.
+    Recovery(super::recovery::RecoveryReply),
     /// To `Retirement`.
     Retirement(super::retirement::RetirementReply),
     /// To `Balance`.

@@ -9,6 +9,7 @@ mod records;
 mod tests;
 mod users;
 
+pub(super) use records::count_changes;
 pub use records::{
     AppliedRecord, GroupRecord, RemovedUserRecord, RevokedRecord, all, changes, groups, is_gateway,
     last_revoked, revocations, revoked_until, was_applied,

@@ -97,7 +97,7 @@ pub fn topology(txn: &mut Txn<'_>) -> OpResult<Arc<Topology>> {
 }
 
 /// Writes a topology that changed at `epoch`.
-fn put_topology(txn: &mut Txn<'_>, mut topology: Topology, epoch: Epoch) {
+pub(super) fn put_topology(txn: &mut Txn<'_>, mut topology: Topology, epoch: Epoch) {
     topology.changed_at = epoch;
     let record = TopologyRecord(topology);
     txn.put(Family::Map, state_keys::map(MapKey::Topology), &record);
@@ -123,7 +123,7 @@ pub fn row(txn: &Txn<'_>, pool: PoolId, pg: PgId) -> OpResult<Row> {
     Ok(record.unwrap_or_default().0)
 }
 
-fn put_row(txn: &mut Txn<'_>, pool: PoolId, pg: PgId, row: Row) {
+pub(super) fn put_row(txn: &mut Txn<'_>, pool: PoolId, pg: PgId, row: Row) {
     txn.put(
         Family::Map,
         state_keys::map(MapKey::Row(pool, pg)),
@@ -186,6 +186,7 @@ pub fn register(
     let before = topology(txn)?;
     let mut after = Topology::clone(&*before);
     retirement::check_registration(txn, server, registration)?;
+    super::recovery::readmit(txn, &mut after, server, registration)?;
     let next = txn.number(SystemKey::NextDisk)?.max(1);
     let exhausted = || OpError::Broken(Error::bug("the next disk id is out of range"));
     let mut fresh = u32::try_from(next).map_err(|_| exhausted())?;

@@ -1,0 +1,154 @@
+//! What `quarry status` says about checkpoints and about an unconfirmed restore.
+
+use crate::commands::status::Section;
+use crate::output::format::{exactly, rfc3339};
+use quarry_client::Client;
+use quarry_common::Result;
+use quarry_common::time::{Nanos, rounded};
+use quarry_common::wire::meta::recovery::{
+    Checkpoint, RecoveryStatus, RestoreStatus, ScheduleStatus,
+};
+use serde_json::{Value, json};
+use std::time::Duration;
+
+/// A schedule is overdue after two intervals and this long, which allows for writing a large checkpoint.
+const OVERDUE_MARGIN: Duration = Duration::from_secs(600);
+
+/// Fetches the section.
+///
+/// # Errors
+/// The request fails.
+pub async fn status_section(client: &Client) -> Result<Section> {
+    Ok(section(&client.recovery_status().await?))
+}
+
+fn section(status: &RecoveryStatus) -> Section {
+    let schedule = status.schedule.as_ref();
+    let checkpoints = json!({
+        "newest": status.newest.as_ref().map(checkpoint_json),
+        "schedule": schedule.map(schedule_json),
+    });
+    let restore = json!(status.restore.as_ref().map(restore_json));
+    let mut section = Section {
+        json: vec![("checkpoints", checkpoints), ("restore", restore)],
+        ..Section::default()
+    };
+    if status.newest.is_some() || schedule.is_some() {
+        let age =
+            |newest: &Checkpoint| format!("{} old", rounded(status.now.since(newest.taken_at)));
+        let plan = |ScheduleStatus { schedule, .. }: &ScheduleStatus| {
+            format!(
+                "every {} in {}",
+                exactly(schedule.every_seconds),
+                schedule.dir
+            )
+        };
+        let newest = status.newest.as_ref().map_or("none yet".into(), age);
+        let text = format!(
+            "{newest}, {}",
+            schedule.map_or("not scheduled".into(), plan)
+        );
+        section.lines.push(("checkpoint", text));
+    }
+    section
+        .problems
+        .extend(schedule.and_then(|schedule| schedule_problem(schedule, status.now)));
+    if status.restore.as_ref().is_some_and(|restore| restore.held) {
+        section.problems.push(
+            "the metadata was restored, and no space is freed until that is confirmed: check it with 'quarry \
+             metaserver restore-status', then run 'quarry metaserver confirm-restore'"
+                .into(),
+        );
+    }
+    section
+}
+
+fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<String> {
+    if let Some((_, why)) = &status.failure {
+        return Some(format!(
+            "the scheduled checkpoint failed ({why}): every metaserver must be able to write to {}",
+            status.schedule.dir
+        ));
+    }
+    let waited = now.since(
+        status
+            .last
+            .as_ref()
+            .map_or(status.set_at, |last| last.taken_at),
+    );
+    let every = Duration::from_secs(status.schedule.every_seconds.into());
+    (waited > 2 * every + OVERDUE_MARGIN).then(|| {
+        format!(
+            "no scheduled checkpoint has finished for {}: check that {} responds on the leader",
+            rounded(waited),
+            status.schedule.dir
+        )
+    })
+}
+
+/// A checkpoint in JSON.
+pub fn checkpoint_json(checkpoint: &Checkpoint) -> Value {
+    json!({
+        "path": checkpoint.path,
+        "metaserver": checkpoint.server,
+        "taken_at": rfc3339(checkpoint.taken_at),
+        "bytes": checkpoint.bytes,
+    })
+}
+
+/// A schedule in JSON.
+pub fn schedule_json(status: &ScheduleStatus) -> Value {
+    json!({
+        "dir": status.schedule.dir,
+        "every_seconds": status.schedule.every_seconds,
+        "keep": status.schedule.keep,
+        "last": status.last.as_ref().map(checkpoint_json),
+        "failure": status.failure.as_ref().map(|(_, why)| why),
+    })
+}
+
+/// The progress of a restore in JSON.
+pub fn restore_json(restore: &RestoreStatus) -> Value {
+    json!({
+        "incarnation": restore.incarnation.number,
+        "restored_at": rfc3339(restore.incarnation.restored_at),
+        "state_at": rfc3339(restore.state_at),
+        "confirmed": !restore.held,
+        "searching": restore.searching,
+        "searched_disks": restore.searched,
+        "unsearched_disks": restore.unsearched,
+        "recovered_replicas": restore.recovered,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::wire::meta::recovery::CheckpointSchedule;
+
+    #[test]
+    fn a_schedule_is_a_problem_when_it_fails_or_is_overdue() {
+        let at = |seconds| Nanos::from_parts(seconds, 0);
+        let mut status = ScheduleStatus {
+            schedule: CheckpointSchedule {
+                dir: "/c".into(),
+                every_seconds: 3_600,
+                keep: "last=1".into(),
+            },
+            set_at: at(0),
+            last: None,
+            failure: None,
+        };
+        assert!(schedule_problem(&status, at(7_800)).is_none());
+        assert!(schedule_problem(&status, at(7_801)).is_some());
+        status.last = Some(Checkpoint {
+            taken_at: at(7_000),
+            server: None,
+            path: String::new(),
+            bytes: 1,
+        });
+        assert!(schedule_problem(&status, at(7_801)).is_none());
+        status.failure = Some((at(7_800), "no space".into()));
+        assert!(schedule_problem(&status, at(7_801)).is_some_and(|text| text.contains("no space")));
+    }
+}
