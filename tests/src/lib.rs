@@ -8,6 +8,7 @@ pub mod annotate;
 pub mod clocks;
 pub mod cluster;
 pub mod compare;
+pub mod damage;
 pub mod decoders;
 pub mod drill;
 pub mod generator;

@@ -28,6 +28,7 @@ mod networks;
 mod power_cut;
 mod retirement;
 mod same_host;
+mod scrub;
 mod snapshot_figures;
 mod snapshots;
 mod splitting;

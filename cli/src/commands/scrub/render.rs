@@ -113,6 +113,7 @@ pub fn disk_json(disk: &DiskScrub, now: Nanos) -> Value {
         "state": state(disk),
         "verified_since": report.and_then(|report| report.verified_since).map(rfc3339),
         "overdue": report.map(|report| report.is_overdue),
+        "first_pass_percent": report.map(|report| u32::from(report.slices_verified) * 100 / u32::from(SLICES)),
         "found": report.map(|report| report.found),
         "bad": report.map(|report| report.bad),
         "lost": report.map(|report| report.lost),

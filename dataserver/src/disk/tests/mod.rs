@@ -10,6 +10,7 @@ mod open;
 mod power;
 mod recovery;
 mod replica;
+mod salvage;
 mod small;
 mod speed;
 

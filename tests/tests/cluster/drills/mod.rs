@@ -10,4 +10,5 @@ mod growth;
 mod metaserver_damage;
 mod metaservers;
 mod power;
+mod scrub;
 mod split;

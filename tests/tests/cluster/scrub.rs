@@ -1,0 +1,186 @@
+//! Scrubbing finds and repairs damage that no client has read, and `quarry status` does not hide what remains.
+
+use anyhow::{Context, Result, ensure};
+use quarry_common::ids::ChunkId;
+use quarry_tests::cluster::{Dev, Sandbox};
+use quarry_tests::damage::{Damage, Replica, replicas};
+use quarry_tests::run::wait_until;
+use rand::rngs::SmallRng;
+use rand::{RngCore, SeedableRng};
+use serde_json::Value;
+use std::fs;
+use std::path::PathBuf;
+
+/// The output of a command with `--json`, and whether it succeeded.
+fn json(dev: &Dev, args: &[&str]) -> Result<(Value, bool)> {
+    let output = dev.quarry(args).arg("--json").output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    let value =
+        serde_json::from_slice(&output.stdout).with_context(|| format!("{args:?}: {said}"))?;
+    Ok((value, output.status.success()))
+}
+
+fn status(dev: &Dev) -> Result<String> {
+    Ok(String::from_utf8(dev.quarry(["status"]).output()?.stdout)?)
+}
+
+/// Stores a file of one chunk, and returns that and the contents.
+fn put(sandbox: &Sandbox, name: &str, len: usize) -> Result<(ChunkId, Vec<u8>)> {
+    let mut data = vec![0; len];
+    SmallRng::seed_from_u64(len as u64).fill_bytes(&mut data);
+    let (local, remote) = (sandbox.scratch.path().join(name), format!("/{name}"));
+    fs::write(&local, &data)?;
+    sandbox
+        .dev
+        .ok(["put", local.to_str().context("utf-8")?, &remote])?;
+    let (located, _) = json(&sandbox.dev, &["locate", &remote])?;
+    let chunk = located["extents"][0]["chunk"].as_str().context("a chunk")?;
+    Ok((chunk.parse()?, data))
+}
+
+fn disk(dev: &Dev, server: u32) -> PathBuf {
+    dev.dir().join(format!("dataserver-{server}/disk-1"))
+}
+
+fn replica(dev: &Dev, server: u32, chunk: ChunkId) -> Result<Replica> {
+    let found = replicas(&disk(dev, server))?.remove(&chunk);
+    found.with_context(|| format!("dataserver {server} lacks chunk {chunk}"))
+}
+
+fn flip(dev: &Dev, server: u32, chunk: ChunkId, at: impl Fn(&Replica) -> u64) -> Result<()> {
+    let replica = replica(dev, server, chunk)?;
+    ensure!(Damage::Flip(at(&replica), 3).apply(&replica)?);
+    Ok(())
+}
+
+#[test]
+fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
+    let mut sandbox = Sandbox::start(3)?;
+    let files = [
+        ("small", 5_000),
+        ("large", 300_000),
+        ("header", 100_000),
+        ("unlisted", 200_000),
+    ];
+    let files = files
+        .map(|(name, len)| put(&sandbox, name, len))
+        .into_iter();
+    let files = files.collect::<Result<Vec<_>>>()?;
+    let [small, large, header, unlisted] = [0, 1, 2, 3].map(|at| files[at].0);
+    let dev = &mut sandbox.dev;
+    ensure!(status(dev)?.contains("not yet verified"));
+    ensure!(
+        dev.refused(["scrub", "start", "--disk", "99"])?
+            .contains("no disk 99")
+    );
+    ensure!(
+        dev.refused(["scrub", "set", "--every", "5s"])?
+            .contains("one minute")
+    );
+    dev.ok(["scrub", "set", "--every", "7 days"])?;
+
+    // Without its index, a disk does not know that it had a chunk. Only the metadata does.
+    let forget = |dev: &mut Dev, servers: &[u32], chunk| -> Result<()> {
+        dev.stop()?;
+        for &server in servers {
+            ensure!(Damage::Delete.apply(&replica(dev, server, chunk)?)?);
+            fs::remove_dir_all(disk(dev, server).join("index"))?;
+        }
+        dev.start_again()
+    };
+    forget(dev, &[3], unlisted)?;
+    for server in [1, 2] {
+        flip(dev, server, small, |replica| replica.data_at + 9)?;
+        flip(dev, server, large, |replica| replica.data_at + 200_000)?;
+    }
+    // Every replica is bad, but has good data.
+    for server in [1, 2, 3] {
+        flip(dev, server, header, |_| 20)?;
+    }
+    let (one, ok) = json(dev, &["scrub", "start", "--wait", "--disk", "disk 1"])?;
+    ensure!(
+        ok && one["found"] == 3 && one["disks"][1].is_null(),
+        "{one:#}"
+    );
+    let (all, ok) = json(dev, &["scrub", "start", "--wait"])?;
+    // Disk 1's repair may have reported disk 2's replicas.
+    ensure!(
+        ok && all["found"].as_u64() >= Some(3) && all["bad"] == 0,
+        "{all:#}"
+    );
+    for (server, (chunk, data)) in
+        (1..=3).flat_map(|server| files.iter().map(move |file| (server, file)))
+    {
+        replica(dev, server, *chunk)?.expect(*chunk, data)?;
+    }
+    let said = status(dev)?;
+    ensure!(
+        said.contains("everything verified since") && said.contains("within 7d"),
+        "{said}"
+    );
+    wait_until("all is well", || Ok(status(dev)?.contains("all is well")))?;
+
+    forget(dev, &[1, 2, 3], unlisted)?;
+    ensure!(
+        status(dev)?.contains("everything verified since"),
+        "the progress is stored"
+    );
+    let (lost, ok) = json(dev, &["scrub", "start", "--wait"])?;
+    ensure!(!ok && lost["found"] == 3 && lost["lost"] == 3, "{lost:#}");
+    dev.stop()?;
+    dev.start_again()?;
+    let said = status(dev)?;
+    ensure!(
+        said.contains("3 bad replicas") && !said.contains("all is well"),
+        "{said}"
+    );
+    sandbox.end()
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn the_only_replica_gets_a_new_footer_from_its_own_data() -> Result<()> {
+        let sandbox = Sandbox::start(1)?;
+        let (chunk, data) = put(&sandbox, "file", 100_000)?;
+        flip(&sandbox.dev, 1, chunk, |replica| replica.bytes.end - 1)?;
+        let (outcome, ok) = json(&sandbox.dev, &["scrub", "start", "--wait"])?;
+        ensure!(ok && outcome["found"] == 1, "{outcome:#}");
+        replica(&sandbox.dev, 1, chunk)?.expect(chunk, &data)?;
+        sandbox.end()
+    }
+
+    #[test]
+    fn scrubbing_runs_by_itself_and_resumes_after_a_crash() -> Result<()> {
+        let mut sandbox = Sandbox::start(3)?;
+        let files =
+            (0..8).map(|number| put(&sandbox, &number.to_string(), 40_000 + number * 10_000));
+        let files = files.collect::<Result<Vec<_>>>()?;
+        let dev = &mut sandbox.dev;
+        for (chunk, _) in &files {
+            flip(dev, 1, *chunk, |replica| replica.data_at)?;
+        }
+        dev.ok(["scrub", "set", "--every", "1m"])?;
+        let first_pass = |dev: &Dev| {
+            let (status, _) = json(dev, &["scrub", "status"])?;
+            anyhow::Ok(status["disks"][0]["first_pass_percent"].as_u64())
+        };
+        wait_until(
+            "the first pass advances",
+            || Ok(first_pass(dev)? >= Some(4)),
+        )?;
+        dev.kill()?;
+        dev.start_again()?;
+        let resumed = first_pass(dev)?;
+        ensure!(resumed >= Some(3), "resumed at {resumed:?} per cent");
+        wait_until("everything is verified and repaired", || {
+            let (status, _) = json(dev, &["scrub", "status"])?;
+            Ok(status["verified_since"].is_string() && status["bad"] == 0)
+        })?;
+        for (chunk, data) in &files {
+            replica(dev, 1, *chunk)?.expect(*chunk, data)?;
+        }
+        sandbox.end()
+    }
+}
