@@ -247,6 +247,7 @@ impl MetaLink {
             answer = self.transport.meta(peer, request, timeout) => answer,
             leader = self.failover(peer, probe_delay(&request.body)) => Err(abandoned(peer, &leader)),
         };
+        let answer = answer.and_then(|answer| self.check_incarnation(peer, answer));
         if let Ok(answer) = &answer {
             self.record_reply(answer);
             if !matches!(&answer.result, Err(error) if is_retryable(error.code)) {
@@ -322,6 +323,20 @@ impl MetaLink {
             }
         };
         Error::new(failure.code, text)
+    }
+
+    /// Rejects the reply of a metaserver that a restore has replaced. Only a leader's epoch is current.
+    fn check_incarnation(&self, peer: &Peer, answer: MetaAnswer) -> Result<MetaAnswer> {
+        let is_redirect = matches!(&answer.result, Err(error) if error.code == Code::NotLeader);
+        let is_current = answer.epoch.incarnation() >= self.newest_epoch.borrow().incarnation();
+        if is_current || is_redirect || answer.epoch == Epoch::ZERO {
+            return Ok(answer);
+        }
+        let text = format!(
+            "a restore of the metadata has replaced metaserver {} at {}",
+            peer.server, peer.address
+        );
+        Err(Error::new(Code::OtherServer, text))
     }
 
     fn record_reply(&self, answer: &MetaAnswer) {

@@ -35,7 +35,7 @@ fn served(slots: usize, clients: &[(usize, usize)]) -> Vec<usize> {
     let mut open: Vec<_> = all.map(new).collect();
     let (mut admitted, mut counts) = (VecDeque::new(), vec![0; clients.len()]);
     for _ in 0..2_000 {
-        open.retain_mut(|(at, request)| match poll_once(request.as_mut()) {
+        open.retain_mut(|(at, request)| match poll_once(Pin::new(request)) {
             Poll::Ready(permit) => {
                 admitted.push_back((*at, permit.unwrap()));
                 false
@@ -88,7 +88,7 @@ async fn one_client_cannot_fill_the_waiting_places() {
     let (greedy, mut waiting) = (ClientId::unique(), Vec::new());
     for client in [greedy; 20].into_iter().chain([ClientId::unique()]) {
         let mut request = request(&queue, client, 1);
-        match poll_once(request.as_mut()) {
+        match poll_once(Pin::new(&mut request)) {
             Poll::Ready(refused) => assert_eq!(refused.unwrap_err().code, Code::Overloaded),
             Poll::Pending => waiting.push((client == greedy, request)),
         }
@@ -105,7 +105,7 @@ async fn requests_that_time_out_or_are_dropped_leave_nothing_behind() {
     let late = queue.admit(client, 1, Duration::from_millis(1)).await;
     assert_eq!(late.unwrap_err().code, Code::Overloaded);
     let mut unclaimed = request(&queue, client, 1);
-    assert!(poll_once(unclaimed.as_mut()).is_pending());
+    assert!(poll_once(Pin::new(&mut unclaimed)).is_pending());
     drop(held);
     assert_eq!(lock(&queue.0.state).used, 1);
     drop(unclaimed);

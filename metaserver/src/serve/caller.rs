@@ -29,6 +29,8 @@ pub struct Peer {
     pub client: ClientId,
     /// The watch on the connection; 0: there was none.
     watch: AtomicU64,
+    /// The incarnation that a dataserver has agreed to follow on this connection.
+    pub(super) incarnation: std::sync::atomic::AtomicU16,
     /// The account as it was last read.
     account: RwLock<Option<Arc<Account>>>,
 }
@@ -76,6 +78,7 @@ impl Peer {
             connection,
             client: ClientId::unique(),
             watch: AtomicU64::new(0),
+            incarnation: 0.into(),
             account: RwLock::default(),
         }
     }

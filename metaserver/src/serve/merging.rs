@@ -71,6 +71,9 @@ pub async fn merge(service: Arc<Service>) {
 }
 
 async fn pass(service: &Arc<Service>, after: &mut InodeId, ids: &mut Ids) -> Result<()> {
+    if service.is_held()? {
+        return Ok(());
+    }
     let files = lookup::fragmented(&*service.kv.view(), *after, FILES_AT_ONCE)?;
     let are_all = files.len() < FILES_AT_ONCE;
     let mut whole = Vec::new();

@@ -241,7 +241,7 @@ impl Service {
         let own = history::list(&*self.kv, dir, Version(0), usize::MAX)?.into_iter();
         let own = own.filter(|(_, record)| record.schedule == Some(number));
         let own = own.map(|(at, record)| (at, taken_at(at, &record.name)));
-        let drop = match self.clock.is_in_doubt() {
+        let drop = match self.clock.is_in_doubt() || self.is_held()? {
             true => Vec::new(),
             false => not_kept(&plan.keep, own.collect(), self.clock.now())?,
         };

@@ -50,7 +50,13 @@ pub fn text(summary: &Summary) -> String {
         .iter()
         .flat_map(under_replicated)
         .for_each(&mut line);
-    rebuild(&summary.rebuild).into_iter().for_each(&mut line);
+    let is_whole = summary
+        .pools
+        .iter()
+        .all(|pool| under_replicated(pool).is_empty());
+    rebuild(&summary.rebuild, is_whole)
+        .into_iter()
+        .for_each(&mut line);
     line(format!(
         "usage: {} in {} and {}; {} open",
         human(summary.bytes),
@@ -193,11 +199,12 @@ fn under_replicated(pool: &PoolSummary) -> Vec<String> {
     found
 }
 
-/// Describes the running rebuild and the next one.
-fn rebuild(rebuild: &Rebuild) -> Vec<String> {
+/// Describes the running rebuild and the next one. Backfill is only a move if no replica is missing.
+fn rebuild(rebuild: &Rebuild, is_whole: bool) -> Vec<String> {
     let mut lines = Vec::new();
     if rebuild.groups > 0 {
-        let mut words = format!("rebuilding: {}", counted(rebuild.groups, "PG", "PGs"));
+        let label = if is_whole { "relocating" } else { "rebuilding" };
+        let mut words = format!("{label}: {}", counted(rebuild.groups, "PG", "PGs"));
         if let Some(chunks) = rebuild.chunks {
             let chunks = counted(chunks, "chunk", "chunks");
             words.push_str(&format!(", about {chunks} to check or copy"));

@@ -1,6 +1,9 @@
 //! The parts of the status that other commands contribute, each from a request of its own.
 
+use super::workers;
+use crate::commands::{balance, disk, recovery_status, scrub};
 use quarry_client::Client;
+use quarry_common::ids::ServerId;
 use quarry_common::{Code, Result};
 use serde_json::Value;
 use std::time::Duration;
@@ -21,13 +24,28 @@ pub struct Section {
     pub notes: Vec<String>,
 }
 
+impl Section {
+    /// Whether this section announces a maintenance window of a dataserver.
+    pub(super) fn has_maintenance_of(&self, server: ServerId) -> bool {
+        let lists = self.json.iter().filter(|(key, _)| *key == "maintenance");
+        let mut windows = lists.filter_map(|(_, list)| list.as_array()).flatten();
+        windows.any(|window| window["server"] == server.0)
+    }
+}
+
 /// Fetches all sections concurrently, in the order in which they are shown.
 pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
-    let (workers,) = tokio::join!(fetch(
-        "the background work",
-        Box::pin(super::workers::status_section(client))
-    ));
-    vec![workers]
+    let (recovery, drains, balance, scrub, workers) = tokio::join!(
+        fetch(
+            "checkpoints",
+            Box::pin(recovery_status::status_section(client))
+        ),
+        fetch("the drains", Box::pin(disk::status_section(client))),
+        fetch("balancing", Box::pin(balance::status_section(client))),
+        fetch("scrubbing", Box::pin(scrub::status_section(client))),
+        fetch("the workers", Box::pin(workers::status_section(client))),
+    );
+    vec![recovery, drains, balance, scrub, workers]
 }
 
 /// Fetches one section. It is empty if the cluster is too old to have it, and a note if the request fails.

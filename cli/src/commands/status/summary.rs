@@ -211,6 +211,9 @@ pub enum Role {
     Follower,
     #[serde(rename = "catches up")]
     CatchingUp,
+    /// A voter that may have lost entries, and does not vote until it has caught up.
+    #[serde(rename = "catches up")]
+    Rebuilding,
     #[serde(rename = "does not answer")]
     Unresponsive,
     #[serde(rename = "invited, does not answer")]
@@ -224,9 +227,8 @@ impl Role {
             (None, _, true) => Role::Unresponsive,
             (None, _, false) => Role::InvitedUnresponsive,
             (Some(_), true, _) => Role::Leader,
-            (Some(RaftProgress { is_new: true, .. }), _, _) | (Some(_), _, false) => {
-                Role::CatchingUp
-            }
+            (Some(_), _, false) => Role::CatchingUp,
+            (Some(RaftProgress { is_new: true, .. }), _, true) => Role::Rebuilding,
             (Some(_), false, true) => Role::Follower,
         }
     }
@@ -237,6 +239,7 @@ impl Role {
             Role::Leader => "leader",
             Role::Follower => "follower",
             Role::CatchingUp => "catching up",
+            Role::Rebuilding => "rebuilding",
             Role::Unresponsive => "not responding",
             Role::InvitedUnresponsive => "invited, not responding",
         }
@@ -379,7 +382,9 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
     let chunk_len = pools.map(|(_, pool, _)| u64::from(pool.chunk_len_max));
     let chunk_len = chunk_len.max().unwrap_or(0);
     for server in &report.servers {
-        if server_state(server) == State::Down {
+        let mut sections = cluster.sections.iter();
+        let is_planned = sections.any(|section| section.has_maintenance_of(server.server));
+        if server_state(server) == State::Down && !is_planned {
             found.push(format!(
                 "dataserver {} is down, {}: start it, or check its log",
                 named(server),

@@ -177,6 +177,21 @@ fn a_healthy_cluster_fits_one_screen_and_says_so() {
 }
 
 #[test]
+fn a_dataserver_in_maintenance_may_be_down() {
+    let mut cluster = several(2);
+    for server in &mut cluster.report.servers {
+        mark_down(server, 9_000);
+    }
+    cluster.sections.push(super::Section {
+        json: vec![("maintenance", serde_json::json!([{"server": 1}]))],
+        ..Default::default()
+    });
+    let found = problems(&cluster);
+    assert_eq!(found.len(), 1, "{found:?}");
+    assert!(found[0].starts_with("dataserver 2 "), "{found:?}");
+}
+
+#[test]
 fn a_section_adds_lines_keys_and_problems() {
     let mut cluster = healthy();
     cluster.sections.push(super::Section {
