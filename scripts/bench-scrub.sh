@@ -81,9 +81,10 @@ sync
 raw_read() {
   find "$home/dataserver-1/disk-1/chunks" -type f -exec dd if={} of=/dev/null bs=4M iflag=direct status=none \;
 }
+disk=$(field '.disks[] | select(.server == 1) | .disk' scrub status)
 sleep 1
 before=$(seconds raw_read)
-scrubbed=$(field '.bytes / .seconds / 1048576' scrub start --wait --disk 1)
+scrubbed=$(field '.bytes / .seconds / 1048576' scrub start --wait --disk "$disk")
 after=$(seconds raw_read)
 raw=$(calc "$files * 256 * 2 / ($before + $after)")
 printf '%-20s %.0f MiB/s, raw %.0f MiB/s, ratio %s (aim: 0.7)\n' "idle scrub" "$scrubbed" "$raw" "$(calc "$scrubbed / $raw")"

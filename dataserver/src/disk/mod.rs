@@ -743,6 +743,11 @@ impl Disk {
         self.failure().is_some()
     }
 
+    /// Makes the disk refuse writes and report itself as failed until the next start.
+    pub(crate) fn take_out_of_service(&self, why: String) {
+        self.0.shared.health.fail(why);
+    }
+
     /// Why the disk failed.
     pub fn failure(&self) -> Option<&str> {
         self.0.shared.health.failure()

@@ -239,7 +239,9 @@ async fn repair_copy(
         Outcome::Nobody if is_held(node, disk, wanted).await? => Ok(RepairOutcome::Done),
         // It may have been deleted everywhere since, because nothing refers to it.
         Outcome::Nobody => match committed(node, metaservers, group, chunk).await? {
-            Some(wanted) if is_rewritten(node, disk, own, wanted).await? => Ok(RepairOutcome::Done),
+            Some(wanted) if is_assembled(node, disk, own, wanted, &map, row).await? => {
+                Ok(RepairOutcome::Done)
+            }
             Some(wanted) if is_good_again(node, disk, wanted).await? => Ok(RepairOutcome::Done),
             Some(wanted) => {
                 let former = former(node, &map, &sources, name, silent).await;
@@ -254,22 +256,25 @@ async fn repair_copy(
     }
 }
 
-/// Whether a quarantined replica had intact data, and was written anew with a good header and footer.
-async fn is_rewritten(
+/// Whether the chunk could be put together from the intact blocks of damaged replicas.
+async fn is_assembled(
     node: &Node,
     disk: &Disk,
     own: Option<ReplicaInfo>,
     wanted: ExpectedChunk,
+    map: &ClusterMap,
+    row: &Row,
 ) -> Result<bool> {
-    // A file may hold more than its entry says. It is replaced only if the entry is exactly the committed chunk.
-    let committed = ReplicaInfo {
-        len: wanted.len,
-        crc: wanted.crc,
-        state: ReplicaState::SetAside,
-    };
-    Ok(own == Some(committed)
-        && fetch::rewrite(node, disk, wanted).await
-        && is_held(node, disk, wanted).await?)
+    // A longer replica may have flushes that are yet to be committed, which `is_good_again` keeps.
+    if own.is_some_and(|own| own.len > wanted.len)
+        || node.doomed.contains(wanted.pool, wanted.chunk)
+    {
+        return Ok(false);
+    }
+    // A disk that is out may not answer, and would be waited for with every block.
+    let mut sources = row.sources();
+    sources.retain(|source| !fetch::is_out(map, *source));
+    Box::pin(fetch::assemble(node, disk, wanted, &sources)).await
 }
 
 /// Whether our bad copy of a chunk that nobody else has is good after all, as far as it is wanted: after a power cut in the middle of a seal

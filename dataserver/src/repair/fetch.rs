@@ -1,5 +1,9 @@
 //! Copies a whole chunk from another disk, verifies it, syncs it and reads it back.
 
+mod assemble;
+
+pub use assemble::assemble;
+
 use crate::disk::{CopyWriter, Disk};
 use crate::node::Node;
 use bytes::Bytes;
@@ -117,14 +121,6 @@ pub async fn fetch(
         }
     }
     later.map_or(Outcome::Nobody, Outcome::Later)
-}
-
-/// Writes a quarantined replica anew from its own data, if all of that verifies. This repairs a damaged header or
-/// footer without another disk. Returns whether it succeeded.
-pub async fn rewrite(node: &Node, disk: &Disk, own: ExpectedChunk) -> bool {
-    let (map, source) = (node.membership.map(), disk.identity().disk);
-    let how = (Priority::Paced, BUSY_WAIT);
-    copy(node, &map, disk, own, source, how).await.is_ok()
 }
 
 async fn is_bad_there(

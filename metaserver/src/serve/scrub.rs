@@ -42,6 +42,17 @@ const PAGE_LEN: usize = 4_096;
 pub(super) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
 
 impl ScrubReports {
+    /// The number of bad or missing replicas of each disk that has reported lately.
+    pub(super) fn bad_replicas(&self) -> BTreeMap<DiskId, u64> {
+        let reports = self.lock();
+        let current = reports
+            .values()
+            .filter(|(_, at)| at.elapsed() < CURRENT_FOR);
+        current
+            .map(|(report, _)| (report.disk, report.bad))
+            .collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, (ScrubReport, Instant)>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -33,9 +33,13 @@ fn put(sandbox: &Sandbox, name: &str, len: usize) -> Result<(ChunkId, Vec<u8>)> 
     sandbox
         .dev
         .ok(["put", local.to_str().context("utf-8")?, &remote])?;
-    let (located, _) = json(&sandbox.dev, &["locate", &remote])?;
-    let chunk = located["extents"][0]["chunk"].as_str().context("a chunk")?;
-    Ok((chunk.parse()?, data))
+    Ok((newest_chunk(&sandbox.dev)?, data))
+}
+
+/// The chunk that was written last. Each session gets a range of ids above all earlier ones.
+fn newest_chunk(dev: &Dev) -> Result<ChunkId> {
+    let newest = replicas(&disk(dev, 1))?.into_keys().next_back();
+    newest.context("no chunk is stored")
 }
 
 fn disk(dev: &Dev, server: u32) -> PathBuf {
@@ -59,14 +63,14 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     let files = [
         ("small", 5_000),
         ("large", 300_000),
-        ("header", 100_000),
+        ("patchy", 150_000),
         ("unlisted", 200_000),
     ];
     let files = files
         .map(|(name, len)| put(&sandbox, name, len))
         .into_iter();
     let files = files.collect::<Result<Vec<_>>>()?;
-    let [small, large, header, unlisted] = [0, 1, 2, 3].map(|at| files[at].0);
+    let [small, large, patchy, unlisted] = [0, 1, 2, 3].map(|at| files[at].0);
     let dev = &mut sandbox.dev;
     ensure!(status(dev)?.contains("not yet verified"));
     ensure!(
@@ -81,7 +85,7 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
 
     // Without its index, a disk does not know that it had a chunk. Only the metadata does.
     let forget = |dev: &mut Dev, servers: &[u32], chunk| -> Result<()> {
-        dev.stop()?;
+        dev.kill()?;
         for &server in servers {
             ensure!(Damage::Delete.apply(&replica(dev, server, chunk)?)?);
             fs::remove_dir_all(disk(dev, server).join("index"))?;
@@ -93,19 +97,24 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
         flip(dev, server, small, |replica| replica.data_at + 9)?;
         flip(dev, server, large, |replica| replica.data_at + 200_000)?;
     }
-    // Every replica is bad, but has good data.
+    // No replica of this one is whole, but each block is intact somewhere.
     for server in [1, 2, 3] {
-        flip(dev, server, header, |_| 20)?;
+        let block = u64::from(server - 1) * 65_536;
+        flip(dev, server, patchy, |replica| replica.data_at + block)?;
     }
-    let (one, ok) = json(dev, &["scrub", "start", "--wait", "--disk", "disk 1"])?;
+    let (before, _) = json(dev, &["scrub", "status"])?;
+    let mut disks = before["disks"].as_array().into_iter().flatten();
+    let first = disks.find(|disk| disk["server"] == 1).context("a disk")?;
+    let first = format!("disk {}", first["disk"]);
+    let (one, ok) = json(dev, &["scrub", "start", "--wait", "--disk", &first])?;
     ensure!(
         ok && one["found"] == 3 && one["disks"][1].is_null(),
         "{one:#}"
     );
     let (all, ok) = json(dev, &["scrub", "start", "--wait"])?;
-    // Disk 1's repair may have reported disk 2's replicas.
+    // That disk's repair may have reported the other damaged replicas already.
     ensure!(
-        ok && all["found"].as_u64() >= Some(3) && all["bad"] == 0,
+        ok && all["found"].as_u64() >= Some(1) && all["bad"] == 0,
         "{all:#}"
     );
     for (server, (chunk, data)) in
@@ -118,7 +127,7 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
         said.contains("everything verified since") && said.contains("within 7d"),
         "{said}"
     );
-    wait_until("all is well", || Ok(status(dev)?.contains("all is well")))?;
+    wait_until("all is well", || Ok(status(dev)?.contains("health: ok")))?;
 
     forget(dev, &[1, 2, 3], unlisted)?;
     ensure!(
@@ -127,11 +136,11 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     );
     let (lost, ok) = json(dev, &["scrub", "start", "--wait"])?;
     ensure!(!ok && lost["found"] == 3 && lost["lost"] == 3, "{lost:#}");
-    dev.stop()?;
+    dev.kill()?;
     dev.start_again()?;
     let said = status(dev)?;
     ensure!(
-        said.contains("3 bad replicas") && !said.contains("all is well"),
+        said.contains("3 bad replicas") && !said.contains("health: ok"),
         "{said}"
     );
     sandbox.end()
