@@ -31,6 +31,7 @@ use quarry_metaserver::state::history::{self, CoverId};
 use quarry_metaserver::state::keys::{self, CoverKey, MapKey, SecretKey, SessionKey, SystemKey};
 use quarry_metaserver::state::map_state::retirement;
 use quarry_metaserver::state::records::{self, Record};
+use quarry_metaserver::state::recovery;
 use quarry_metaserver::state::schedules::ScheduleRecord;
 use quarry_metaserver::state::undelete::RemovedRecord;
 use quarry_metaserver::state::{accounts, certificates, data_records, gateway, join, rotation};
@@ -135,6 +136,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<gateway::leases::LeaseRecord>("LeaseRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
+        record::<recovery::CheckpointsRecord>("CheckpointsRecord"),
+        record::<recovery::RestoreRecord>("RestoreRecord"),
         record::<retirement::PlansRecord>("PlansRecord"),
         record::<retirement::RemovedDiskRecord>("RemovedDiskRecord"),
         record::<quarry_metaserver::state::scrub::ScrubRecord>("ScrubRecord"),

@@ -1,4 +1,4 @@
-//! What `quarry status` says about checkpoints and about an unconfirmed restore.
+//! The section of `quarry status` on checkpoints and on an unconfirmed restore.
 
 use crate::commands::status::Section;
 use crate::output::format::{exactly, rfc3339};

@@ -10,7 +10,7 @@ use quarry_common::{Code, Error, Result};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// What a dataserver knows of restores.
+/// A dataserver's view of the last restore.
 #[derive(Default)]
 pub(crate) struct Follower(Mutex<State>);
 

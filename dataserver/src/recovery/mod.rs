@@ -9,13 +9,14 @@ mod search;
 
 pub(crate) use follower::Follower;
 
+use crate::disk::Disk;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
-use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply, Registration};
+use quarry_common::wire::meta::{AdminOp, DiskReport, MetaBody, MetaReply, Registration};
 use quarry_common::worker::{Pace, Worker};
-use quarry_common::{Error, Result};
+use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -35,10 +36,9 @@ pub(crate) async fn run(node: Arc<Node>, metaservers: Metaservers, registration:
             .all()
             .for_each(|disk| disk.hold().set_outage(is_outage));
         let has_work = |orders: &Orders| {
-            let mut disks = node.disks.all().map(|disk| disk.identity().disk);
             orders.held
                 || registered != Some(orders.incarnation)
-                || disks.any(|disk| orders.must_search(disk))
+                || !unsearched(&node, orders).is_empty()
         };
         match metaservers.follower().orders().filter(has_work) {
             Some(orders) => {
@@ -77,14 +77,10 @@ async fn round(
         return Ok(());
     }
     let mut searches = JoinSet::new();
-    for disk in node
-        .disks
-        .all()
-        .filter(|disk| orders.must_search(disk.identity().disk))
-    {
+    for disk in unsearched(node, &orders) {
         searches.spawn(search::run(
             Arc::clone(node),
-            disk.clone(),
+            disk,
             metaservers.clone(),
             orders.incarnation,
         ));
@@ -115,14 +111,37 @@ async fn rejoin(
         reports.retain(|report| report.disk.is_some_and(|disk| own.disks.get(disk).is_ok()));
         Ok(reports)
     });
-    let registration = Registration {
-        disks: disks.await?,
-        ..registration.clone()
+    let register = |disks: Vec<DiskReport>| {
+        let registration = Registration {
+            disks,
+            ..registration.clone()
+        };
+        metaservers.call(MetaBody::Register(registration), ANSWER_WAIT)
     };
-    metaservers
-        .call(MetaBody::Register(registration), ANSWER_WAIT)
-        .await
-        .map(drop)
+    let disks = disks.await?;
+    match register(disks.clone()).await {
+        Err(error) if error.code == Code::Configuration => {}
+        registered => return registered.map(drop),
+    }
+    // One disk that is refused, for example because it was removed, must not keep out the others.
+    for disk in disks {
+        match register(vec![disk]).await {
+            Err(error) if error.code == Code::Configuration => tracing::warn!("{error}"),
+            registered => drop(registered?),
+        }
+    }
+    Ok(())
+}
+
+/// The disks that are part of the restored cluster and have not been searched.
+fn unsearched(node: &Node, orders: &Orders) -> Vec<Disk> {
+    let map = node.membership.map();
+    let is_due = |id| orders.must_search(id) && map.topology.disks.contains_key(&id);
+    node.disks
+        .all()
+        .filter(|disk| is_due(disk.identity().disk))
+        .cloned()
+        .collect()
 }
 
 async fn refresh(metaservers: &Metaservers) -> Result<Orders> {

@@ -29,7 +29,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 const MAGIC: [u8; 4] = *b"QCkp";
 const VERSION: u8 = 1;
 
-/// What a copy of the state is, and what a restore needs besides its records.
+/// Describes a copy of the state, with the settings and the CA that a restore needs.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
     /// The cluster.

@@ -1,4 +1,4 @@
-//! Opens and verifies what is restored: a checkpoint, or the directory of a metaserver that survived.
+//! Opens and verifies the source of a restore: a checkpoint, or the directory of a metaserver that survived.
 
 use super::format::{Header, Reader};
 use super::{export, failed, markers};
@@ -20,7 +20,7 @@ use std::sync::Arc;
 
 /// A verified copy of the state.
 pub struct Source {
-    /// What it is.
+    /// Its description.
     pub header: Header,
     /// How far a survivor's log reaches. `None` for a checkpoint.
     pub log: Option<Replayed>,

@@ -6,6 +6,7 @@ mod backups;
 mod bad_input;
 mod balance;
 mod certificates;
+mod checkpoints;
 mod clocks;
 mod commands;
 mod coordination;

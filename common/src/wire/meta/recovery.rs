@@ -67,7 +67,7 @@ pub enum RecoveryReply {
         /// Where the next frame begins, unless this is the last.
         next: Option<ExportCursor>,
     },
-    /// What the dataserver has to do.
+    /// The orders for a dataserver.
     Follow(Orders),
     /// For each chunk, its committed length and CRC if it is referenced.
     Referenced(Vec<Option<CommittedChunk>>),
@@ -95,7 +95,7 @@ pub struct Incarnation {
     pub restored_at: Nanos,
 }
 
-/// What a restored cluster asks of a dataserver.
+/// The instructions of a restored cluster for a dataserver.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Orders {
     /// The incarnation to follow.

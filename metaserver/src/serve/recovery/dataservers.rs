@@ -16,7 +16,7 @@ use quarry_common::wire::meta::{AdminOp, CommittedChunk, MetaBody};
 use quarry_common::{Code, Error, Result};
 use std::sync::atomic::Ordering;
 
-/// What the leader does about the incarnation that a dataserver has followed.
+/// The leader's response to the incarnation that a dataserver has followed.
 #[derive(Debug, PartialEq, Eq)]
 enum Verdict {
     Accept,
@@ -61,7 +61,7 @@ impl Service {
         if matches!(body, MetaBody::GroupChunks { .. }) && self.is_searching(&self.last_restore()?)
         {
             let text = "the disks are still being searched after a restore of the metadata";
-            return Err(Error::new(Code::Overloaded, text));
+            return Err(Error::new(Code::Busy, text));
         }
         Ok(())
     }

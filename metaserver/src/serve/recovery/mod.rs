@@ -18,7 +18,11 @@ use quarry_common::wire::meta::recovery::{
     Checkpoint, RecoveryOp, RecoveryReply, RecoveryStatus, RestoreStatus,
 };
 use quarry_common::{Code, Error, Result};
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+/// How long a running dataserver may need to find a restored metaserver. Its connection to the former one at the same
+/// address ends only with QUIC's idle timeout of 10 s, because the new one has another key for stateless resets.
+const RECONNECT_WITHIN: Duration = Duration::from_secs(20);
 
 impl Service {
     /// Whether deletion is suspended until an admin confirms a restore.
@@ -125,9 +129,12 @@ impl Service {
         let unsearched = restore.unsearched(&self.map().topology);
         let health = self.health();
         let may_run = |disk: &DiskId| health.liveness(*disk) != DiskLiveness::Down;
+        let wait = match unsearched.is_empty() {
+            true => self.settings.down_after,
+            false => self.settings.down_after.max(RECONNECT_WITHIN),
+        };
         restore.held
-            && (health.listens_for(Instant::now()) < self.settings.down_after
-                || unsearched.iter().any(may_run))
+            && (health.listens_for(Instant::now()) < wait || unsearched.iter().any(may_run))
     }
 
     fn recovery_status(&self) -> Result<RecoveryStatus> {

@@ -34,7 +34,7 @@ const METASERVER_STRIDE: u64 = 100;
 /// The stride of key numbers. Each daily rotation takes one for every dataserver.
 const KEY_STRIDE: u64 = 1_000_000;
 
-/// What a restore chose.
+/// The parameters of a restore.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Restore {
     /// The new incarnation.

@@ -10,5 +10,6 @@ mod growth;
 mod metaserver_damage;
 mod metaservers;
 mod power;
+mod restore;
 mod scrub;
 mod split;

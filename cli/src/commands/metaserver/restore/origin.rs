@@ -9,7 +9,7 @@ use quarry_metaserver::{MetaserverConfig, has_state};
 use std::path::{Path, PathBuf};
 use toml::{Table, Value};
 
-/// What is restored.
+/// The source of a restore.
 pub enum Origin {
     /// A checkpoint file.
     Checkpoint(PathBuf),
@@ -44,7 +44,7 @@ impl Origin {
             return Origin::configured(&config, authority);
         }
         // `quarry cluster init` puts the state directory next to the configuration.
-        let beside = path.join("..").join(super::target::CONFIG);
+        let beside = path.canonicalize()?.with_file_name(super::target::CONFIG);
         if has_state(path) {
             let is_this =
                 |origin: &Origin| origin.path().canonicalize().ok() == path.canonicalize().ok();

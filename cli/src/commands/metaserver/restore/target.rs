@@ -21,7 +21,7 @@ pub const CLIENT_FILE: &str = "client.toml";
 const STATE: &str = "state";
 const SCRATCH: &str = "survivor";
 
-/// A new or empty directory. What was written to it is removed unless [`Target::finish`] succeeds.
+/// A new or empty directory. Its new files are removed unless [`Target::finish`] succeeds.
 pub struct Target {
     path: PathBuf,
     existed: bool,

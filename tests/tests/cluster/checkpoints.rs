@@ -1,0 +1,226 @@
+//! Checkpoints are written and refused, and the runbooks restore a cluster that has lost its metadata or its quorum.
+
+use anyhow::{Context, Result, ensure};
+use quarry_tests::processes::{Net, Processes};
+use quarry_tests::run::wait_until;
+use quarry_tests::runbook::Runbook;
+use serde_json::Value;
+use std::fs;
+use std::path::Path;
+
+const DATASERVERS: [&str; 3] = ["dataserver-1", "dataserver-2", "dataserver-3"];
+
+fn start(dir: &Path, metaservers: &[String], dataservers: &[String]) -> Result<Processes<'static>> {
+    let mut cluster = Processes::init_several(
+        &dir.join("cluster"),
+        metaservers,
+        dataservers,
+        Net::Here,
+        &[],
+    )?;
+    cluster.keep_logs();
+    let names: Vec<String> = (1..=metaservers.len())
+        .map(|id| format!("metaserver-{id}"))
+        .collect();
+    cluster.start_several(&names)?;
+    cluster.start_several(&DATASERVERS)?;
+    Ok(cluster)
+}
+
+fn text(path: &Path) -> Result<&str> {
+    path.to_str().context("a temporary path is not UTF-8")
+}
+
+fn json(cluster: &Processes, args: &[&str]) -> Result<Value> {
+    Ok(serde_json::from_slice(
+        &cluster.ok([args, &["--json"]].concat())?.stdout,
+    )?)
+}
+
+fn refused(cluster: &Processes, args: &[&str], expected: &str) -> Result<()> {
+    let output = cluster.quarry(args).output()?;
+    let said = String::from_utf8_lossy(&output.stderr);
+    ensure!(
+        !output.status.success() && said.contains(expected),
+        "{args:?}: {said}"
+    );
+    Ok(())
+}
+
+fn contents(name: &str) -> Vec<u8> {
+    name.repeat(30_000).into_bytes()
+}
+
+fn put(cluster: &Processes, dir: &Path, name: &str) -> Result<()> {
+    let local = dir.join("upload");
+    fs::write(&local, contents(name))?;
+    cluster.ok(["put", text(&local)?, name]).map(drop)
+}
+
+fn check(cluster: &Processes, name: &str) -> Result<()> {
+    ensure!(
+        cluster.ok(["cat", name])?.stdout == contents(name),
+        "{name} has other bytes"
+    );
+    Ok(())
+}
+
+#[test]
+fn the_runbook_restores_a_checkpoint_at_a_new_address() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let (dir, addresses) = (scratch.path(), Processes::free_addresses(6)?);
+    let mut cluster = start(dir, &addresses[..1], &addresses[1..4])?;
+    let (checkpoints, out) = (
+        dir.join("checkpoints"),
+        cluster.folder("metaserver-restored"),
+    );
+    put(&cluster, dir, "/before")?;
+
+    let unwritable = dir.join("upload/checkpoints");
+    refused(
+        &cluster,
+        &[
+            "metaserver",
+            "checkpoint",
+            text(&unwritable)?,
+            "--every",
+            "1h",
+        ],
+        "failed",
+    )?;
+    ensure!(String::from_utf8(cluster.ok(["status"])?.stdout)?.contains("checkpoint failed"));
+    cluster.ok([
+        "metaserver",
+        "checkpoint",
+        text(&checkpoints)?,
+        "--every",
+        "1h",
+    ])?;
+    let written = json(&cluster, &["metaserver", "checkpoint", text(&checkpoints)?])?;
+    ensure!(json(&cluster, &["status"])?["checkpoints"]["newest"]["path"] == written["path"]);
+    let file = written["path"].as_str().context("no path")?;
+    put(&cluster, dir, "/after")?;
+
+    let restore = |source, out| ["metaserver", "restore", source, "--out", out];
+    refused(&cluster, &restore(file, text(&out)?), "still has a leader")?;
+    cluster.kill_all(&cluster.running())?;
+    fs::remove_dir_all(cluster.folder("metaserver-1"))?;
+    let (cut, bytes) = (dir.join("cut.checkpoint"), fs::read(file)?);
+    fs::write(&cut, &bytes[..bytes.len() - 1])?;
+    refused(&cluster, &restore(text(&cut)?, text(&out)?), "damaged")?;
+    refused(&cluster, &restore(file, text(dir)?), "not empty")?;
+    ensure!(!out.exists(), "a refused restore has created its directory");
+
+    let book = Runbook::open("lost-metadata")?
+        .set("CHECKPOINTS", &checkpoints)
+        .set("ADDRESS", &addresses[4])
+        .set("NEW_ADDRESS", &addresses[5])
+        .set("DIR", &out);
+    ensure!(
+        book.run_section("Restore")?
+            .contains("restored metaserver 102")
+    );
+    cluster.start("metaserver-restored")?;
+    fs::copy(out.join("client.toml"), cluster.client_file())?;
+    refused(
+        &cluster,
+        &["metaserver", "confirm-restore"],
+        "not been searched",
+    )?;
+    for server in DATASERVERS {
+        cluster.start_with(server, &["--metaservers", &format!("102={}", addresses[4])])?;
+    }
+    let report = book.run_section("Check")?;
+    ensure!(
+        report.contains("3 searched") && report.contains("lost files  0"),
+        "{report}"
+    );
+    check(&cluster, "/before")?;
+    refused(&cluster, &["cat", "/after"], "/after")?;
+    put(&cluster, dir, "/new")?;
+    check(&cluster, "/new")?;
+    ensure!(json(&cluster, &["status"])?["restore"]["confirmed"] == false);
+
+    let book = book.cluster(&cluster.client_file());
+    for section in ["Confirm", "Add metaservers", "Verify"] {
+        book.run_section(section)?;
+    }
+    ensure!(json(&cluster, &["status"])?["restore"]["confirmed"] == true);
+    Ok(())
+}
+
+#[test]
+fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let (dir, addresses) = (scratch.path(), Processes::free_addresses(7)?);
+    let mut cluster = start(dir, &addresses[..3], &addresses[3..6])?;
+    put(&cluster, dir, "/last")?;
+    let members = json(&cluster, &["metaserver", "status"])?;
+    let mut members = members.as_array().context("no metaservers")?.iter();
+    let leader = members
+        .find(|one| one["leads"] == true)
+        .context("no leader")?;
+    let survivor = format!("metaserver-{}", leader["server"]);
+    let (config, out) = (
+        cluster.folder(&survivor).join("metaserver.toml"),
+        cluster.folder("metaserver-restored"),
+    );
+    refused(
+        &cluster,
+        &[
+            "metaserver",
+            "restore",
+            text(&config)?,
+            "--out",
+            text(&out)?,
+        ],
+        "stop",
+    )?;
+    let mut former = vec!["metaserver-1", "metaserver-2", "metaserver-3"];
+    cluster.kill_all(&former)?;
+    former.retain(|name| *name != survivor);
+
+    let book = Runbook::open("lost-quorum")?
+        .cluster(&cluster.client_file())
+        .set("SURVIVOR", &config)
+        .set("DIR", &out)
+        .set("ADDRESS", &addresses[6]);
+    book.run_section("Choose the survivor")?;
+    book.run_section("Restore")?;
+    cluster.start("metaserver-restored")?;
+    let report = book.run_section("Check")?;
+    ensure!(
+        report.contains("3 searched") && report.contains("lost files  0"),
+        "{report}"
+    );
+    check(&cluster, "/last")?;
+
+    // They may be told to stop before they are ready.
+    cluster.start_several(&former).ok();
+    for name in former {
+        let marker = cluster.folder(name).join("state/superseded");
+        wait_until("a former metaserver has stopped", || Ok(marker.exists()))?;
+        let again = cluster.command(name).output()?;
+        ensure!(
+            String::from_utf8_lossy(&again.stderr).contains("must not run again"),
+            "{again:?}"
+        );
+    }
+
+    // The new member's state can only come from a snapshot of the restored one.
+    book.run_section("Confirm")?;
+    book.run_section("Add metaservers")?;
+    fs::rename(
+        book.dir().join("new-metaserver"),
+        cluster.folder("metaserver-new"),
+    )?;
+    cluster.start("metaserver-new")?;
+    wait_until("the new metaserver votes", || {
+        Ok(json(&cluster, &["metaserver", "status"])?[1]["votes"] == true)
+    })?;
+    book.run_section("Verify")?;
+    cluster.ok(["metaserver", "transfer-leader"])?;
+    check(&cluster, "/last")?;
+    put(&cluster, dir, "/new")?;
+    check(&cluster, "/new")
+}
