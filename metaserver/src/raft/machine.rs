@@ -245,7 +245,7 @@ pub(super) fn read_applied(kv: &dyn KvRead) -> Result<Option<LogId>> {
     Ok(Some(applied))
 }
 
-fn read_membership(kv: &dyn KvRead) -> Result<Membership> {
+pub(super) fn read_membership(kv: &dyn KvRead) -> Result<Membership> {
     Ok(read(kv, MEMBERSHIP)?.unwrap_or_default())
 }
 

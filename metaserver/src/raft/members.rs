@@ -5,7 +5,7 @@
 
 use super::election::not_leader;
 use super::group::failed;
-use super::types::{NodeId, node_id, server_id};
+use super::types::{Membership, NodeId, node_id, server_id};
 use super::wire::{RaftCall, RaftReply};
 use super::{Consensus, GroupMember, Leader, Raft};
 use openraft::error::{ChangeMembershipError, ClientWriteError, RaftError};
@@ -30,7 +30,7 @@ type Metrics = RaftMetrics<NodeId, BasicNode>;
 impl Raft {
     /// The members as this metaserver knows them.
     pub(super) fn members_now(&self) -> Vec<GroupMember> {
-        members_of(&self.metrics_now())
+        members_of(&self.metrics_now().membership_config)
     }
 
     /// The index of the entry that says so.
@@ -342,9 +342,9 @@ impl Raft {
     }
 }
 
-/// The members that openraft reports.
-pub(super) fn members_of(metrics: &Metrics) -> Vec<GroupMember> {
-    let membership = metrics.membership_config.membership();
+/// Converts a membership of openraft.
+pub(super) fn members_of(stored: &Membership) -> Vec<GroupMember> {
+    let membership = stored.membership();
     let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
     let member = |(id, node): (&NodeId, &BasicNode)| GroupMember {
         id: server_id(*id),

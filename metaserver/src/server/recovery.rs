@@ -110,8 +110,12 @@ impl Recovery<'_> {
                 "starting without checking the files, because {} exists: acknowledged changes may be missing",
                 dir.join(ACCEPT_DAMAGE).display()
             );
-            // If it stays, the start fails with the damage that it records.
-            std::fs::remove_file(dir.join(SYNCED)).ok();
+            // The permission counts once. If `synced` stays, the start fails with the damage that it records.
+            for name in [SYNCED, ACCEPT_DAMAGE] {
+                if let Err(error) = std::fs::remove_file(dir.join(name)) {
+                    tracing::warn!(%error, "cannot remove {}", dir.join(name).display());
+                }
+            }
         }
         accepts
     }

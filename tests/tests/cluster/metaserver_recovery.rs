@@ -167,11 +167,14 @@ fn a_sole_metaserver_refuses_damaged_files_and_changes_nothing() -> Result<()> {
 
     fs::write(dir.join("accept-damage"), "")?;
     cluster.start(ALL[0])?;
+    ensure!(!dir.join("accept-damage").exists(), "it counts once");
     cluster.ok(["stat", "/kept"]).map(drop)
 }
 
 mod long {
     use super::*;
+    use quarry_client::{Client, ClientFile};
+    use quarry_common::wire::meta::XattrMode;
     use quarry_tests::power::LoopDisk;
     use std::io::Write;
     use std::os::unix::fs::FileExt;
@@ -245,9 +248,12 @@ mod long {
             Ok(file.write_all(&vec![1; len as usize])?)
         };
         cluster.start_several(&[ALL[0], ALL[2]])?;
-        let (value, mut acknowledged) = ("x".repeat(60_000), Vec::new());
+        let runtime = tokio::runtime::Runtime::new()?;
+        let client =
+            runtime.block_on(Client::connect(ClientFile::load(&cluster.client_file())?))?;
+        let (value, mut acknowledged) = (vec![b'x'; 60_000], Vec::new());
         for first_leader in ["2", "3"] {
-            // Before the start, so that RocksDB cannot reserve space for its log.
+            // Before the start, so that RocksDB can reserve little space for its log.
             fill(24 << 20)?;
             cluster.start_with(ALL[1], &args)?;
             wait_until_all_vote(&cluster)?;
@@ -258,8 +264,13 @@ mod long {
             let before = failures()?;
             while failures()? == before {
                 let path = format!("/d{}", acknowledged.len());
-                cluster.ok(["mkdir", &path])?;
-                cluster.ok(["xattr", "set", &path, "user.a", &value])?;
+                runtime.block_on(client.mkdir(path.as_bytes(), 0o755))?;
+                runtime.block_on(client.set_xattr(
+                    path.as_bytes(),
+                    b"user.a",
+                    &value,
+                    XattrMode::Set,
+                ))?;
                 acknowledged.push(path);
                 ensure!(acknowledged.len() < 1_000, "the disk does not fill");
             }
@@ -267,11 +278,8 @@ mod long {
             wait_until_all_vote(&cluster)?;
             transfer_leader(&cluster, "2")?;
             for path in &acknowledged {
-                let found = cluster.ok(["xattr", "get", path, "user.a"])?.stdout;
-                ensure!(
-                    found.starts_with(value.as_bytes()),
-                    "{path} lost its attribute"
-                );
+                let found = runtime.block_on(client.get_xattr(path.as_bytes(), b"user.a"))?;
+                ensure!(found == value, "{path} lost its attribute");
             }
             ensure!(!dir.join("damaged").exists(), "a full disk is not damage");
             cluster.stop(ALL[1])?;

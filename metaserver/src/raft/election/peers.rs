@@ -174,11 +174,7 @@ impl Raft {
     }
 
     fn roster(&self) -> Roster {
-        let metrics = self.metrics_now();
-        Roster {
-            at: metrics.membership_config.log_id().map(|id| id.index),
-            members: crate::raft::members::members_of(&metrics),
-        }
+        Roster::of(&self.metrics_now().membership_config)
     }
 
     /// Keeps the roster in the directory current. A new log may still hold outdated members.

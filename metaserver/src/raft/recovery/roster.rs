@@ -2,7 +2,11 @@
 //! unreadable. Its configuration names only the members of the time when it was created.
 
 use super::small_file::{self, Stored};
-use crate::raft::GroupMember;
+use crate::kv::{current_generation, open_read_only};
+use crate::raft::machine::read_membership;
+use crate::raft::members::members_of;
+use crate::raft::types::Membership;
+use crate::raft::{GroupMember, snapshot};
 use quarry_common::Result;
 use quarry_common::ids::ServerId;
 use serde::{Deserialize, Serialize};
@@ -20,13 +24,34 @@ pub(crate) struct Roster {
 }
 
 impl Roster {
-    /// The roster stored in `dir`, or else the configured members and `own`.
+    pub(in crate::raft) fn of(membership: &Membership) -> Roster {
+        Roster {
+            at: membership.log_id().map(|id| id.index),
+            members: members_of(membership),
+        }
+    }
+
+    /// The newest roster that is readable in `dir`, or else the configured members and `own`.
     pub(super) fn load(
         dir: &Path,
         own: ServerId,
         configured: &BTreeMap<ServerId, String>,
     ) -> Roster {
-        if let Ok(Stored::Valid(roster)) = small_file::read(&dir.join(MEMBERS)) {
+        let in_file = match small_file::read(&dir.join(MEMBERS)) {
+            Ok(Stored::Valid(roster)) => Some(roster),
+            _ => None,
+        };
+        let in_state = || {
+            let path = current_generation(&dir.join("state")).ok()??;
+            let state = open_read_only(&path).ok()??;
+            Some(Roster::of(&read_membership(&*state).ok()?))
+        };
+        let snapshot = snapshot::newest(&dir.join("snapshots")).ok().flatten();
+        let in_snapshot = snapshot.map(|(meta, _)| Roster::of(&meta.last_membership));
+        let stored = [in_file, in_state(), in_snapshot].into_iter().flatten();
+        // An older one may predate this metaserver's invitation.
+        let stored = stored.filter(|roster| roster.contains(own));
+        if let Some(roster) = stored.max_by_key(|roster| roster.at) {
             return roster;
         }
         let mut addresses = configured.clone();

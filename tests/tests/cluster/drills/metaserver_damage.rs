@@ -129,8 +129,11 @@ fn wait_until_rebuilt(drill: &Drill) -> Result<()> {
     }
 }
 
+/// Values by family and key.
+type Records = BTreeMap<(Family, Vec<u8>), Vec<u8>>;
+
 /// Every record of a stopped metaserver.
-fn state(drill: &Drill, server: &str) -> Result<BTreeMap<(Family, Vec<u8>), Vec<u8>>> {
+fn state(drill: &Drill, server: &str) -> Result<Records> {
     let dir = directory(&drill.cluster, server).join("state");
     let rocks = Rocks::open(&dir, RocksOptions::default())?;
     let mut records = BTreeMap::new();

@@ -17,6 +17,7 @@ use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
 use quarry_common::ids::ClusterId;
 use quarry_common::net::{Endpoint, StreamType};
 use quarry_common::task::Stop;
+use quarry_common::wire::Revision;
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicBool;
 use std::time::{Instant, SystemTime};
@@ -114,7 +115,7 @@ impl Group {
         let kv = rocks(&dir.join("state"));
         let options = (self.with)(RaftOptions {
             server: id,
-            network: Network::over(endpoint.clone()),
+            network: Network::over(endpoint.offering(Revision::LATEST)),
             told_of,
             ..options(&dir)
         });

@@ -129,7 +129,7 @@ async fn a_member_of_a_group_of_two_is_rebuilt() {
     let agreed = group.commit(victim, "x").await;
     group.kill(victim).await;
     let endpoint = group.endpoint(&group.name(victim));
-    let network = Network::over(endpoint.offering(quarry_common::wire::Revision::LATEST));
+    let network = Network::over(endpoint.offering(Revision::LATEST));
     let mut rebuilder = Rebuilder::new(&group.dir(victim), victim, group.addresses.clone());
     let begun = Instant::now();
     while rebuilder.ask(&network).await != Decision::Rebuild {
