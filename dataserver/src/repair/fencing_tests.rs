@@ -317,7 +317,7 @@ async fn a_listing_across_a_split_covers_the_child_that_keeps_the_number() {
         let (data, crc) = (Bytes::from_static(b"x"), Crc::of(b"x"));
         disk.write_small(POOL, chunk, data, crc).await.unwrap();
     }
-    let list = async |pg: PgId, from: Option<ChunkId>| {
+    let list = async |pg: PgId, from: Option<ChunkId>| -> Result<Vec<ChunkId>> {
         let wanted = ListChunks {
             disk: source.disk,
             pool: POOL,
@@ -327,7 +327,7 @@ async fn a_listing_across_a_split_covers_the_child_that_keeps_the_number() {
         let page = list::page(&source.node, wanted).await?;
         assert_eq!(page.next, None);
         let chunks = page.chunks.iter().map(|(_, listed)| listed.chunk);
-        Result::Ok(chunks.collect::<Vec<ChunkId>>())
+        Ok(chunks.collect())
     };
     let mut known = map(2, &[0, 1], Some(3), None);
     source.heartbeat(known.clone());

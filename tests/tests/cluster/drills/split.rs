@@ -76,7 +76,7 @@ fn split_while_groups_move(drill: &mut Drill) -> Result<()> {
         let status = drill.status()?;
         let disks = status.servers.iter().flat_map(|server| &server.disks);
         let mut new = disks.filter(|disk| disk.report.path.ends_with("disk-2"));
-        Ok(new.any(|disk| disk.report.chunks > 0))
+        Ok(new.any(|disk| disk.report.copied > 0))
     })?;
     drill.strike_and(&Fault::Paused(vec!["dataserver-3".into()]), |drill| {
         let counts = split(drill, 1_024, |_| Ok(()))?;
@@ -89,11 +89,9 @@ fn split_while_groups_move(drill: &mut Drill) -> Result<()> {
     drill.cut_power()?;
     let killed = Fault::Killed(vec!["dataserver-1".into()]);
     drill.strike(&killed, Duration::from_secs(1))?;
-    drill.wait_until_clean()?;
-    let apart = siblings_apart(&groups(&drill.cluster)?);
-    ensure!(apart > 0, "no child has moved away from its sibling");
-    drill.say(&format!("{apart} pairs of siblings have different members"));
-    Ok(())
+    wait_until("a child has moved away from its sibling", || {
+        Ok(siblings_apart(&groups(&drill.cluster)?) > 0)
+    })
 }
 
 /// Deletes the snapshots below a directory, and collects the chunks of its files that all three members have.
@@ -178,7 +176,11 @@ fn groups_split_and_move_through_kills_and_a_power_cut() -> Result<()> {
         let report = drill.load.finish()?;
         drill.say(&format!("compared: {}", report.compared));
         ensure!(report.faults.is_empty(), "{:#?}", report.faults);
+        // Without clients the remaining groups move at full speed.
         drill.wait_until_clean()?;
+        let apart = siblings_apart(&groups(&drill.cluster)?);
+        ensure!(apart > 0, "all siblings have the same members");
+        drill.say(&format!("{apart} pairs of siblings have different members"));
         wait_until_collected(drill)
     })
 }
