@@ -94,7 +94,7 @@ impl Disk {
                     };
                     Ok((status, drains))
                 };
-                let (status, drains) = context.ask(ask).await?;
+                let (status, drains) = Box::pin(context.ask(ask)).await?;
                 match context.json {
                     true => context.print_json(&json(&status, &drains)),
                     false => context.print(&text(&status, &drains)),

@@ -2,7 +2,7 @@
 
 use crate::disk::Disk;
 use crate::node::Node;
-use quarry_common::map::DiskState;
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -14,30 +14,27 @@ pub(super) fn until_removed(
     tasks: &TaskTracker,
 ) -> CancellationToken {
     let (token, mut maps) = (stop.child_token(), node.membership.changes());
-    let (id, path, removed) = (disk.identity().disk, disk.path().to_owned(), token.clone());
+    let (id, disk, removed) = (disk.identity().disk, disk.clone(), token.clone());
     let watch = async move {
-        // Only a disk that was being drained is removed. The map of a restored cluster may lack others for a while.
-        let mut was_leaving = false;
+        // The map of a restored cluster may lack the disk for a while, which is no removal.
+        let mut seen_in = None;
         loop {
-            let state = maps
-                .borrow_and_update()
-                .topology
-                .disks
-                .get(&id)
-                .map(|disk| disk.state);
-            match state {
-                Some(state) => was_leaving = state != DiskState::In,
-                None if was_leaving => break,
-                None => {}
+            let map = Arc::clone(&maps.borrow_and_update());
+            let incarnation = Some(map.epoch.incarnation());
+            if map.topology.disks.contains_key(&id) {
+                seen_in = incarnation;
+            } else if seen_in == incarnation {
+                break;
             }
             if maps.changed().await.is_err() {
                 return;
             }
         }
-        tracing::warn!(
+        // If a restore brings the disk back into the map, it must not count as up without its background work.
+        disk.take_out_of_service(format!(
             "disk {id} was removed from the cluster: take {} out of this dataserver's configuration and restart it",
-            path.display()
-        );
+            disk.path().display()
+        ));
         removed.cancel();
     };
     tasks.spawn(stop.clone().run_until_cancelled_owned(watch));

@@ -42,15 +42,22 @@ impl Group<'_> {
 pub(crate) struct Outlook<'a> {
     map: &'a ClusterMap,
     disks: BTreeMap<DiskId, DiskStatus>,
+    /// The replicas that each disk knows to be bad or missing, if it has reported that lately.
+    bad: BTreeMap<DiskId, u64>,
 }
 
 impl<'a> Outlook<'a> {
-    /// Combines a map with the status of its dataservers.
-    pub(crate) fn new(map: &'a ClusterMap, servers: Vec<ServerStatus>) -> Outlook<'a> {
+    /// Combines a map with the status of its dataservers and their counts of bad replicas.
+    pub(crate) fn new(
+        map: &'a ClusterMap,
+        servers: Vec<ServerStatus>,
+        bad: BTreeMap<DiskId, u64>,
+    ) -> Outlook<'a> {
         let disks = servers.into_iter().flat_map(|server| server.disks);
         Outlook {
             map,
             disks: disks.map(|disk| (disk.disk, disk)).collect(),
+            bad,
         }
     }
 

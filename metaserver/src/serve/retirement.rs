@@ -16,8 +16,8 @@ use quarry_common::map::{ClusterMap, Topology};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::retirement::{
-    Device, Impact, MAINTENANCE_SECONDS_MAX, Maintenance, RetirementOp, RetirementReply,
-    Retirements,
+    Device, DrainPhase, Impact, MAINTENANCE_SECONDS_MAX, Maintenance, RetirementOp,
+    RetirementReply, Retirements,
 };
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Error, Result};
@@ -115,7 +115,7 @@ impl Service {
         let servers = self
             .health()
             .servers_with(map, &HashMap::new(), Instant::now());
-        Outlook::new(map, servers)
+        Outlook::new(map, servers, self.scrub_reports.bad_replicas())
     }
 
     /// The disks of a device, or an error that says whether it was removed.
@@ -131,6 +131,9 @@ impl Service {
     fn plan_drain(&self, current: &Current, device: Device, goal: Goal) -> Result<Step> {
         let map = &*current.map;
         let disks = self.find_disks(&map.topology, device)?;
+        if goal == Goal::Remove {
+            self.check_not_held("a removal")?;
+        }
         let outlook = self.outlook(map);
         outlook.check_heard()?;
         let sizes = GroupSizes::estimate(&*self.kv.view(), &map.topology)?;
@@ -267,6 +270,16 @@ impl Service {
             |(disk, left): (DiskId, _)| outlook.drain_status(plans, disk, left, unchanged[&disk]);
         list.drains = remaining.into_iter().filter_map(status).collect();
         list.bytes_per_second = rate;
+        // The plans of a restored cluster may be outdated, and its disks may have chunks that the map does not show.
+        if let Err(held) = self.check_not_held("a removal") {
+            let removals = list.drains.iter_mut();
+            for drain in
+                removals.filter(|drain| plans.goal(drain.disk, drain.server) == Goal::Remove)
+            {
+                drain.phase = drain.phase.min(DrainPhase::Finishing);
+                drain.obstacle = Some(held.text.clone());
+            }
+        }
         Ok(list)
     }
 

@@ -4,6 +4,7 @@
 //! the disk reports itself empty, having seen each of its chunks on all members, or no other disk misses a chunk.
 
 use super::Outlook;
+use crate::controller::counts::copies;
 use crate::state::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::limits::HEARTBEAT_EVERY;
@@ -75,8 +76,7 @@ impl Outlook<'_> {
         unchanged_for: Duration,
     ) -> Option<DrainStatus> {
         let (drain, server) = (plans.drains.get(&disk)?, self.map.disk(disk).ok()?.0.server);
-        let of_server = plans.leaving.get(&server).copied();
-        let goal = drain.goal.max(of_server.unwrap_or(Goal::Empty));
+        let goal = plans.goal(disk, server);
         let (phase, obstacle) = self.phase(disk, (drain, goal), remaining, unchanged_for);
         let left = |amount| scaled(amount, remaining.share, drain.load.share);
         Some(DrainStatus {
@@ -125,11 +125,36 @@ impl Outlook<'_> {
         } else if !is_heard || unchanged_for < settles_in {
             (DrainPhase::Finishing, None)
         } else {
-            match self.check_dispensable(&leaving) {
+            let checked = self.check_dispensable(&leaving);
+            match checked.and_then(|()| self.check_repaired(disk)) {
                 Err(error) if goal < Goal::Abandon => (DrainPhase::Finishing, Some(error.text)),
                 Ok(()) | Err(_) => (DrainPhase::Drained, None),
             }
         }
+    }
+
+    /// Checks that every group has all its replicas and that no disk but `leaving` is still repairing. A member that
+    /// could not copy a chunk completes its backfill anyway, and counts the chunk as lost only after a search.
+    fn check_repaired(&self, leaving: DiskId) -> Result<()> {
+        let degraded = self.groups().filter(|group| {
+            copies(group.row, |disk| self.is_up(disk))
+                < group.pool.redundancy.members().min(group.row.present())
+        });
+        let mut others = self
+            .disks
+            .keys()
+            .filter(|disk| **disk != leaving && self.is_up(**disk));
+        let text = match (
+            degraded.count(),
+            others.find(|disk| self.bad.get(disk) != Some(&0)),
+        ) {
+            (0, None) => return Ok(()),
+            (0, Some(disk)) => {
+                format!("disk {disk} has not finished its repairs ('quarry scrub status')")
+            }
+            (count, _) => format!("{count} placement groups are not fully replicated yet"),
+        };
+        Err(Error::new(Code::Busy, text))
     }
 
     /// Checks that the targets of the groups that still have one of `leaving` as a member are up. The planner moves

@@ -17,6 +17,7 @@ const CAPACITY: u64 = 1_000;
 struct Cluster {
     map: ClusterMap,
     disks: BTreeMap<DiskId, DiskStatus>,
+    bad: BTreeMap<DiskId, u64>,
 }
 
 impl Cluster {
@@ -44,7 +45,8 @@ impl Cluster {
             .keys()
             .map(|id| (*id, status(id)))
             .collect();
-        Cluster { map, disks }
+        let bad = (1..=servers).map(|disk| (DiskId(disk), 0)).collect();
+        Cluster { map, disks, bad }
     }
 
     fn disk(&mut self, disk: u32) -> &mut DiskStatus {
@@ -86,6 +88,7 @@ impl Cluster {
         Outlook {
             map: &self.map,
             disks: self.disks.clone(),
+            bad: self.bad.clone(),
         }
     }
 
@@ -250,4 +253,20 @@ fn a_dead_disk_stays_while_a_chunk_is_missing_unless_it_is_abandoned() {
             "{goal:?} {lost} {unchanged}"
         );
     }
+}
+
+#[test]
+fn a_dead_disk_stays_until_every_other_has_finished_its_repairs() {
+    let mut six = Cluster::new(6);
+    let plans = six.start(Goal::Remove);
+    six.move_groups(16);
+    six.disk(4).serves = Liveness::Down;
+    assert_eq!(six.status(&plans, 60).phase, DrainPhase::Drained);
+    let waits = |cluster: &Cluster| cluster.status(&plans, 60).obstacle.is_some();
+    six.bad.insert(DiskId(1), 1);
+    assert!(waits(&six), "it may turn out to be lost");
+    six.bad.remove(&DiskId(1));
+    assert!(waits(&six), "it has not reported");
+    six.disk(1).serves = Liveness::Down;
+    assert!(waits(&six), "it cannot report");
 }

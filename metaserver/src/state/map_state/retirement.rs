@@ -111,6 +111,15 @@ pub struct PlansRecord {
     pub maintenance: BTreeMap<ServerId, Nanos>,
 }
 
+impl PlansRecord {
+    /// The goal of a disk of `server`: its own or the dataserver's, whichever goes further.
+    pub fn goal(&self, disk: DiskId, server: ServerId) -> Goal {
+        let own = self.drains.get(&disk).map(|drain| drain.goal);
+        own.max(self.leaving.get(&server).copied())
+            .unwrap_or(Goal::Empty)
+    }
+}
+
 impl Record for PlansRecord {
     const WHAT: &'static str = "the drains and maintenance windows";
 }
