@@ -1,6 +1,7 @@
 //! The state that all connections of a gateway share.
 
 use crate::auth::{Signer, policy};
+use crate::blocks::BlockSizes;
 use crate::config::Config;
 use crate::datanode;
 use crate::error::{Class, Result};
@@ -22,6 +23,7 @@ pub(crate) struct Gateway {
     pub peers: Peers,
     pub signer: Signer,
     pub datanode: datanode::State,
+    pub block_sizes: BlockSizes,
     pub safe_mode: SafeMode,
     pub stop: Stop,
 }

@@ -66,6 +66,7 @@ impl Server {
             peers,
             signer,
             datanode: datanode::State::default(),
+            block_sizes: Default::default(),
             safe_mode: SafeMode::default(),
             stop: Stop::new(),
         });

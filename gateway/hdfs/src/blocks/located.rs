@@ -50,16 +50,15 @@ pub(crate) async fn located_blocks(
     call: &Call,
     client: &Client,
     attr: &Attr,
-    layout: Layout,
+    block_size: u64,
     offset: u64,
     len: u64,
 ) -> Result<LocatedBlocks> {
-    let selection = Selection::new(attr, layout, offset, len);
+    let selection = Selection::new(attr, block_size, offset, len);
     if selection.indices.end - selection.indices.start > BLOCKS_MAX {
         return Err(Class::Io.error(format!(
-            "the range has more than {BLOCKS_MAX} blocks of {} bytes: ask for a shorter range, or \
-             copy the file with a larger block size",
-            layout.block_size
+            "the range has more than {BLOCKS_MAX} blocks of {block_size} bytes: ask for a shorter \
+             range, or copy the file with a larger block size"
         )));
     }
     let found = client.locations(&selection.ranges()).await?;
@@ -88,7 +87,7 @@ pub(crate) async fn located_listing(
             continue;
         }
         // One oversized file must not make its directory unlistable.
-        let selection = Selection::new(attr, layout, 0, BLOCKS_MAX * layout.block_size);
+        let selection = Selection::new(attr, layout.block_size, 0, BLOCKS_MAX * layout.block_size);
         let first = ranges.len();
         ranges.extend(selection.ranges());
         selections.push(Some((selection, first..ranges.len())));
@@ -115,8 +114,7 @@ struct Selection<'a> {
 
 impl<'a> Selection<'a> {
     /// Selects the blocks that overlap a range. An empty range selects the block that it lies in.
-    fn new(attr: &'a Attr, layout: Layout, offset: u64, len: u64) -> Selection<'a> {
-        let block_size = layout.block_size;
+    fn new(attr: &'a Attr, block_size: u64, offset: u64, len: u64) -> Selection<'a> {
         let end = offset.saturating_add(len.max(1)).min(attr.size);
         Selection {
             attr,
@@ -185,16 +183,12 @@ mod tests {
 
     #[test]
     fn a_range_selects_the_blocks_that_it_overlaps_and_the_last_one() {
-        let layout = Layout {
-            block_size: 1_000,
-            replication: 3,
-        };
         let select = |size, offset, len| {
             let attr = Attr {
                 size,
                 ..Attr::default()
             };
-            let selection = Selection::new(&attr, layout, offset, len);
+            let selection = Selection::new(&attr, 1_000, offset, len);
             let ranges = selection.ranges().into_iter();
             let ranges: Vec<_> = ranges.map(|range| (range.offset, range.len)).collect();
             (selection.indices, ranges)

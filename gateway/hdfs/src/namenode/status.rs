@@ -99,7 +99,9 @@ async fn describe(call: &Call, node: Option<Node>, is_located: bool) -> Result<O
     let mut status = file_status(call, &attr, layout);
     match attr.kind {
         FileKind::File if is_located => {
-            let blocks = blocks::located_blocks(call, &client, &attr, layout, 0, u64::MAX).await?;
+            let blocks =
+                blocks::located_blocks(call, &client, &attr, layout.block_size, 0, u64::MAX)
+                    .await?;
             status.locations = Some(blocks);
         }
         FileKind::Symlink => {
@@ -167,8 +169,8 @@ pub(super) async fn get_block_locations(
         return Err(Class::IllegalArgument.error(text));
     }
     let Found { client, attr, .. } = paths::find_file(call, path).await?;
-    let layout = blocks::layout(&client, &attr).await?;
-    let blocks = blocks::located_blocks(call, &client, &attr, layout, offset, len).await?;
+    let block_size = call.gateway.block_sizes.of(&client, &attr).await?;
+    let blocks = blocks::located_blocks(call, &client, &attr, block_size, offset, len).await?;
     Ok(GetBlockLocationsResponse {
         locations: Some(blocks),
     })

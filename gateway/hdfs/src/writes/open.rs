@@ -49,9 +49,14 @@ pub(crate) async fn create(call: &Call, request: CreateRequest) -> Result<Create
         (&request.client_name, call.key),
     );
     match created.await {
-        Ok((attr, _)) => Ok(CreateResponse {
-            fs: Some(status_for_writer(call, &attr, layout)),
-        }),
+        Ok((attr, _)) => {
+            call.gateway
+                .block_sizes
+                .insert(attr.inode, layout.block_size);
+            Ok(CreateResponse {
+                fs: Some(status_for_writer(call, &attr, layout)),
+            })
+        }
         Err(error) if error.code == Code::Exists => {
             if let Some(old) = &place.attr
                 && let Ok(Some(lease)) = live_lease(call, old.inode).await
