@@ -80,11 +80,13 @@ struct Shared {
 #[derive(Debug)]
 struct State {
     capacity: Capacity,
+    /// The slots that a client gets in one turn.
+    quantum: usize,
     used: usize,
     waiting: usize,
     /// The clients that hold slots or wait.
     clients: BTreeMap<ClientId, Client>,
-    /// The waiting clients in the order of service: by slots held, then by turn.
+    /// The waiting clients in the order of service: by quanta held, then by turn.
     order: BTreeSet<(usize, u64, ClientId)>,
     /// Numbers the turns and the waiting requests.
     last_ticket: u64,
@@ -93,8 +95,10 @@ struct State {
 #[derive(Debug, Default)]
 struct Client {
     held: usize,
-    /// When it was last served from the queue, or began to wait.
+    /// When its last turn ended, or it began to wait.
     turn: u64,
+    /// The slots that it has got in its current turn.
+    got: usize,
     /// The costs of its waiting requests, by ticket.
     waiting: BTreeMap<u64, (usize, oneshot::Sender<()>)>,
 }
@@ -122,6 +126,7 @@ impl FairQueue {
             refusals: refusals.clone(),
             state: Mutex::new(State {
                 capacity,
+                quantum: 1,
                 used: 0,
                 waiting: 0,
                 clients: BTreeMap::new(),
@@ -129,6 +134,13 @@ impl FairQueue {
                 last_ticket: 0,
             }),
         }))
+    }
+
+    /// Gives a waiting client this many slots in a row, for work that is cheaper in batches.
+    #[must_use]
+    pub fn with_quantum(self, quantum: usize) -> FairQueue {
+        lock(&self.0.state).quantum = quantum.max(1);
+        self
     }
 
     /// Waits for `cost` slots, for at most `wait`. Cancel-safe.
@@ -199,7 +211,8 @@ impl State {
     fn update(&mut self, id: ClientId, change: impl FnOnce(&mut Client)) {
         let client = self.clients.entry(id).or_default();
         if !client.waiting.is_empty() {
-            self.order.remove(&(client.held, client.turn, id));
+            self.order
+                .remove(&(client.held / self.quantum, client.turn, id));
         }
         self.used -= client.held;
         self.waiting -= client.waiting.len();
@@ -207,15 +220,19 @@ impl State {
         self.used += client.held;
         self.waiting += client.waiting.len();
         if !client.waiting.is_empty() {
-            self.order.insert((client.held, client.turn, id));
+            self.order
+                .insert((client.held / self.quantum, client.turn, id));
         } else if client.held == 0 {
             self.clients.remove(&id);
         }
     }
 
-    /// No waiting client may hold more, so one that may is not overtaking anyone who holds as little.
+    /// A client that may hold more overtakes the first one that waits, which holds more than it does.
     fn try_grant(&mut self, id: ClientId, cost: usize) -> bool {
-        let is_granted = self.may_hold_more(self.clients.get(&id).map_or(0, |client| client.held));
+        let is_granted = match self.clients.get(&id) {
+            Some(client) => client.waiting.is_empty() && self.may_hold_more(client.held),
+            None => self.may_hold_more(0),
+        };
         if is_granted {
             self.update(id, |client| client.held += cost);
         }
@@ -241,14 +258,17 @@ impl State {
     }
 
     fn serve_waiting(&mut self) {
-        while let Some((held, _, id)) = self.order.first().copied()
-            && self.may_hold_more(held)
+        while let Some((_, _, id)) = self.order.first().copied()
+            && self.may_hold_more(self.clients[&id].held)
         {
-            let turn = self.next_ticket();
+            let (turn, quantum) = (self.next_ticket(), self.quantum);
             self.update(id, |client| {
                 if let Some((_, (cost, grant))) = client.waiting.pop_first() {
                     client.held += cost;
-                    client.turn = turn;
+                    client.got += cost;
+                    if client.got >= quantum {
+                        (client.turn, client.got) = (turn, 0);
+                    }
                     // If the request has just given up, its permit frees the slots.
                     grant.send(()).ok();
                 }

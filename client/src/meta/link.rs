@@ -39,6 +39,10 @@ const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Durati
 /// [`REQUESTS_IN_FLIGHT_MAX`], so a session renewal would wait behind them, and attempts would time out unread.
 const WINDOW: usize = REQUESTS_IN_FLIGHT_MAX - 16;
 
+/// A request that times out at a leader that has served others within this time is retried there. Trying the next
+/// metaserver would abandon and resend all requests in flight, and multiply the load that caused the timeout.
+const SERVED_WITHIN: Duration = Duration::from_secs(2);
+
 const CLIENT_FILE_ADVICE: &str = "use a client file with the metaserver's current id and address ('quarry user renew NAME' prints one)";
 
 const START_ADVICE: &str =
@@ -55,6 +59,8 @@ pub struct MetaLink {
     /// Held by the one request that probes for a new leader on behalf of all.
     probing: tokio::sync::Mutex<()>,
     window: Semaphore,
+    /// The last server that replied as the leader, and when.
+    served: std::sync::Mutex<Option<(ServerId, Instant)>>,
     stall_warning: StallWarning,
     /// Caches metadata from replies while the invalidation stream is open.
     pub(crate) cache: SharedCache,
@@ -86,6 +92,7 @@ impl MetaLink {
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             probing: tokio::sync::Mutex::default(),
             window: Semaphore::new(WINDOW),
+            served: std::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
         }
@@ -256,6 +263,13 @@ impl MetaLink {
             }
         }
         let result = answer.map(|answer| answer.result);
+        let is_served = match &result {
+            Ok(Err(error)) => error.code == Code::Overloaded,
+            other => other.is_ok(),
+        };
+        if is_served && let Ok(mut served) = self.served.lock() {
+            *served = Some((peer.server, Instant::now()));
+        }
         if matches!(&result, Ok(Err(error)) | Err(error) if error.code == Code::Overloaded) {
             // An overloaded server has not executed this attempt.
             pending.is_sent = was_sent;
@@ -279,10 +293,19 @@ impl MetaLink {
         };
         self.stall_warning
             .warn(policy.started_at(), policy.give_up_at(), warning);
-        if switch_server {
+        if switch_server && !self.is_merely_slow(attempt) {
             self.advance(peer, redirect_target(error));
         }
         policy.next_step(Instant::now(), self.tracker.borrow().servers().len())
+    }
+
+    /// Whether an attempt waited in vain for a server that kept serving other requests.
+    fn is_merely_slow(&self, attempt: &Attempt<'_>) -> bool {
+        let served = self.served.lock().ok().and_then(|served| *served);
+        let is_recent = |(server, at): (ServerId, Instant)| {
+            server == attempt.server && at.elapsed() < SERVED_WITHIN
+        };
+        !attempt.replied && attempt.duration > SERVED_WITHIN && served.is_some_and(is_recent)
     }
 
     /// Builds the error for a request whose last attempt, at `peer`, failed with `last`.

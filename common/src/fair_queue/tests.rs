@@ -112,3 +112,28 @@ async fn requests_that_time_out_or_are_dropped_leave_nothing_behind() {
     assert_empty(&queue);
     assert_eq!(refusals.report().count, 1);
 }
+
+#[tokio::test]
+async fn a_quantum_keeps_the_requests_of_a_client_together() {
+    let queue = queue(100, 1_000).0.with_quantum(4);
+    let mut held: Vec<Permit> = (0..100)
+        .map(|_| queue.resume(ClientId::unique(), 1))
+        .collect();
+    let ids = [ClientId::unique(), ClientId::unique()];
+    let mut open: Vec<_> = (0..16)
+        .map(|n| (n % 2, request(&queue, ids[n % 2], 1)))
+        .collect();
+    let (mut order, mut permits) = (Vec::new(), Vec::new());
+    while !open.is_empty() {
+        open.retain_mut(|(at, request)| match poll_once(Pin::new(request)) {
+            Poll::Ready(permit) => {
+                order.push(*at);
+                permits.push(permit.unwrap());
+                false
+            }
+            Poll::Pending => true,
+        });
+        drop(held.pop().expect("there are enough slots for all"));
+    }
+    assert_eq!(order, [0, 0, 0, 0, 1, 1, 1, 1, 0, 0, 0, 0, 1, 1, 1, 1]);
+}

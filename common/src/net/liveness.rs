@@ -54,6 +54,13 @@ const ROUND_TRIP_EVERY: Duration = Duration::from_millis(500);
 /// A round trip of so much is doubted.
 pub(super) const ROUND_TRIP_LONG: Duration = Duration::from_millis(200);
 
+/// This many acknowledgements within [`ROUND_TRIP_EVERY`] confirm the estimate: the peer is busy, and closing the
+/// connection would only make it repeat its work.
+const ACKS_OF_CONFIRMATION: u64 = 6;
+
+/// How long a confirmed estimate is trusted.
+const CONFIRMED_FOR: Duration = Duration::from_secs(5);
+
 /// What has come from a peer.
 #[derive(Clone, Copy)]
 struct Heard {
@@ -85,9 +92,20 @@ pub(super) struct Asking {
     for_round_trip: WaitingMutex<()>,
     /// When a process last answered at the peer's address.
     answered_at: Mutex<Option<Instant>>,
+    /// When traffic last confirmed a long round-trip estimate.
+    confirmed_at: Mutex<Option<Instant>>,
 }
 
 impl Asking {
+    /// Whether a long round-trip estimate is confirmed, given the acknowledgements of the last interval.
+    fn is_confirmed(&self, acknowledgements: u64) -> bool {
+        let mut confirmed_at = self.confirmed_at.lock().expect("the lock is not poisoned");
+        if acknowledgements >= ACKS_OF_CONFIRMATION {
+            *confirmed_at = Some(Instant::now());
+        }
+        confirmed_at.is_some_and(|at| at.elapsed() < CONFIRMED_FOR)
+    }
+
     fn answered_at(&self) -> MutexGuard<'_, Option<Instant>> {
         self.answered_at.lock().expect("the lock is not poisoned")
     }
@@ -192,9 +210,11 @@ impl Peer {
     /// Ends when the connection is of no use, and closes it.
     async fn out_of_step(&self, ping: &Bytes) -> Error {
         loop {
+            let before = Heard::of(&self.connection).acknowledgements;
             sleep(ROUND_TRIP_EVERY).await;
+            let acknowledgements = Heard::of(&self.connection).acknowledgements - before;
             let believed = self.connection.round_trip();
-            if believed < ROUND_TRIP_LONG {
+            if believed < ROUND_TRIP_LONG || self.asking.is_confirmed(acknowledgements) {
                 continue;
             }
             let Ok(_for_all) = self.asking.for_round_trip.try_lock() else {

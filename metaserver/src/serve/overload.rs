@@ -8,8 +8,11 @@ use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals}
 use quarry_common::wire::meta::{Op, Read};
 use std::time::Duration;
 
-/// How long a request waits in one queue. A scan passes two, and a client's attempt lasts five seconds.
+/// How long a request waits for its slots. A client's attempt lasts five seconds.
 const QUEUE_WAIT: Duration = Duration::from_secs(2);
+
+/// How long a read waits to enter the barrier. A scan then waits again.
+const BARRIER_WAIT: Duration = Duration::from_secs(1);
 
 /// The requests that may wait in one queue.
 const WAITING_MAX: usize = 65_536;
@@ -19,6 +22,9 @@ const READ_SLOTS: usize = 4_096;
 
 /// Mutations that are being proposed. One client alone can fill both log entries that are in flight.
 const MUTATION_SLOTS: usize = 1_366;
+
+/// Waiting clients get this many slots in a row, because a log entry rewrites the reply cache of every session in it.
+const MUTATION_QUANTUM: usize = 64;
 
 /// A mutation takes a further slot for this many bytes, or for this many changes, whichever is more.
 const BYTES_PER_SLOT: usize = 2 << 10;
@@ -33,7 +39,7 @@ const POINT_READS_MAX: usize = 16;
 /// The queues of one metaserver.
 pub(super) struct RequestQueues {
     reads: FairQueue,
-    /// Reads that may occupy a runtime thread for milliseconds. There is one slot per thread.
+    /// Reads that may occupy a runtime thread for milliseconds. They leave one thread to everything else.
     scans: FairQueue,
     mutations: FairQueue,
     pub(super) refusals: Refusals,
@@ -54,8 +60,8 @@ impl Default for RequestQueues {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         RequestQueues {
             reads: queue("reads", READ_SLOTS),
-            scans: queue("listings", threads),
-            mutations: queue("changes", MUTATION_SLOTS),
+            scans: queue("listings", (threads - 1).max(1)),
+            mutations: queue("changes", MUTATION_SLOTS).with_quantum(MUTATION_QUANTUM),
             refusals,
         }
     }
@@ -64,7 +70,7 @@ impl Default for RequestQueues {
 impl RequestQueues {
     /// Admits a read to the barrier.
     pub(super) async fn read(&self, client: ClientId) -> Result<Permit> {
-        self.reads.admit(client, 1, QUEUE_WAIT).await
+        self.reads.admit(client, 1, BARRIER_WAIT).await
     }
 
     /// Admits a read that has passed the barrier to a thread, if it is a scan.

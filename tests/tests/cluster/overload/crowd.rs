@@ -198,10 +198,15 @@ impl Running<'_> {
         self.tally.done.load(Ordering::Relaxed)
     }
 
+    /// Starts no further operation.
+    pub fn stop(&self) {
+        self.tally.stops.store(true, Ordering::Relaxed);
+    }
+
     /// Starts no operation after `duration` from the start, and waits for the running ones.
     pub fn finish_after(self, duration: Duration) -> Outcome {
         std::thread::sleep(duration.saturating_sub(self.began_at.elapsed()));
-        self.tally.stops.store(true, Ordering::Relaxed);
+        self.stop();
         self.crowd.runtime.block_on(self.callers.join_all());
         Outcome {
             done: self.tally.done.load(Ordering::Relaxed),

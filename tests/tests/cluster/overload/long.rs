@@ -1,12 +1,14 @@
 //! Floods that last until the servers refuse requests.
 
-use super::crowd::{Crowd, Operation};
+use super::crowd::{Crowd, Operation, Running};
 use super::{refused, start, status};
 use anyhow::{Result, ensure};
 use quarry_tests::processes::Processes;
 use quarry_tests::run::wait_until;
 use serde_json::Value;
-use std::time::Duration;
+use std::time::{Duration, Instant};
+
+const CLIENTS: usize = 8;
 
 /// The leader's term and the epoch of the map, which change if Raft or a heartbeat is starved.
 fn term_and_epoch(cluster: &Processes) -> Result<(u64, Value)> {
@@ -31,7 +33,7 @@ fn a_flooded_cluster_keeps_its_leader_its_disks_and_its_sessions() -> Result<()>
         3,
         &[("QUARRY_SESSION_LEASE_SECONDS", "10")],
     )?;
-    let (greedy, modest) = (Crowd::connect(&file, 4)?, Crowd::connect(&file, 1)?);
+    let (greedy, modest) = (Crowd::connect(&file, CLIENTS)?, Crowd::connect(&file, 1)?);
     modest.prepare(Operation::List)?;
     modest.repeat(Operation::SmallWrite, 1)?;
     let writers = greedy.start(Operation::SmallWrite, 4, 1);
@@ -42,22 +44,31 @@ fn a_flooded_cluster_keeps_its_leader_its_disks_and_its_sessions() -> Result<()>
     writers.finish_after(Duration::ZERO);
     let before = term_and_epoch(&cluster)?;
 
-    let floods = [
-        greedy.start(Operation::List, 4, 1_000),
-        greedy.start(Operation::SmallWrite, 4, 200),
-    ];
-    wait_until("a server refuses requests", || {
-        modest.repeat(Operation::List, 2)?;
-        modest.repeat(Operation::SmallWrite, 2)?;
-        Ok(refused(&status(&cluster)?) > 0)
-    })?;
-    // Longer than a lease.
-    for outcome in floods.map(|flood| flood.finish_after(Duration::from_secs(12))) {
+    // The load doubles until it is too much for this machine, and then stays for longer than a lease.
+    let mut floods = vec![greedy.start(Operation::SmallWrite, 4, 8)];
+    let (mut callers, mut lease_over_at) = (8, None);
+    while lease_over_at.is_none_or(|at| Instant::now() < at) {
+        if lease_over_at.is_none() && refused(&status(&cluster)?) > 0 {
+            lease_over_at = Some(Instant::now() + Duration::from_secs(12));
+        } else if lease_over_at.is_none() {
+            ensure!(callers <= 4_096, "no server refuses a request");
+            floods.push(greedy.start(Operation::List, CLIENTS, callers));
+            callers *= 2;
+        }
+        let until = Instant::now() + Duration::from_secs(2);
+        while Instant::now() < until {
+            modest.repeat(Operation::List, 1)?;
+            modest.repeat(Operation::SmallWrite, 1)?;
+        }
+    }
+    floods.iter().for_each(Running::stop);
+    for flood in floods {
+        let outcome = flood.finish_after(Duration::ZERO);
         println!("{} done and {} failed", outcome.done, outcome.errors.len());
         let other = outcome.errors.iter().find(|error| {
             !error.contains("is overloaded") && !error.contains("too many requests in flight")
         });
-        ensure!(outcome.done > 0 && other.is_none(), "{other:?}");
+        ensure!(other.is_none(), "{other:?}");
     }
     let after = term_and_epoch(&cluster)?;
     ensure!(after == before, "{before:?} became {after:?}");
@@ -66,16 +77,14 @@ fn a_flooded_cluster_keeps_its_leader_its_disks_and_its_sessions() -> Result<()>
 }
 
 #[test]
-fn many_writers_of_one_client_abandon_no_chunk() -> Result<()> {
+fn no_stream_starves_among_many_writers_of_one_client() -> Result<()> {
     let scratch = tempfile::tempdir()?;
     let (cluster, _) = start(scratch.path(), 1, 3, &[])?;
-    let mut bench = cluster.quarry(["bench", "write", "--writers", "96", "--size", "768M"]);
+    let mut bench = cluster.quarry(["bench", "write", "--writers", "96", "--size", "384M"]);
     bench.env("QUARRY_LOG", "quarry_client=debug");
     let log = String::from_utf8(quarry_tests::run::ok(&mut bench)?.stderr)?;
-    // A refusal comes before any work, and a new cluster changes its map.
-    let is_stall =
-        |line: &&str| line.contains("abandoned a chunk") && line.contains("Disconnected");
-    let stalls: Vec<&str> = log.lines().filter(is_stall).collect();
+    let is_stall = |line: &&str| line.contains("stopped accepting data");
+    let stalls: Vec<&str> = log.lines().filter(is_stall).take(5).collect();
     ensure!(stalls.is_empty(), "{stalls:#?}");
     Ok(())
 }

@@ -86,7 +86,7 @@ fn status_shows_the_workers_of_leaders_followers_and_disks() -> Result<()> {
 
 #[test]
 fn a_listing_does_not_wait_for_the_backlog_of_another_client() -> Result<()> {
-    const BACKLOG: usize = 400;
+    const BACKLOG: usize = 120;
     const LISTINGS: u64 = 10;
     let scratch = tempfile::tempdir()?;
     let (_cluster, file) = start(scratch.path(), 1, 1, &[])?;
