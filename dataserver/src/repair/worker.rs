@@ -166,6 +166,10 @@ fn handle(core: &mut Core, event: Event, now: Duration) {
         Event::Committed(group, epoch, Ok(page)) => {
             core.handle_committed(group, epoch, &page.chunks, page.next);
         }
+        // After a restore, until all disks have been searched.
+        Event::Committed(group, epoch, Err(error)) if error.code == quarry_common::Code::Busy => {
+            core.handle_ask_failure(group, epoch, now);
+        }
         Event::Committed(group, epoch, Err(error)) => {
             let (pool, pg) = group;
             tracing::warn!(
