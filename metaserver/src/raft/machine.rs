@@ -266,17 +266,23 @@ impl RaftStateMachine<Types> for Machine {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         let mut answers = Vec::with_capacity(entries.len());
-        for entry in entries {
-            let log_id = entry.log_id;
-            let applied = blocking(|| self.shared.apply(entry));
-            let answer = applied.map_err(|error| {
-                let error = error.context(format!("cannot apply entry {}", log_id.index));
-                (self.shared.fatal)(&error);
-                StorageIOError::apply(log_id, any(error))
-            })?;
-            answers.push(answer);
-        }
-        Ok(answers)
+        // One call for all entries: each call hands the runtime's worker over to another thread.
+        let failure = blocking(|| {
+            for entry in entries {
+                let log_id = entry.log_id;
+                match self.shared.apply(entry) {
+                    Ok(answer) => answers.push(answer),
+                    Err(error) => return Some((log_id, error)),
+                }
+            }
+            None
+        });
+        let Some((log_id, error)) = failure else {
+            return Ok(answers);
+        };
+        let error = error.context(format!("cannot apply entry {}", log_id.index));
+        (self.shared.fatal)(&error);
+        Err(StorageIOError::apply(log_id, any(error)).into())
     }
 
     async fn get_snapshot_builder(&mut self) -> Machine {

@@ -86,7 +86,8 @@ impl Recovery<'_> {
         let (dir, server) = (&self.setup.config.dir, self.setup.server);
         let space = DiskSpace::of(dir).map_or(String::new(), |space| format!(" ({space})"));
         let reason = format!(
-            "metaserver {server} is out of space: {error}{space}; it resumes by itself when there is space"
+            "metaserver {server} is out of space: {error}{space}; it resumes by itself when {} MiB are free",
+            RESUME_LEN >> 20
         );
         let mut standby = Standby::start(self.endpoint, reason.clone());
         standby.explain(reason);

@@ -4,7 +4,7 @@ use anyhow::{Context, Result, ensure};
 use quarry_client::{Client, ClientFile};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{InodeId, ServerId};
-use quarry_common::wire::meta::Op;
+use quarry_common::wire::meta::{Op, XattrMode};
 use quarry_tests::cluster::Dev;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
@@ -385,34 +385,44 @@ fn a_metaserver_reports_a_full_disk_and_recovers() -> Result<()> {
     fill(24 << 20)?;
     cluster.start_with("metaserver-1", &args)?;
     fill(1 << 20)?;
-    let value = "x".repeat(60_000);
     let ended = || -> Result<Option<String>> {
         let log = fs::read_to_string(cluster.folder("metaserver-1").join("log"))?;
         let mut ends = log.lines().filter(|line| line.contains("is out of space"));
         Ok(ends.next().map(str::to_owned))
     };
-    let mut words = None;
-    for _ in 0..400 {
-        let mut set = cluster.quarry(["xattr", "set", "/d", "user.a", &value]);
-        let mut set = set.stderr(Stdio::null()).spawn()?;
-        while words.is_none() && set.try_wait()?.is_none() {
-            std::thread::sleep(std::time::Duration::from_millis(10));
-            words = ended()?;
+    let runtime = tokio::runtime::Runtime::new()?;
+    let client = runtime.block_on(Client::connect(ClientFile::load(&cluster.client_file())?))?;
+    // 24 MB do not fit, so this waits in the middle.
+    let writing = runtime.spawn(async move {
+        for number in 0..400 {
+            let (path, value) = (format!("/d/{number}"), vec![number as u8; 60_000]);
+            client.mkdir(path.as_bytes(), 0o755).await?;
+            client
+                .set_xattr(path.as_bytes(), b"user.a", &value, XattrMode::Set)
+                .await?;
         }
-        if words.is_some() {
-            set.kill()?;
-            set.wait()?;
-            break;
+        for number in 0..400 {
+            let found = client
+                .get_xattr(format!("/d/{number}").as_bytes(), b"user.a")
+                .await?;
+            ensure!(found == [number as u8; 60_000], "/d/{number} differs");
         }
-    }
-    let words = words.context("1 MiB took 24 MB")?;
+        Ok(())
+    });
+    let words = loop {
+        if let Some(words) = ended()? {
+            break words;
+        }
+        ensure!(!writing.is_finished(), "{:?}", runtime.block_on(writing)?);
+        std::thread::sleep(Duration::from_millis(10));
+    };
     for part in [args[1], "its disk is full", "MiB are free", "by itself"] {
         ensure!(words.contains(part), "{part} in {words}");
     }
     ensure!(!words.contains("No space left"), "{words}");
-    // The same process serves again.
+    // The same process serves again, and no request has failed.
     fs::remove_file(&in_the_way)?;
-    cluster.ok(["mkdir", "/d/e"])?;
+    runtime.block_on(writing)??;
     cluster.stop("metaserver-1")?;
     Ok(())
 }

@@ -5,6 +5,7 @@
 //! holds now was rolled back, and stops voting until it has caught up. After a start it asks before it votes.
 
 use super::eligibility::{Floor, Loss, Rebuild};
+use crate::raft::group::failed;
 use crate::raft::network::Network;
 use crate::raft::recovery::{RESTORE, Roster};
 use crate::raft::types::{LogId, blocking, node_id};
@@ -89,6 +90,8 @@ struct Findings {
     warnings: Vec<String>,
     /// Damage that a sole metaserver has found in its files.
     damage: Option<String>,
+    /// Whether another member was being rebuilt from an empty log in the last round.
+    sees_rebuild: bool,
     /// The roster in the directory.
     stored: Roster,
 }
@@ -147,7 +150,19 @@ impl Raft {
             Err(error) => (error.code == Code::Busy).then(|| error.text.clone()),
         });
         self.peers.findings().warnings = warnings.collect();
+        outcome = outcome.and(self.prepare_snapshot(&reports).await);
         outcome.and(self.store_roster())
+    }
+
+    /// Takes a snapshot when another member's rebuild begins, so that it has few entries to replay afterwards.
+    async fn prepare_snapshot(&self, reports: &Reports) -> Result<()> {
+        let mut losses = reports.values().flatten().map(|report| report.loss);
+        let sees_rebuild = losses.any(|loss| loss == Some(Loss::Damaged));
+        let saw_rebuild = std::mem::replace(&mut self.peers.findings().sees_rebuild, sees_rebuild);
+        if sees_rebuild && !saw_rebuild && !self.eligibility.is_new() {
+            self.inner.trigger().snapshot().await.map_err(failed)?;
+        }
+        Ok(())
     }
 
     /// Stops voting if `peer` has seen this member hold an entry that it lacks now.

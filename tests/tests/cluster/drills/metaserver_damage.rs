@@ -9,13 +9,18 @@ use quarry_tests::processes::CLIENTS;
 use quarry_tests::run::tool;
 use rand::Rng;
 use rand::seq::IndexedRandom;
+use rustix::process::Signal;
 use std::collections::BTreeMap;
 use std::fs;
 use std::ops::ControlFlow;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+/// The number of rounds, unless `QUARRY_DRILL_DAMAGES` gives another.
 const DAMAGES: usize = 100;
+
+/// Parts of the names of the files that a metaserver reads. RocksDB also writes diagnostics and its options.
+const NAMES: [&str; 6] = [".sst", ".log", "MANIFEST", "CURRENT", "synced", "meta"];
 
 /// In every so many rounds the leader is killed before the victim has been rebuilt. In every second one of those, the
 /// third member lacks the newest entries.
@@ -57,12 +62,15 @@ fn copy(from: &Path, to: &Path) -> Result<()> {
     tool("cp", [Path::new("-a"), from, to]).map(drop)
 }
 
-/// The files that a metaserver reads. RocksDB also writes diagnostics and its options.
+fn has_name(path: &Path, part: &str) -> bool {
+    let name = path.file_name().unwrap_or_default();
+    name.to_string_lossy().contains(part)
+}
+
+/// The files that a metaserver reads, with their contents.
 fn live_files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
     let is_read = |path: &Path| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let parts = [".sst", ".log", "MANIFEST", "CURRENT", "synced", "meta"];
-        parts.iter().any(|part| name.contains(part)) && !path.starts_with(dir.join("damaged"))
+        NAMES.iter().any(|part| has_name(path, part)) && !path.starts_with(dir.join("damaged"))
     };
     let files = contents(dir)?.into_iter();
     Ok(files
@@ -74,7 +82,16 @@ fn live_files(dir: &Path) -> Result<Vec<(PathBuf, Vec<u8>)>> {
 fn inflict(drill: &mut Drill, damage: Damage, older: &Path) -> Result<PathBuf> {
     let dir = directory(&drill.cluster, VICTIM);
     let before = live_files(&dir)?;
-    let (path, bytes) = before.choose(&mut drill.random).context("no files")?;
+    // The kind of file first, because most files are tables.
+    let named = NAMES.map(|part| {
+        before
+            .iter()
+            .filter(|(path, _)| has_name(path, part))
+            .collect::<Vec<_>>()
+    });
+    let kinds: Vec<_> = named.iter().filter(|files| !files.is_empty()).collect();
+    let files = kinds.choose(&mut drill.random).context("no files")?;
+    let (path, bytes) = files[drill.random.random_range(0..files.len())];
     let (mut path, mut bytes) = (path.clone(), bytes.clone());
     // Zeroing must change the first byte.
     let used: Vec<usize> = (0..bytes.len()).filter(|at| bytes[*at] != 0).collect();
@@ -101,6 +118,11 @@ fn inflict(drill: &mut Drill, damage: Damage, older: &Path) -> Result<PathBuf> {
             };
             copy(&from, &to)?;
             path = to;
+            // A state that was not flushed since the copy is the same. The log never is.
+            if live_files(&dir)? == before {
+                copy(older, &dir)?;
+                path.clone_from(&dir);
+            }
         }
     }
     ensure!(live_files(&dir)? != before, "{damage:?} changed nothing");
@@ -156,6 +178,10 @@ fn compare_states(drill: &mut Drill) -> Result<()> {
         let quiet = Fault::cut(&[CLIENTS.to_owned()], &all);
         let injected = drill.inject(&quiet)?;
         std::thread::sleep(Duration::from_secs(2));
+        // All at once, or the rest would elect a leader, which adds an entry.
+        for server in &all {
+            drill.cluster.signal(server, Signal::TERM)?;
+        }
         all.iter()
             .try_for_each(|server| drill.cluster.stop(server))?;
         let own = state(drill, VICTIM)?;
@@ -190,6 +216,10 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
         },
         settings: &[],
     };
+    let rounds: usize = match std::env::var("QUARRY_DRILL_DAMAGES") {
+        Ok(rounds) => rounds.parse().context("invalid QUARRY_DRILL_DAMAGES")?,
+        Err(_) => DAMAGES,
+    };
     run(setup, |drill| {
         let dir = directory(&drill.cluster, VICTIM);
         let [older, current] = ["older", "current"].map(|name| drill.local().join(name));
@@ -200,7 +230,7 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
         copy(&dir, &older)?;
         drill.cluster.start(VICTIM)?;
         wait_until_rebuilt(drill)?;
-        for round in 1..=DAMAGES {
+        for round in 1..=rounds {
             drill.load.begin_period();
             let kills_leader = round.is_multiple_of(KILL_LEADER_EVERY);
             let damage = match kills_leader {
@@ -257,13 +287,13 @@ fn a_metaserver_is_damaged_a_hundred_times() -> Result<()> {
         drill.say(&format!(
             "the leader was killed during {unfinished} rebuilds"
         ));
-        ensure!(unfinished >= 3, "the kills of the leader came too late");
+        ensure!(
+            unfinished >= rounds / (3 * KILL_LEADER_EVERY),
+            "the kills of the leader came too late"
+        );
         // The rest hit bytes that are not needed, or a state that the log brings up to date again.
         let noticed: usize = counts.values().map(|count| count.1).sum();
-        ensure!(
-            noticed >= DAMAGES / 2,
-            "only {noticed} damages were noticed"
-        );
+        ensure!(noticed >= rounds / 2, "only {noticed} damages were noticed");
         let kept = fs::read_dir(dir.join("damaged"))?.count();
         ensure!(kept <= 2, "{kept} sets of damaged files are kept");
         compare_states(drill)?;
