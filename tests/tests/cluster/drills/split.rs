@@ -62,7 +62,7 @@ fn split_with_a_dataserver_down(drill: &mut Drill) -> Result<()> {
             drill.heal(&killed, injected)
         })?;
         ensure!(counts.filling > 0, "no group had a substitute");
-        drill.load.wait_for_progress(10, 2 * GAP_MAX)?;
+        drill.load.wait_for_progress(5, 2 * GAP_MAX)?;
         Ok(GAP_MAX)
     })?;
     drill.wait_until_clean()
@@ -164,7 +164,12 @@ fn groups_split_and_move_through_kills_and_a_power_cut() -> Result<()> {
         name: "groups_split_and_move_through_kills_and_a_power_cut",
         metaservers: 3,
         dataservers: 4,
+        // A light load, because hundreds of groups change members at once.
         plan: Plan {
+            readers: 2,
+            writers: 2,
+            names: 1,
+            trees: 0,
             pace: Duration::from_millis(150),
             ..Plan::MIXED
         },
