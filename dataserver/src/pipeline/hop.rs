@@ -120,22 +120,8 @@ impl Hop {
             .map_err(own)?;
         let next = match &admitted.next {
             Some(next) => {
-                let opening = open_next(node, &admitted, next, header);
-                let opened = tokio::time::timeout(CONNECT_WAIT, opening).await;
-                let late = |_| {
-                    Err(Error::new(
-                        Code::Unreachable,
-                        format!(
-                            "dataserver {} at {} is not responding",
-                            next.server, next.address
-                        ),
-                    ))
-                };
-                Some(
-                    opened
-                        .unwrap_or_else(late)
-                        .map_err(|error| (next.disk, error))?,
-                )
+                let opened = open_next(node, &admitted, next, header).await;
+                Some(opened.map_err(|error| (next.disk, error))?)
             }
             None => None,
         };
@@ -200,14 +186,30 @@ async fn open_next(
     next: &Next,
     header: &WriteChunk,
 ) -> Result<Downstream> {
-    let peer = node.dataserver(next.server, &next.address).await?;
-    let (send, recv) = peer.connection.open(StreamType::WriteChunk).await?;
-    let (mut writer, reader) = (BulkWriter::new(send), BulkReader::new(recv));
+    let late = || {
+        let Next {
+            server, address, ..
+        } = next;
+        let text = format!("dataserver {server} at {address} is not responding");
+        Error::new(Code::Unreachable, text)
+    };
+    let connecting =
+        tokio::time::timeout(CONNECT_WAIT, node.dataserver(next.server, &next.address));
+    let peer = connecting.await.map_err(|_| late())??;
     let header = WriteChunk {
         target: admitted.target_of(next, &header.target),
         capacity: header.capacity,
     };
-    writer.write_message(&header).await?;
+    // The header waits for space in the send window, so a delay does not mean that the member is gone.
+    let opening = async {
+        let (send, recv) = peer.connection.open(StreamType::WriteChunk).await?;
+        let mut writer = BulkWriter::new(send);
+        writer.write_message(&header).await?;
+        Ok((writer, BulkReader::new(recv)))
+    };
+    let opening = Box::pin(peer.while_alive(DataRequest::ping(), opening));
+    let opened = tokio::time::timeout(SYNC_WAIT, opening).await;
+    let (writer, reader) = opened.map_err(|_| late())??;
     Ok(Downstream {
         peer,
         reader,
