@@ -169,7 +169,7 @@ impl Damage {
         }
     }
 
-    /// Damages the file of a replica durably. Returns whether the replica's bytes have changed.
+    /// Damages the file of a replica. Returns whether the replica's bytes have changed.
     pub fn apply(&self, replica: &Replica) -> Result<bool> {
         let path = &replica.path;
         let Some(before) = replica.stored()? else {
@@ -192,7 +192,6 @@ impl Damage {
                 renameat_with(CWD, path, CWD, other, RenameFlags::EXCHANGE)?;
             }
         }
-        file.sync_all()?;
         Ok(replica.stored()? != Some(before))
     }
 }

@@ -87,26 +87,24 @@ pub struct Pacer<'a> {
     pub limits: Limits,
     /// Signals the shutdown.
     pub stop: &'a CancellationToken,
-    /// When the last pause ended.
-    pub resumed_at: Instant,
 }
 
 impl Pacer<'_> {
-    /// Pauses after a read of `len` bytes, for as long as the limits ask and the dataserver is in use.
+    /// Pauses after `len` bytes that took `took`, for as long as the limits ask and the dataserver is in use.
     ///
     /// # Errors
     /// `Stopping` after a shutdown was requested.
-    pub fn pause(&mut self, len: u64) -> Result<()> {
-        let until = Instant::now() + self.limits.pause(len, self.resumed_at.elapsed());
+    pub fn pause(&mut self, len: u64, took: Duration) -> Result<()> {
+        let until = Instant::now() + self.limits.pause(len, took);
         loop {
             if self.stop.is_cancelled() {
                 return Err(Error::new(Code::Stopping, "this dataserver is stopping"));
             }
-            self.resumed_at = Instant::now();
-            if !self.activity.is_busy(self.node) || self.resumed_at >= until {
+            let now = Instant::now();
+            if !self.activity.is_busy(self.node) || now >= until {
                 return Ok(());
             }
-            std::thread::sleep(CHECK_EVERY.min(until - self.resumed_at));
+            std::thread::sleep(CHECK_EVERY.min(until - now));
         }
     }
 }

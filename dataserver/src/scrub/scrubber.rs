@@ -175,7 +175,6 @@ impl Scrubber {
                 activity: &mut activity,
                 limits,
                 stop: &stop,
-                resumed_at: Instant::now(),
             };
             let result = verify(&disk, &batch, pacer, &mut counted);
             // Before the reply, after which the dataserver may close the disk.
@@ -231,9 +230,9 @@ impl Scrubber {
 /// Verifies the files and segments of a batch, and hands each bad replica to repair. Blocks.
 fn verify(disk: &Disk, batch: &Batch, mut pacer: Pacer<'_>, tally: &mut Tally) -> Result<()> {
     let node = pacer.node;
-    let mut reader = DeviceReader::new(|len| {
+    let mut reader = DeviceReader::new(|len, took| {
         tally.bytes += len;
-        pacer.pause(len)
+        pacer.pause(len, took)
     });
     let mut findings = Findings::default();
     let mut report = |findings: &mut Findings| {

@@ -68,12 +68,13 @@ pub fn verify_data(
             len, cuts, blocks, ..
         } => verify_blocks(&mut file, name, *len, cuts, blocks),
         Entry::Small { len, crc, at, .. } => {
+            file.limit_read_ahead(0);
             read_record(&mut file, name, *len, *crc, *at).map(drop)
         }
     }
 }
 
-/// Reads and verifies a record of a segment, and no more of the file.
+/// Reads and verifies a record of a segment.
 ///
 /// # Errors
 /// As [`verify`].
@@ -84,7 +85,6 @@ pub fn read_record(
     crc: Crc,
     at: u32,
 ) -> Result<(RecordHead, Bytes)> {
-    file.limit_read_ahead(0);
     let record = file.get(u64::from(at), RecordHead::LEN + len as usize)?;
     let head = check_record(record, name, len, crc, at)?;
     let data = &record[RecordHead::LEN..];

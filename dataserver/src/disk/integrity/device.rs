@@ -9,20 +9,22 @@ use std::io;
 use std::num::NonZeroU64;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// The size of one read. A hard disk transfers this much in the time of two or three seeks, and a client's request waits
 /// behind it for about 20 ms.
-const WINDOW_LEN: usize = 4 << 20;
+pub(super) const WINDOW_LEN: usize = 4 << 20;
 
 /// A read buffer and the pace at which it is filled.
 pub struct DeviceReader<'a> {
     buffer: Vec<u8>,
-    pace: Box<dyn FnMut(u64) -> Result<()> + 'a>,
+    pace: Box<dyn FnMut(u64, Duration) -> Result<()> + 'a>,
 }
 
 impl<'a> DeviceReader<'a> {
-    /// A reader that calls `pace` with the length of each read, after the read. `pace` may sleep, or abort with an error.
-    pub fn new(pace: impl FnMut(u64) -> Result<()> + 'a) -> DeviceReader<'a> {
+    /// A reader that calls `pace` after each read, with its length and the time spent on the file since the last call.
+    /// `pace` may sleep, or abort with an error.
+    pub fn new(pace: impl FnMut(u64, Duration) -> Result<()> + 'a) -> DeviceReader<'a> {
         DeviceReader {
             buffer: Vec::new(),
             pace: Box::new(pace),
@@ -31,7 +33,7 @@ impl<'a> DeviceReader<'a> {
 
     /// A reader at full speed.
     pub fn unpaced() -> DeviceReader<'a> {
-        DeviceReader::new(|_| Ok(()))
+        DeviceReader::new(|_, _| Ok(()))
     }
 
     /// Opens a file. `what` names its contents in errors.
@@ -44,7 +46,7 @@ impl<'a> DeviceReader<'a> {
         direct_io: bool,
         what: String,
     ) -> Result<Window<'_>> {
-        let mut options = OpenOptions::new();
+        let (mut options, resumed_at) = (OpenOptions::new(), Instant::now());
         if direct_io {
             options.custom_flags(OFlags::DIRECT.bits() as i32);
         }
@@ -54,6 +56,7 @@ impl<'a> DeviceReader<'a> {
         Ok(Window {
             buffer: &mut self.buffer,
             pace: &mut *self.pace,
+            resumed_at,
             file,
             direct_io,
             what,
@@ -69,7 +72,9 @@ impl<'a> DeviceReader<'a> {
 /// An open file, and the part of it that is in the buffer.
 pub struct Window<'a> {
     buffer: &'a mut Vec<u8>,
-    pace: &'a mut dyn FnMut(u64) -> Result<()>,
+    pace: &'a mut dyn FnMut(u64, Duration) -> Result<()>,
+    /// When the file was opened, or the last pause ended.
+    resumed_at: Instant,
     file: File,
     direct_io: bool,
     what: String,
@@ -129,7 +134,9 @@ impl Window<'_> {
             }
         }
         self.evict(len);
-        (self.pace)(self.filled as u64)
+        (self.pace)(self.filled as u64, self.resumed_at.elapsed())?;
+        self.resumed_at = Instant::now();
+        Ok(())
     }
 
     /// Without direct IO, asks the kernel to drop the window's pages: before a read so that it reaches the device, and

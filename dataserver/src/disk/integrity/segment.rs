@@ -6,7 +6,7 @@
 //! A damaged segment is *retired*: nothing more is written to it, its good records move to another segment, and its bad
 //! ones are quarantined. Compaction removes it once those are repaired.
 
-use super::device::DeviceReader;
+use super::device::{DeviceReader, WINDOW_LEN};
 use super::{Findings, chunk};
 use crate::disk::compaction::{MOVES_AT_ONCE, Move, finish};
 use crate::disk::entry::Entry;
@@ -69,7 +69,7 @@ impl Disk {
         shared.retired.lock().insert(segment);
         // A batch that was being written may still arrive in it. The first round's moves are queued behind that batch.
         for _ in 0..SALVAGE_ROUNDS_MAX {
-            if !self.salvage(segment, reader, findings)? || shared.index.live_in(segment) == 0 {
+            if !self.salvage(segment, findings)? || shared.index.live_in(segment) == 0 {
                 break;
             }
         }
@@ -126,12 +126,9 @@ impl Disk {
     }
 
     /// Moves the good records of a segment and quarantines the bad ones. Returns whether another round may find more.
-    fn salvage(
-        &self,
-        segment: SegmentId,
-        reader: &mut DeviceReader<'_>,
-        findings: &mut Findings,
-    ) -> Result<bool> {
+    ///
+    /// It is not paced: the records are at risk, and the work is that of one compaction.
+    fn salvage(&self, segment: SegmentId, findings: &mut Findings) -> Result<bool> {
         let shared = &self.0.shared;
         let (path, records) = (
             shared.segment_path(segment),
@@ -142,7 +139,9 @@ impl Disk {
             Err(error) if error.code == Code::DiskFull => false,
             checked => checked.map(|()| true)?,
         };
+        let mut reader = DeviceReader::unpaced();
         let mut file = reader.open(&path, shared.direct_io, label(segment));
+        let mut failed_until = 0;
         let (mut moves, mut goes_on) = (Vec::new(), false);
         for (name, entry) in records {
             let Entry::Small { len, crc, at, .. } = entry else {
@@ -153,7 +152,19 @@ impl Disk {
             }
             findings.chunks += 1;
             let opened = file.as_mut().map_err(|error| error.clone());
-            match opened.and_then(|file| chunk::read_record(file, name, len, crc, at)) {
+            let read = opened.and_then(|file| {
+                // One bad sector fails a large read, so the records near a failure are read one by one.
+                if u64::from(at) >= failed_until {
+                    file.limit_read_ahead(file.file_len());
+                    match chunk::read_record(file, name, len, crc, at) {
+                        Err(_) => failed_until = u64::from(at) + WINDOW_LEN as u64,
+                        read => return read,
+                    }
+                }
+                file.limit_read_ahead(0);
+                chunk::read_record(file, name, len, crc, at)
+            });
+            match read {
                 Ok((head, data)) if has_room => {
                     goes_on = true;
                     if let Move::Begun(moved) = self.begin_move(segment, head, data)? {

@@ -17,8 +17,8 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 
-const ROUNDS: usize = 5;
-const DAMAGES_PER_ROUND: usize = 200;
+const ROUNDS: usize = 4;
+const DAMAGES_PER_ROUND: usize = 250;
 
 /// How many files are stored to be damaged. Half of them are records of segments.
 const VICTIMS: usize = 300;
@@ -238,11 +238,11 @@ fn a_thousand_damages_are_never_read_and_all_repaired() -> Result<()> {
         dataservers: 3,
         plan: Plan {
             readers: 2,
-            files: 2,
+            files: 1,
             writers: 1,
-            names: 0,
+            names: 1,
             trees: 0,
-            pace: Duration::from_millis(150),
+            pace: Duration::from_millis(250),
             ..Plan::MIXED
         },
         settings: &[],
@@ -250,6 +250,7 @@ fn a_thousand_damages_are_never_read_and_all_repaired() -> Result<()> {
     run(setup, |drill| {
         let storing = store(drill.load.client(), drill.random.random());
         let victims = Arc::new(drill.load.on_host(storing)??);
+        drill.say(&format!("stored {VICTIMS} files to be damaged"));
         let (mut counts, mut twice) = (Counts::new(), 0);
         let mut servers = drill.dataservers();
         for round in 0..if drill.is_long { 4 * ROUNDS } else { ROUNDS } {
@@ -262,6 +263,7 @@ fn a_thousand_damages_are_never_read_and_all_repaired() -> Result<()> {
                 round,
                 &mut counts,
             )?;
+            drill.say(&format!("damaged {} and {}", servers[0], servers[1]));
             // A read repairs what it finds, so most victims are left to the scrub.
             read(drill, &victims, 5)?;
             let found = scrub(drill, |drill| {
