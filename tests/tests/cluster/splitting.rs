@@ -5,6 +5,7 @@ use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::Processes;
 use quarry_tests::run::wait_until;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::Write;
 
@@ -18,11 +19,14 @@ pub fn groups(cluster: &Processes<'_>) -> Result<Vec<Value>> {
     Ok(serde_json::from_value(json(cluster, &["pg", "list"])?)?)
 }
 
-/// How many groups of the last split have other members than their sibling.
-pub fn siblings_apart(groups: &[Value]) -> usize {
-    let (kept, new) = groups.split_at(groups.len() / 2);
-    let pairs = kept.iter().zip(new);
-    pairs.filter(|(a, b)| a["members"] != b["members"]).count()
+/// How many groups are on other disks than the group that kept the number of their ancestor, which was one of `parents`.
+pub fn siblings_apart(groups: &[Value], parents: usize) -> usize {
+    let disks = |group: &Value| -> BTreeSet<Option<u64>> {
+        let members = group["members"].as_array().into_iter().flatten();
+        members.map(|member| member["disk"].as_u64()).collect()
+    };
+    let pairs = groups.iter().zip(groups.iter().take(parents).cycle());
+    pairs.filter(|(a, b)| disks(a) != disks(b)).count()
 }
 
 /// Restarts a dataserver with a second disk.

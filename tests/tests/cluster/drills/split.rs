@@ -17,6 +17,9 @@ use std::time::{Duration, Instant};
 /// Uncommitted chunks stay until their session's lease and the grace period have passed.
 const COLLECTED_WITHIN: Duration = Duration::from_secs(180);
 
+/// The groups of a new cluster with four disks.
+const FIRST_COUNT: u32 = 128;
+
 /// The pool's number of groups, and their states.
 fn pool(drill: &Drill) -> Result<(u32, PgCounts)> {
     let (_, pool, counts) = drill.status()?.pools.remove(0);
@@ -56,7 +59,7 @@ fn split_with_a_dataserver_down(drill: &mut Drill) -> Result<()> {
         let (leader, _) = drill.leader()?;
         let killed = Fault::Killed(vec![leader.clone()]);
         let counts = split(drill, 512, |drill| {
-            wait_until("the first split", || Ok(pool(drill)?.0 > 128))?;
+            wait_until("the first split", || Ok(pool(drill)?.0 > FIRST_COUNT))?;
             let injected = drill.inject(&killed)?;
             drill.wait_for_another_leader(&leader)?;
             drill.heal(&killed, injected)
@@ -88,10 +91,7 @@ fn split_while_groups_move(drill: &mut Drill) -> Result<()> {
     drill.say(&format!("{} of {count} groups are clean", counts.clean));
     drill.cut_power()?;
     let killed = Fault::Killed(vec!["dataserver-1".into()]);
-    drill.strike(&killed, Duration::from_secs(1))?;
-    wait_until("a child has moved away from its sibling", || {
-        Ok(siblings_apart(&groups(&drill.cluster)?) > 0)
-    })
+    drill.strike(&killed, Duration::from_secs(1))
 }
 
 /// Deletes the snapshots below a directory, and collects the chunks of its files that all three members have.
@@ -183,9 +183,11 @@ fn groups_split_and_move_through_kills_and_a_power_cut() -> Result<()> {
         ensure!(report.faults.is_empty(), "{:#?}", report.faults);
         // Without clients the remaining groups move at full speed.
         drill.wait_until_clean()?;
-        let apart = siblings_apart(&groups(&drill.cluster)?);
+        let apart = siblings_apart(&groups(&drill.cluster)?, FIRST_COUNT as usize);
         ensure!(apart > 0, "all siblings have the same members");
-        drill.say(&format!("{apart} pairs of siblings have different members"));
+        drill.say(&format!(
+            "{apart} groups have moved away from their siblings"
+        ));
         wait_until_collected(drill)
     })
 }

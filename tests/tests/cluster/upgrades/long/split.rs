@@ -74,7 +74,7 @@ fn old_mounts_and_commands_work_across_splits() -> Result<()> {
         let at_most = 2 * (2 * u64::from(FILES) + 4);
         Ok(counts.clone().all(|count| count > 0) && counts.sum::<u64>() <= at_most)
     })?;
-    ensure!(siblings_apart(&groups(cluster)?) > 0);
+    ensure!(siblings_apart(&groups(cluster)?, 64) > 0);
     write_files(&writer, "after")?;
     append(52)?;
 
