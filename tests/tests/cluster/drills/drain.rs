@@ -5,14 +5,15 @@ use anyhow::{Context, Result, bail, ensure};
 use quarry_common::ids::ServerId;
 use quarry_common::map::DiskState;
 use quarry_common::wire::meta::retirement::{Device, DrainPhase, DrainStatus};
+use quarry_common::wire::meta::{DiskStatus, Liveness};
 use quarry_tests::drill::{Drill, Fault, GAP_MAX, Setup, run};
 use quarry_tests::load::Plan;
 use rand::seq::SliceRandom;
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-/// The time for a drain, with the faults in it.
-const WITHIN: Duration = Duration::from_secs(240);
+/// The time for a drain, with the faults in it. Moves get a twentieth of the time while clients are active.
+const WITHIN: Duration = Duration::from_secs(480);
 
 fn name(server: ServerId) -> String {
     format!("dataserver-{server}")
@@ -87,32 +88,48 @@ impl Drop for Waiting {
     }
 }
 
-fn undrain(drill: &Drill, server: ServerId) -> Result<()> {
-    drill
-        .cluster
-        .ok(["dataserver", "undrain", &server.to_string()])?;
-    drill.wait_until_clean()
-}
-
-fn every_group_keeps_three_replicas(drill: &mut Drill, server: ServerId) -> Result<()> {
-    drill.load.begin_period();
-    let waiting = Waiting::start(drill, "drain", server)?;
+/// Follows a drain until a tenth of its groups have moved, and checks that every group has three replicas meanwhile.
+fn redundancy_stays_full(drill: &Drill, server: ServerId) -> Result<()> {
     let mut samples = 0;
-    wait_for("the drain ends", || {
+    wait_for("the drain makes progress", || {
+        let drain = progress(drill, server)?;
         let (_, pool, counts) = drill.status()?.pools.remove(0);
         ensure!(
             counts.copies[3..].iter().sum::<u32>() == pool.pg_count,
             "{counts:?}"
         );
         samples += 1;
-        Ok(progress(drill, server)?.filter(|drain| drain.phase != DrainPhase::Moving))
+        Ok(drain.filter(|drain| drain.percent >= 10))
     })?;
     drill.say(&format!(
         "all groups had three replicas in {samples} samples"
     ));
-    waiting.finish(drill)?;
-    drill.end_period(GAP_MAX)?;
-    undrain(drill, server)
+    Ok(())
+}
+
+/// Fails unless the drain has groups left, so that the next fault strikes in its middle.
+fn ensure_unfinished(drill: &Drill, server: ServerId) -> Result<()> {
+    let left = progress(drill, server)?
+        .context("there is no drain")?
+        .groups_left;
+    ensure!(left > 0, "the drain was over before the fault");
+    drill.say(&format!("{left} groups left"));
+    Ok(())
+}
+
+fn a_receiver_is_killed_and_power_is_cut(
+    drill: &mut Drill,
+    server: ServerId,
+    receiver: ServerId,
+) -> Result<()> {
+    let waiting = Waiting::start(drill, "drain", server)?;
+    redundancy_stays_full(drill, server)?;
+    drill.cluster.kill(&name(receiver))?;
+    drill.say(&format!("SIGKILL of {}", name(receiver)));
+    drill.wait_until_down(&name(receiver))?;
+    ensure_unfinished(drill, server)?;
+    drill.cut_power()?;
+    waiting.finish(drill)
 }
 
 fn the_source_and_the_leader_are_killed(drill: &mut Drill, server: ServerId) -> Result<()> {
@@ -133,27 +150,14 @@ fn the_source_and_the_leader_are_killed(drill: &mut Drill, server: ServerId) -> 
         state == DiskState::Draining,
         "the disk returned as {state:?}"
     );
-    waiting.finish(drill)?;
-    undrain(drill, server)
+    waiting.finish(drill)
 }
 
-fn a_receiver_is_killed_and_power_is_cut(
-    drill: &mut Drill,
-    server: ServerId,
-    receiver: ServerId,
-) -> Result<()> {
-    let waiting = Waiting::start(drill, "remove", server)?;
-    drill.cluster.kill(&name(receiver))?;
-    drill.say(&format!("SIGKILL of {}", name(receiver)));
-    // The groups that wait for the receiver cannot finish before it is out.
-    std::thread::sleep(Duration::from_secs(1));
-    let left = progress(drill, server)?
-        .context("the removal is over")?
-        .groups_left;
-    ensure!(left > 0, "the drain was over before the power cut");
-    drill.say(&format!("{left} groups left"));
-    drill.cut_power()?;
-    waiting.finish(drill)?;
+/// Removes a dataserver and destroys its disk, so that the final check of the load depends on the others.
+fn is_removed_for_good(drill: &mut Drill, server: ServerId) -> Result<()> {
+    drill
+        .cluster
+        .ok(["dataserver", "remove", &server.to_string(), "--wait"])?;
     ensure!(
         disk_state(drill, server)?.is_none(),
         "it is still in the cluster"
@@ -163,8 +167,10 @@ fn a_receiver_is_killed_and_power_is_cut(
         drill.cluster.start(&name(server)).is_err(),
         "a removed dataserver started"
     );
-    std::fs::remove_dir_all(drill.cluster.folder(&name(server)).join("disk-1"))?;
-    drill.wait_until_clean_without(&name(server))
+    drill.say(&format!("{} is removed and cannot start", name(server)));
+    Ok(std::fs::remove_dir_all(
+        drill.cluster.folder(&name(server)).join("disk-1"),
+    )?)
 }
 
 #[test]
@@ -179,13 +185,29 @@ fn drains_survive_kills_and_a_power_cut() -> Result<()> {
     run(setup, |drill| {
         let mut servers: Vec<ServerId> = (1..=5).map(ServerId).collect();
         servers.shuffle(&mut drill.random);
-        let [a, b, c, d, _] = servers[..] else {
+        let [first, second, receiver, ..] = servers[..] else {
             bail!("five dataservers");
         };
         drill.wait_until_clean()?;
-        every_group_keeps_three_replicas(drill, a)?;
-        the_source_and_the_leader_are_killed(drill, b)?;
-        a_receiver_is_killed_and_power_is_cut(drill, c, d)?;
+        a_receiver_is_killed_and_power_is_cut(drill, first, receiver)?;
+        wait_for("all disks are up", || {
+            let disks = drill
+                .status()?
+                .servers
+                .into_iter()
+                .flat_map(|server| server.disks);
+            let mut others = disks.filter(|disk| disk.state != DiskState::Draining);
+            let is_up =
+                |disk: DiskStatus| (disk.serves, disk.state) == (Liveness::Up, DiskState::In);
+            Ok(others.all(is_up).then_some(()))
+        })?;
+        the_source_and_the_leader_are_killed(drill, second)?;
+        is_removed_for_good(drill, first)?;
+        is_removed_for_good(drill, second)?;
+        wait_for("all groups are clean with three replicas", || {
+            let (_, pool, counts) = drill.status()?.pools.remove(0);
+            Ok((counts.clean == pool.pg_count && counts.copies[3] == pool.pg_count).then_some(()))
+        })?;
         drill.load.wait_for_progress(3, GAP_MAX)
     })
 }
