@@ -3,15 +3,16 @@
 # against the disk's, client throughput during a scrub and during rebalancing against that without, and a dataserver's
 # memory at two numbers of chunks. Run it on an idle machine. It takes about two minutes and 25 GiB, and needs jq.
 #
-#   scripts/bench-scrub.sh QUARRY [DIR] [FILES] [CHUNKS]
+#   scripts/bench-scrub.sh QUARRY [DIR] [MIB] [CHUNKS]
 #
 #   QUARRY  the binary, built for release
 #   DIR     where the cluster goes (default: /var/tmp)
-#   FILES   how many files of 256 MiB are stored (default: 12)
+#   MIB     the size of each of the twelve stored files, in MiB (default: 256)
 #   CHUNKS  the smaller number of small chunks; the larger one is four times as many (default: 25000)
 set -euo pipefail
-quarry=$(realpath "${1:?usage: $0 QUARRY [DIR] [FILES] [CHUNKS]}")
-files=${3:-12}
+quarry=$(realpath "${1:?usage: $0 QUARRY [DIR] [MIB] [CHUNKS]}")
+files=12
+mib=${3:-256}
 chunks=${4:-25000}
 scratch=$(mktemp -d "$(realpath "${2:-/var/tmp}")/quarry-scrub.XXXXXX")
 home=$scratch/cluster
@@ -51,8 +52,8 @@ read_some() { for i in {1..16}; do "$quarry" cat "/file-$((i % 2 + 1))"; done; }
 
 # Sets 'wrote' and 'got' to a client's MiB/s.
 measure() {
-  wrote=$(calc "512 / $(seconds write_some)")
-  got=$(calc "4096 / $(seconds read_some)")
+  wrote=$(calc "2 * $mib / $(seconds write_some)")
+  got=$(calc "16 * $mib / $(seconds read_some)")
 }
 
 # Keeps the dataservers busy between measurements, so that background work does not finish at full speed.
@@ -73,7 +74,7 @@ compare() {
 }
 
 start 3
-head -c 256M /dev/urandom >"$scratch/file"
+head -c "${mib}M" /dev/urandom >"$scratch/file"
 for i in $(seq "$files"); do "$quarry" put "$scratch/file" "/file-$i"; done
 sync
 
@@ -86,7 +87,7 @@ sleep 1
 before=$(seconds raw_read)
 scrubbed=$(field '.bytes / .seconds / 1048576' scrub start --wait --disk "$disk")
 after=$(seconds raw_read)
-raw=$(calc "$files * 256 * 2 / ($before + $after)")
+raw=$(calc "$files * $mib * 2 / ($before + $after)")
 printf '%-20s %.0f MiB/s, raw %.0f MiB/s, ratio %s (aim: 0.7)\n' "idle scrub" "$scrubbed" "$raw" "$(calc "$scrubbed / $raw")"
 
 read_some >/dev/null
@@ -100,7 +101,7 @@ release
 measure
 scrub_wrote=$wrote scrub_got=$got
 scrub_note=$(field '"each disk scrubbed \(.disks[0].run.bytes_per_second / 1048576 | round) MiB/s" +
-  if .running then "" else ", BUT FINISHED EARLY: use more files" end' scrub status)
+  if .running then "" else ", BUT FINISHED EARLY: use larger files" end' scrub status)
 "$quarry" scrub stop >/dev/null
 # The step under way ends at full speed.
 sleep 2
@@ -110,7 +111,7 @@ printf '%-20s write %.0f and %.0f MiB/s; read %.0f and %.0f MiB/s\n' "client alo
 base_wrote=$(calc "($base_wrote + $wrote) / 2") base_got=$(calc "($base_got + $got) / 2")
 compare "during a scrub" "$scrub_wrote" "$scrub_got" "$scrub_note"
 
-token=$("$quarry" cluster join-token --role dataserver)
+token=$("$quarry" cluster join-token --role dataserver 2>/dev/null)
 hold
 "$quarry" dataserver run --join "$token" --disk "$scratch/added" --listen 127.0.0.1:0 --host added >"$scratch/added.log" 2>&1 &
 joined=$!
@@ -122,7 +123,7 @@ copied=$(field .copied_bytes status) begun=$EPOCHREALTIME
 release
 measure
 moved=$(calc "($(field .copied_bytes status) - $copied) / 1048576 / ($EPOCHREALTIME - $begun)")
-early=$(field 'if .settled then ", BUT FINISHED EARLY: use more files" else "" end' balance status)
+early=$(field 'if .settled then ", BUT FINISHED EARLY: use larger files" else "" end' balance status)
 compare "during rebalancing" "$wrote" "$got" "moved $moved MiB/s$early"
 kill "$joined"
 wait "$joined" || true
@@ -131,7 +132,7 @@ joined=''
 # Memory, as the peak of a dataserver that has only started and scrubbed.
 start 1
 mkdir "$scratch/small"
-head -c "$((chunks * 1024))" "$scratch/file" | split -b 1024 -a 6 - "$scratch/small/"
+head -c "$((chunks * 1024))" /dev/urandom | split -b 1024 -a 6 - "$scratch/small/"
 for batch in 1 2 3 4; do
   "$quarry" put -r "$scratch/small" "/small-$batch"
   [ "$batch" = 1 ] || [ "$batch" = 4 ] || continue
