@@ -168,6 +168,10 @@ async fn in_the_end_every_disk_has_exactly_what_files_refer_to() -> Result<()> {
     for (dir, name) in &snapshots {
         cluster.ok(["snapshot", "delete", dir, name])?;
     }
+    // On a busy machine, the clients above may all be killed before they leave any garbage.
+    let garbage = local(1).join(format!("f{small}"));
+    cluster.ok(["put", garbage.to_str().context("utf-8")?, "/garbage"])?;
+    cluster.ok(["rm", "/garbage"])?;
     // Something that stays, whatever the others came to.
     let tree = local(0);
     cluster.ok(["put", "-r", tree.to_str().context("utf-8")?, "/"])?;
@@ -181,7 +185,7 @@ async fn in_the_end_every_disk_has_exactly_what_files_refer_to() -> Result<()> {
     settle(&cluster, kept.len() as u64, until).await?;
     // What a killed dataserver had deleted of segments is in them again: it asks once more.
     cluster.kill("dataserver-1")?;
-    trash_goes_though_metaservers_are_silent(&mut cluster, "dataserver-1").await?;
+    old_trash_outlasts_an_outage(&mut cluster, "dataserver-1").await?;
     settle(&cluster, kept.len() as u64, until).await?;
     for server in 1..=DATASERVERS {
         cluster.stop(&format!("dataserver-{server}"))?;
@@ -196,25 +200,24 @@ async fn in_the_end_every_disk_has_exactly_what_files_refer_to() -> Result<()> {
     Ok(())
 }
 
-/// Starts a dataserver with something in its trash that is soon old enough, and the metaserver once it is gone.
-async fn trash_goes_though_metaservers_are_silent(
-    cluster: &mut Processes<'_>,
-    server: &str,
-) -> Result<()> {
+/// A restore may follow an outage of the metaservers, so the trash expires only once they are back.
+async fn old_trash_outlasts_an_outage(cluster: &mut Processes<'_>, server: &str) -> Result<()> {
     let old = cluster.folder(server).join("disk-1/trash/of-old");
     fs::write(&old, "nobody's")?;
     // It is looked at from the start on: it must not be due before the metaserver is gone.
-    let age = Duration::from_secs(86_400 - 15);
+    let age = Duration::from_secs(86_400 - 25);
     fs::File::open(&old)?.set_modified(SystemTime::now() - age)?;
     cluster.start(server)?;
     cluster.kill("metaserver-1")?;
-    ensure!(old.exists(), "the trash went before the metaserver");
+    tokio::time::sleep(Duration::from_secs(30)).await;
+    ensure!(old.exists(), "the trash expired during the outage");
+    cluster.start("metaserver-1")?;
     let until = Instant::now() + Duration::from_secs(60);
     while old.exists() {
         ensure!(Instant::now() < until, "the trash of a day ago stays");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    cluster.start("metaserver-1")
+    Ok(())
 }
 
 /// Waits until nothing waits for its deletion, and the disks have no more than what `kept` chunks need.
@@ -232,16 +235,14 @@ async fn settle(cluster: &Processes<'_>, kept: u64, until: Instant) -> Result<()
             .sum();
         let waiting =
             ["orphans", "unreferenced_chunks", "doomed_chunks"].map(|what| status[what].as_u64());
-        if waiting == [Some(0); 3] && chunks == on_disks {
-            ensure!(
-                status["trash_bytes"].as_u64() > Some(0),
-                "nothing is in the trash"
-            );
+        // A new leader reports no trash until the dataservers have sent a heartbeat.
+        let trash = status["trash_bytes"].as_u64().unwrap_or(0);
+        if waiting == [Some(0); 3] && chunks == on_disks && trash > 0 {
             return Ok(());
         }
         ensure!(
             Instant::now() < until,
-            "{waiting:?} wait, the disks have {chunks} chunks, files refer to {on_disks}"
+            "{waiting:?} wait, the disks have {chunks} chunks, files refer to {on_disks}, the trash has {trash} bytes"
         );
         tokio::time::sleep(Duration::from_secs(2)).await;
     }

@@ -3,6 +3,7 @@
 use super::*;
 use crate::harness::client::before;
 use crate::harness::{CLUSTER, receipt_key};
+use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, PgId, ServerId};
 use quarry_common::map::pg_of;
@@ -11,6 +12,7 @@ use quarry_common::token::{Capability, Receipt};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ListChunks, MergeChunk, MergePart, ReadChunk, ReplicaState,
 };
+use quarry_dataserver::node::overload::Requester;
 
 /// The metaserver's word for word: a present member confirms what former ones wrote.
 async fn confirm(cluster: &Cluster, disk: u32, wanted: Durable) -> quarry_common::Result<Receipt> {
@@ -140,7 +142,12 @@ async fn listings_copies_and_confirmations_of_a_disk_wait_for_their_turns() {
         hung.spawn(async move {
             let disk = node.disks.get(DiskId(3)).unwrap();
             let hang = move |_: &Disk| Ok(hanging.lock().unwrap().recv().is_ok());
-            node.turns.take(disk, hang).await
+            // One requester cannot take every turn.
+            let requester = Requester {
+                client: ClientId::unique(),
+                is_brief: false,
+            };
+            requester.scope(node.turns.take(disk, hang)).await
         });
     }
     tokio::time::sleep(std::time::Duration::from_millis(200)).await;
