@@ -2,13 +2,29 @@
 
 use crate::kv::io_error;
 use quarry_common::{Code, Error, Result};
-use rustix::fs::{FlockOperation, fcntl_lock, flock};
+use rustix::fs::{FlockOperation, fcntl_lock};
 use rustix::io::Errno;
 use std::fs::File;
+use std::io::ErrorKind;
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
+use std::time::Duration;
+
+/// A released lock lingers while a child process shares the descriptor between its fork and its exec.
+const ATTEMPTS: u32 = 20;
+const ATTEMPT_PAUSE: Duration = Duration::from_millis(25);
 
 /// An exclusive lock on a metaserver's directory. It creates no file.
-pub(crate) struct DirectoryLock(File);
+///
+/// The lock is an abstract socket named after the directory's inode, because certificate renewal uses `flock` on the same
+/// directory. RocksDB's own lock keeps out a process in another network namespace.
+pub(crate) struct DirectoryLock {
+    /// Keeps the inode number from being reused.
+    _directory: File,
+    _socket: Option<UnixDatagram>,
+}
 
 impl DirectoryLock {
     /// Locks `dir`.
@@ -16,17 +32,31 @@ impl DirectoryLock {
     /// # Errors
     /// `Configuration` if a metaserver is using it.
     pub(crate) fn take(dir: &Path) -> Result<DirectoryLock> {
-        let file = File::open(dir).map_err(|error| io_error(dir, "cannot be opened", error))?;
-        // A file system without such locks still has RocksDB's own.
-        let is_held = flock(&file, FlockOperation::NonBlockingLockExclusive) == Err(Errno::AGAIN);
-        if is_held || is_log_open(dir) {
-            let text = format!(
-                "'{}' is in use by another metaserver: stop that one, or give this one its own directory",
-                dir.display()
-            );
-            return Err(Error::new(Code::Configuration, text));
+        let failed = |error| io_error(dir, "cannot be opened", error);
+        let directory = File::open(dir).map_err(failed)?;
+        let found = directory.metadata().map_err(failed)?;
+        let name = format!("quarry-metaserver-{}-{}", found.dev(), found.ino());
+        let address = SocketAddr::from_abstract_name(name).map_err(failed)?;
+        for _ in 0..ATTEMPTS {
+            match UnixDatagram::bind_addr(&address) {
+                Err(error) if error.kind() == ErrorKind::AddrInUse => {
+                    std::thread::sleep(ATTEMPT_PAUSE);
+                }
+                _ if is_log_open(dir) => break,
+                // A sandbox without such sockets still has RocksDB's lock.
+                bound => {
+                    return Ok(DirectoryLock {
+                        _directory: directory,
+                        _socket: bound.ok(),
+                    });
+                }
+            }
         }
-        Ok(DirectoryLock(file))
+        let text = format!(
+            "'{}' is in use by another metaserver: stop that one, or give this one its own directory",
+            dir.display()
+        );
+        Err(Error::new(Code::Configuration, text))
     }
 }
 
@@ -37,11 +67,4 @@ fn is_log_open(dir: &Path) -> bool {
         let locked = fcntl_lock(&file, FlockOperation::NonBlockingLockExclusive);
         locked == Err(Errno::AGAIN) || locked == Err(Errno::ACCESS)
     })
-}
-
-impl Drop for DirectoryLock {
-    fn drop(&mut self) {
-        // Closing is not enough while a child process shares the descriptor between its fork and its exec.
-        flock(&self.0, FlockOperation::Unlock).ok();
-    }
 }
