@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Measures scrubbing and rebalancing on a development cluster, and prints ratios from the same run: the idle scrub rate
 # against the disk's, client throughput during a scrub and during rebalancing against that without, and a dataserver's
-# memory at two numbers of chunks. Run it on an idle machine. It takes about two minutes and 25 GiB, and needs jq.
+# memory at two numbers of chunks. Run it on an idle machine. It takes about two minutes and 25 GiB.
 #
 #   scripts/bench-scrub.sh QUARRY [DIR] [MIB] [CHUNKS]
 #
@@ -11,6 +11,9 @@
 #   CHUNKS  the smaller number of small chunks; the larger one is four times as many (default: 25000)
 set -euo pipefail
 quarry=$(realpath "${1:?usage: $0 QUARRY [DIR] [MIB] [CHUNKS]}")
+# shellcheck source=scripts/env.sh
+. "$(dirname "$0")/env.sh"
+quarry_install jq
 files=12
 mib=${3:-256}
 chunks=${4:-25000}
