@@ -265,11 +265,12 @@ async fn the_log_is_never_purged_beyond_the_flushed_state() {
         // No snapshot runs while files are copied one by one, which a real cut does not do.
         loop {
             let metrics = raft.metrics();
-            // One entry may have been on its way when the last one was begun.
-            if metrics.applied <= metrics.snapshot.map(|snapshot| snapshot + 10) {
+            if metrics.applied < metrics.snapshot.map(|snapshot| snapshot + 10) {
                 break;
             }
-            tokio::time::sleep(Duration::from_millis(1)).await;
+            // Only a commit starts a snapshot, and none does while another snapshot is running.
+            answered = propose(&raft, "x").await;
+            tokio::time::sleep(Duration::from_millis(50)).await;
         }
         raft.retention.purge().await.unwrap();
         // Through Raft's own queue: the purge after the snapshot is done as well.

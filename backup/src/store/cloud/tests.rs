@@ -415,10 +415,11 @@ async fn a_silent_store_times_out_by_either_variable() {
     for variable in ["AWS_READ_TIMEOUT", "AWS_TIMEOUT"] {
         let mock = Mock::start().await;
         let store = mock.client(&[(variable, "300ms")]);
+        // By method, because a request that the client has given up may arrive late.
+        let mut seen = std::collections::BTreeSet::new();
+        mock.inject(move |request| seen.insert(request.method.clone()).then_some(Fault::Hang));
         let both = async {
-            mock.fail_next(1, Fault::Hang);
             store.put("a", vec![vec![1; 100_000].into()]).await.unwrap();
-            mock.fail_next(1, Fault::Hang);
             store.get("a", None).await.unwrap();
         };
         // Less than the default timeout.
