@@ -11,7 +11,7 @@ use crate::wire::meta::servers::{ServerInfo, ServerRole, Servers};
 const NAMED_MAX: usize = 20;
 
 /// What each level enables, in words for operators.
-const FEATURES: [(FeatureLevel, &str); 8] = [
+const FEATURES: [(FeatureLevel, &str); 12] = [
     (FeatureLevel::V2, "groups and gateway identities"),
     (FeatureLevel::V2, "revocation of users and servers"),
     (FeatureLevel::V2, "join tokens"),
@@ -20,6 +20,10 @@ const FEATURES: [(FeatureLevel, &str); 8] = [
     (FeatureLevel::V2, "transactions, counters and locks"),
     (FeatureLevel::V2, "purging deleted files"),
     (FeatureLevel::V2, "time zones and last=N in schedules"),
+    (FeatureLevel::V2, "the HDFS gateway"),
+    (FeatureLevel::V2, "scrubbing"),
+    (FeatureLevel::V2, "draining, balancing and splitting"),
+    (FeatureLevel::V2, "checkpoints of the metadata"),
 ];
 
 /// A cluster on its way to a feature level.

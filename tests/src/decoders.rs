@@ -391,6 +391,7 @@ fn state_keys() -> Decoder {
         SystemKey::Period(inode),
         SystemKey::Rotation,
         SystemKey::BalancePaused,
+        SystemKey::MovePace,
         SystemKey::Scrub,
         SystemKey::CountCorrections,
     ];

@@ -1,4 +1,4 @@
-//! `quarry balance`: shows, pauses and resumes the balancing of data across disks.
+//! `quarry balance`: shows, paces and pauses the balancing of data across disks.
 
 use crate::commands::status::Section;
 use crate::context::Context;
@@ -10,7 +10,7 @@ use clap::Subcommand;
 use quarry_client::Client;
 use quarry_common::map::DiskState;
 use quarry_common::wire::meta::balance::{
-    BalanceLimit, BalanceMode, BalanceOp, BalanceStatus, Delay, DiskBalance, PoolBalance,
+    BalanceLimit, BalanceMode, BalanceOp, BalanceStatus, Delay, DiskBalance, MovePace, PoolBalance,
 };
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// The shortest interval between two lines of progress.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Show or pause the balancing of data across disks
+/// Show, pace or pause the balancing of data across disks
 #[derive(Debug, clap::Args)]
 pub struct Balance {
     #[command(subcommand)]
@@ -45,6 +45,27 @@ enum Action {
     Pause,
     /// Continue balancing after a pause
     Resume,
+    /// Set how fast data moves while clients are active, for balancing and drains
+    ///
+    /// Each dataserver moves data for this share of the time. A higher pace finishes sooner and slows clients more.
+    /// The default is 5%. Without clients, data moves at full speed.
+    Pace {
+        /// From 1 to 100, with or without '%'
+        #[arg(value_parser = parse_pace)]
+        percent: MovePace,
+    },
+}
+
+fn parse_pace(text: &str) -> Result<MovePace, &'static str> {
+    let text = text.trim();
+    let number = text.strip_suffix('%').unwrap_or(text).trim_end();
+    // Zero is out of range, so text that is no number gets the same message.
+    MovePace::try_from(number.parse::<u8>().unwrap_or(0))
+}
+
+fn pace_text(status: &BalanceStatus) -> String {
+    let percent = u8::from(status.pace);
+    format!("while clients are active, moves take {percent}% of the time")
 }
 
 impl Balance {
@@ -57,6 +78,7 @@ impl Balance {
             Action::Status { .. } => BalanceOp::Status,
             Action::Pause => BalanceOp::Pause,
             Action::Resume => BalanceOp::Resume,
+            Action::Pace { percent } => BalanceOp::SetPace(percent),
         };
         let status = match self.action {
             Action::Status { wait: true } => context.with_transfer_client(wait).await?,
@@ -72,6 +94,7 @@ impl Balance {
                 context.print("balancing is paused: 'quarry balance resume' continues it\n")
             }
             (false, BalanceOp::Resume) => context.print("balancing is on\n"),
+            (false, BalanceOp::SetPace(_)) => context.print(&(pace_text(&status) + "\n")),
         }
     }
 }
@@ -199,9 +222,10 @@ fn is_balanced(pool: &PoolBalance) -> bool {
 
 fn to_text(status: &BalanceStatus) -> String {
     let mut text = format!(
-        "balancing is {}\n{}\n",
+        "balancing is {}\n{}\n{}\n",
         mode_text(status.mode),
-        activity(status)
+        activity(status),
+        pace_text(status)
     );
     for pool in &status.pools {
         text += &format!(
@@ -308,6 +332,7 @@ fn to_json(status: &BalanceStatus) -> Value {
     };
     json!({
         "mode": mode,
+        "pace_percent": u8::from(status.pace),
         "settled": status.is_settled(),
         "delay": status.delay.map(delay),
         "pools": status.pools.iter().map(pool).collect::<Vec<_>>(),

@@ -8,10 +8,10 @@ use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::balance::{BalanceOp, BalanceStatus};
 
 impl Client {
-    /// Queries, pauses or resumes the balancer, and returns its state.
+    /// Queries or configures the balancer, and returns its state.
     ///
     /// # Errors
-    /// `NotSupported` if the leader runs the first release. Pausing and resuming fail with `NotPermitted` unless the
+    /// `NotSupported` if the leader runs the first release. Changes fail with `NotPermitted` unless the
     /// user is an admin, and with `NotSupported` below feature level 2.
     pub async fn balance(&self, op: BalanceOp) -> Result<BalanceStatus> {
         match self.admin(AdminOp::Balance(op)).await? {

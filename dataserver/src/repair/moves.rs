@@ -10,15 +10,12 @@ use crate::node::Node;
 use quarry_common::ids::{DiskId, Epoch, PgId};
 use quarry_common::map::backfill::{all_before, covers, may_backfill};
 use quarry_common::map::{ClusterMap, DiskState, Member, MemberState, Row};
+use quarry_common::wire::meta::balance::MovePace;
 use quarry_common::wire::meta::workers::ClusterActivity;
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-
-/// The share of the time in which moves run beside clients. A write needs three servers, and each of them is both a
-/// destination and a source of moves.
-const PERCENT_OF_TIME: u8 = 5;
 
 /// A burst starts copies for this long, or until it has this many bytes. Small chunks share their syncs.
 const BURST_FOR: Duration = Duration::from_millis(200);
@@ -37,7 +34,8 @@ const ACTIVITY_VALID_FOR: Duration = Duration::from_secs(15);
 #[derive(Debug, Default)]
 struct DutyCycle {
     burst: Option<Burst>,
-    rest_until: Option<Instant>,
+    /// The latest finished burst, which decides the length of the rest.
+    previous: Option<Burst>,
 }
 
 #[derive(Debug)]
@@ -53,18 +51,24 @@ impl Burst {
     fn is_open(&self, now: Instant) -> bool {
         now < self.began_at + BURST_FOR && self.len < BURST_LEN
     }
+
+    /// When the rest after this burst ends.
+    fn rested_at(&self, pace: MovePace) -> Instant {
+        let percent = u32::from(u8::from(pace));
+        let rest = (self.ended_at - self.began_at) * (100 - percent) / percent;
+        self.ended_at + rest.min(REST_MAX)
+    }
 }
 
 impl DutyCycle {
     /// Starts a copy of `len` bytes if it may run now.
-    fn try_start(&mut self, len: u32, now: Instant) -> bool {
+    fn try_start(&mut self, len: u32, pace: MovePace, now: Instant) -> bool {
         let is_over = |burst: &mut Burst| burst.running == 0 && !burst.is_open(now);
         if let Some(burst) = self.burst.take_if(is_over) {
-            let took = burst.ended_at - burst.began_at;
-            let rest = took * (100 / u32::from(PERCENT_OF_TIME) - 1);
-            self.rest_until = Some(burst.ended_at + rest.min(REST_MAX));
+            self.previous = Some(burst);
         }
-        if self.rest_until.is_some_and(|until| now < until) {
+        let is_resting = |burst: &Burst| now < burst.rested_at(pace);
+        if self.burst.is_none() && self.previous.as_ref().is_some_and(is_resting) {
             return false;
         }
         let burst = self.burst.get_or_insert(Burst {
@@ -199,8 +203,10 @@ pub(super) async fn copy(
                 state.paces.insert(id, node.pace.current());
                 break None;
             }
-            state.paces.insert(id, Pace::PercentOfTime(PERCENT_OF_TIME));
-            if state.cycle.try_start(wanted.len, Instant::now()) {
+            let pace = state.activity.as_ref().map(|(_, activity)| activity.pace);
+            let pace = pace.unwrap_or_default();
+            state.paces.insert(id, Pace::PercentOfTime(pace.into()));
+            if state.cycle.try_start(wanted.len, pace, Instant::now()) {
                 break Some(InBurst(&node.moves));
             }
         }
@@ -259,7 +265,7 @@ mod tests {
     use quarry_common::map::{EpochRange, Holder};
 
     /// The per mille of an hour in which copies run, if 16 always wait and each takes `takes`.
-    fn per_mille_of_time(len: u32, takes: Duration) -> u32 {
+    fn per_mille_of_time(len: u32, takes: Duration, pace: MovePace) -> u32 {
         const STEP: Duration = Duration::from_millis(10);
         const STEPS: u32 = 360_000;
         let (mut cycle, start) = (DutyCycle::default(), Instant::now());
@@ -269,7 +275,7 @@ mod tests {
             while ends.first().is_some_and(|end| *end <= now) {
                 cycle.finish(ends.remove(0));
             }
-            while ends.len() < 16 && cycle.try_start(len, now) {
+            while ends.len() < 16 && cycle.try_start(len, pace, now) {
                 ends.push(now + takes);
             }
             busy += u32::from(!ends.is_empty());
@@ -280,11 +286,14 @@ mod tests {
     #[test]
     fn moves_take_the_same_share_of_slow_and_fast_hardware() {
         for (len, millis) in [(4_096, 10), (4_096, 500), (64 << 20, 30), (64 << 20, 4_000)] {
-            let share = per_mille_of_time(len, Duration::from_millis(millis));
-            assert!(
-                (48..=52).contains(&share),
-                "{len} B in {millis} ms: {share}"
-            );
+            for percent in [5, 40, 100] {
+                let pace = MovePace::try_from(percent).unwrap();
+                let share = per_mille_of_time(len, Duration::from_millis(millis), pace);
+                assert!(
+                    share.abs_diff(10 * u32::from(percent)) <= 2 + u32::from(percent) / 4,
+                    "{len} B in {millis} ms at {percent}%: {share}"
+                );
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use crate::controller::Planner;
 use crate::controller::balance::{Conditions, Space, next_command, survey};
 use crate::raft::blocking;
 use crate::state::command::Action;
-use crate::state::map_state::balance::{Change, is_paused};
+use crate::state::map_state::balance::{Change, is_paused, pace};
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::map::{ClusterMap, DiskState};
 use quarry_common::version::FeatureLevel;
@@ -194,10 +194,15 @@ impl Service {
     /// Answers a request about the balancer.
     pub(super) async fn balance(&self, peer: &Peer, op: BalanceOp) -> Result<BalanceStatus> {
         self.consensus.read_barrier().await?;
-        if op != BalanceOp::Status {
+        let change = match op {
+            BalanceOp::Status => None,
+            BalanceOp::Pause => Some(Change::SetPaused(true)),
+            BalanceOp::Resume => Some(Change::SetPaused(false)),
+            BalanceOp::SetPace(pace) => Some(Change::SetPace(pace)),
+        };
+        if let Some(change) = change {
             self.check_admin(peer)?;
             self.level()?.require(FeatureLevel::V2, "balancing")?;
-            let change = Change::SetPaused(op == BalanceOp::Pause);
             self.change_map(Action::Balance(change)).await?;
         }
         let mode = self.balance_mode()?;
@@ -214,6 +219,7 @@ impl Service {
         let delay = self.balancing.lock().delay;
         Ok(BalanceStatus {
             mode,
+            pace: pace(&*self.kv)?,
             planning,
             delay: delay.filter(|_| pools.iter().any(|pool| pool.waiting > 0)),
             pools,

@@ -2,6 +2,7 @@
 
 use super::Service;
 use super::caller::Peer;
+use crate::state::map_state::balance;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::MetaCall;
@@ -104,7 +105,12 @@ impl Service {
             let down = disks.filter(|(id, disk)| !health.is_read(**id, disk));
             down.map(|(id, _)| *id).collect()
         };
+        let stored_pace = balance::pace(&*self.kv);
         let mut reports = self.reports();
+        let pace = stored_pace.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the pace of moves");
+            reports.activity.pace
+        });
         reports.servers.retain(|(role, id), _| match role {
             ServerRole::Metaserver => members.iter().any(|member| member.id == *id),
             ServerRole::Dataserver => map.topology.servers.contains_key(id),
@@ -113,7 +119,7 @@ impl Service {
         let busy =
             servers.filter(|(_, (at, report))| report.has_clients && at.elapsed() < BUSY_FOR);
         let busy = busy.map(|((_, id), _)| *id).collect();
-        reports.activity = ClusterActivity { busy, down };
+        reports.activity = ClusterActivity { busy, down, pace };
     }
 
     /// Answers a request about background work.

@@ -88,9 +88,17 @@ fn the_runbook_for_growing_moves_a_share_of_the_data_to_a_new_server() -> Result
     );
     ensure!(json(&cluster, &["status"])?["balance"]["mode"] == "paused");
 
+    ensure!(paused["pace_percent"] == 5, "{paused:#}");
+    for bad in ["0", "101", "fast"] {
+        let refused = cluster.quarry(["balance", "pace", bad]).output()?;
+        let says_range = String::from_utf8_lossy(&refused.stderr).contains("from 1 to 100");
+        ensure!(!refused.status.success() && says_range, "{refused:?}");
+    }
+
     book.run_section("Let the data move")?;
     book.run_section("Verify")?;
     let after = json(&cluster, &["balance", "status"])?;
+    ensure!(after["pace_percent"] == 20, "{after:#}");
     let groups = per_disk(&after["pools"][0]["disks"], "groups")?;
     ensure!(
         after["pools"][0]["pg_count"] == 128 && groups == [96; 4],

@@ -13,6 +13,37 @@ pub enum BalanceOp {
     Pause,
     /// Ends a pause.
     Resume,
+    /// Sets the pace of all moves, including those of drains.
+    SetPace(MovePace),
+}
+
+/// The percentage of the time in which a dataserver moves data while clients are active.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(try_from = "u8", into = "u8")]
+pub struct MovePace(u8);
+
+impl Default for MovePace {
+    /// Low, because a write needs three servers, and each of them is both a destination and a source of moves.
+    fn default() -> MovePace {
+        MovePace(5)
+    }
+}
+
+impl TryFrom<u8> for MovePace {
+    type Error = &'static str;
+
+    fn try_from(percent: u8) -> Result<MovePace, Self::Error> {
+        match percent {
+            1..=100 => Ok(MovePace(percent)),
+            _ => Err("the pace must be a whole percentage from 1 to 100"),
+        }
+    }
+}
+
+impl From<MovePace> for u8 {
+    fn from(pace: MovePace) -> u8 {
+        pace.0
+    }
 }
 
 /// The state of the balancer.
@@ -20,6 +51,8 @@ pub enum BalanceOp {
 pub struct BalanceStatus {
     /// Whether it runs.
     pub mode: BalanceMode,
+    /// The pace of moves.
+    pub pace: MovePace,
     /// The disks have changed, and the figures do not include the balancer's response yet.
     pub planning: bool,
     /// Why waiting moves do not start, if their pace is not the reason.

@@ -1,5 +1,6 @@
 //! Reports on background work and load, which every server sends to the leader for `quarry status`.
 
+use super::balance::MovePace;
 use super::servers::ServerRole;
 use crate::ids::{DiskId, ServerId};
 use crate::wire::bounds;
@@ -48,6 +49,8 @@ pub struct ClusterActivity {
     pub busy: Vec<ServerId>,
     /// The disks that cannot be read.
     pub down: Vec<DiskId>,
+    /// The pace of moves.
+    pub pace: MovePace,
 }
 
 /// What one server is doing.

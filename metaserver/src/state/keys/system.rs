@@ -56,6 +56,8 @@ pub enum SystemKey {
     Rotation,
     /// Whether an admin has paused balancing.
     BalancePaused,
+    /// The pace of moves, if an admin has set it.
+    MovePace,
     /// How many times `quarry fsck` has corrected counts.
     CountCorrections,
 }
@@ -86,6 +88,7 @@ const ROTATION: &[u8] = b"rotation";
 const SCRUB: &[u8] = b"scrub";
 const SPARE: &[u8] = b"spare/";
 const BALANCE_PAUSED: &[u8] = b"balance_paused";
+const MOVE_PACE: &[u8] = b"move_pace";
 const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
 
 /// `system`: what the state knows of itself.
@@ -117,6 +120,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::Released(at) => join(&[RELEASED, &at.0.to_be_bytes()]),
         SystemKey::Rotation => ROTATION.to_vec(),
         SystemKey::BalancePaused => BALANCE_PAUSED.to_vec(),
+        SystemKey::MovePace => MOVE_PACE.to_vec(),
         SystemKey::Scrub => SCRUB.to_vec(),
         SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),

@@ -1,4 +1,4 @@
-//! Applies the balancer's commands: new targets for placement groups, and its pause.
+//! Applies the balancer's commands: new targets for placement groups, its pause and its pace.
 
 use super::{check_begun, next_epoch, put_topology, topology};
 use crate::kv::{Family, KvRead};
@@ -9,6 +9,7 @@ use crate::state::records::NumberRecord;
 use crate::state::txn::{self, Txn};
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
 use quarry_common::map::{TOPOLOGY_LEN_MAX, Topology};
+use quarry_common::wire::meta::balance::MovePace;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Deserialize, Serialize};
 
@@ -26,6 +27,17 @@ pub enum Change {
     },
     /// Pauses or resumes balancing.
     SetPaused(bool),
+    /// Sets the pace of moves.
+    SetPace(MovePace),
+}
+
+/// The pace of moves that an admin has set, or the default.
+pub fn pace(state: &dyn KvRead) -> Result<MovePace> {
+    let key = keys::system(SystemKey::MovePace);
+    let record = txn::load::<NumberRecord>(state, Family::System, &key)?;
+    let percent = record.and_then(|record| u8::try_from(record.0).ok());
+    let pace = percent.and_then(|percent| MovePace::try_from(percent).ok());
+    Ok(pace.unwrap_or_default())
 }
 
 /// Whether an admin has paused balancing.
@@ -44,6 +56,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<Reply> {
     check_begun(txn)?;
     match change {
         Change::SetPaused(paused) => txn.set_number(SystemKey::BalancePaused, paused.into()),
+        Change::SetPace(pace) => txn.set_number(SystemKey::MovePace, u8::from(pace).into()),
         Change::Targets {
             topology: computed_at,
             pool,

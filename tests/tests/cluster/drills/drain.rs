@@ -153,6 +153,26 @@ fn the_source_and_the_leader_are_killed(drill: &mut Drill, server: ServerId) -> 
     waiting.finish(drill)
 }
 
+/// Puts a drained dataserver back into service under load, and checks that its moves follow the pace that was set.
+fn is_refilled_at_a_higher_pace(drill: &Drill, server: ServerId) -> Result<()> {
+    drill.cluster.ok(["balance", "pace", "80%"])?;
+    drill
+        .cluster
+        .ok(["dataserver", "undrain", &server.to_string()])?;
+    wait_for("the moves run at the new pace", || {
+        let workers = drill.cluster.ok(["status", "--workers"])?;
+        Ok(String::from_utf8(workers.stdout)?
+            .contains("80%")
+            .then_some(()))
+    })?;
+    wait_for("the disk is refilled", || {
+        let status = drill.cluster.ok(["balance", "status"])?;
+        Ok(String::from_utf8(status.stdout)?
+            .contains("moves: none")
+            .then_some(()))
+    })
+}
+
 /// Removes a dataserver and destroys its disk, so that the final check of the load depends on the others.
 fn is_removed_for_good(drill: &mut Drill, server: ServerId) -> Result<()> {
     drill
@@ -203,6 +223,7 @@ fn drains_survive_kills_and_a_power_cut() -> Result<()> {
         })?;
         the_source_and_the_leader_are_killed(drill, second)?;
         is_removed_for_good(drill, first)?;
+        is_refilled_at_a_higher_pace(drill, second)?;
         is_removed_for_good(drill, second)?;
         wait_for("all groups are clean with three replicas", || {
             let (_, pool, counts) = drill.status()?.pools.remove(0);
