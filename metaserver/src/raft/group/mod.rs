@@ -1,0 +1,216 @@
+//! This metaserver's member of a Raft group: openraft combined with the log, state machine, batcher and read barrier.
+
+mod consensus;
+mod options;
+mod proposals;
+mod start;
+
+pub use options::RaftOptions;
+
+use super::acknowledged::Acknowledged;
+use super::barrier::Barrier;
+use super::batcher::Batcher;
+use super::election::{
+    ElectionTimer, Leadership, MembershipCache, Peers, TermRecovery, VoteEligibility,
+};
+use super::log::Growth;
+use super::machine::Machine;
+use super::network::Network;
+use super::retention::Retention;
+use super::transfer::Arrivals;
+use super::types::{LogId, NodeId, Types, blocking, node_id};
+use openraft::error::{InitializeError, RaftError};
+use openraft::{BasicNode, RaftMetrics};
+use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+type Inner = openraft::Raft<Types>;
+
+/// A running member of a Raft group.
+pub struct Raft {
+    pub(super) inner: Inner,
+    pub(super) network: Network,
+    pub(super) shard: ShardId,
+    pub(super) told_of: BTreeMap<ServerId, String>,
+    pub(super) eligibility: Arc<VoteEligibility>,
+    pub(super) membership_cache: MembershipCache,
+    pub(super) term_recovery: TermRecovery,
+    pub(super) timer: Arc<ElectionTimer>,
+    pub(super) arrivals: Arrivals,
+    pub(super) retention: Arc<Retention>,
+    pub(super) acknowledged: Arc<Acknowledged>,
+    pub(super) peers: Peers,
+    pub(super) leadership: Weak<Leadership>,
+    /// The term in which this metaserver leads, while it does.
+    leading: watch::Receiver<Option<u64>>,
+    /// Taken away by `stop`.
+    batcher: Mutex<Option<Arc<Batcher>>>,
+    barrier: Barrier,
+    growth: Arc<Growth>,
+    pub(super) server: ServerId,
+    /// The last entry of the log when it was opened.
+    end_at_start: Option<LogId>,
+    stopped: CancellationToken,
+    /// Taken away by `stop`.
+    machine: Mutex<Option<Machine>>,
+    /// Ends when openraft's tasks have let go of log and state; taken away by `stop`.
+    closed: Mutex<Option<mpsc::Receiver<()>>>,
+}
+
+impl Raft {
+    /// Makes a group of these members, of which this metaserver is one: the others wait to be called.
+    /// Fails with `Exists` when it is in a group already.
+    pub async fn init(&self, members: &[(ServerId, String)]) -> Result<()> {
+        let members: BTreeMap<NodeId, BasicNode> = members
+            .iter()
+            .map(|(id, address)| (node_id(*id), BasicNode::new(address)))
+            .collect();
+        self.inner
+            .initialize(members)
+            .await
+            .map_err(|error| match error {
+                RaftError::APIError(InitializeError::NotAllowed(_)) => Error::new(
+                    Code::Exists,
+                    format!(
+                        "cannot initialize metaserver {}: it already belongs to a Raft group",
+                        self.server
+                    ),
+                ),
+                RaftError::APIError(error) => {
+                    Error::bug(format!("cannot initialize the Raft group: {error}"))
+                }
+                RaftError::Fatal(error) => failed(error),
+            })?;
+        // Who begins a group has nothing to catch up with.
+        self.timer.allow(true);
+        Ok(())
+    }
+
+    /// Whether this metaserver is a member of a group, or has been asked for a vote by one.
+    pub async fn is_initialised(&self) -> Result<bool> {
+        self.inner.is_initialized().await.map_err(failed)
+    }
+
+    /// As `is_alone`, asked through Raft's own queue: right even before it has said anything of itself.
+    pub async fn is_sole_voter(&self) -> Result<bool> {
+        let is_sole_voter = is_sole_voter(&self.inner, node_id(self.server)).await?;
+        Ok(is_sole_voter && !self.is_rebuilding())
+    }
+
+    /// Whether this member has lost entries and has not caught up yet. The members in its log may be outdated.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.eligibility.has_lost_entries()
+    }
+
+    /// What openraft says now. Cheap.
+    pub(super) fn metrics_now(&self) -> RaftMetrics<NodeId, BasicNode> {
+        self.inner.metrics().borrow().clone()
+    }
+
+    /// Whether this metaserver is the only one that votes. One that votes can only be added by it, and can only
+    /// lead without it after two more changes of members, which it has seen by then.
+    pub(crate) fn is_alone(&self) -> bool {
+        let metrics = self.inner.metrics();
+        let metrics = metrics.borrow();
+        let mut voters = metrics.membership_config.membership().voter_ids();
+        voters.next() == Some(node_id(self.server)) && voters.next().is_none()
+    }
+
+    /// The state machine.
+    ///
+    /// # Errors
+    /// `Stopping`.
+    pub(super) fn machine(&self) -> Result<Machine> {
+        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        machine.clone().ok_or_else(stopping)
+    }
+
+    /// Returns when this metaserver can serve as the leader; `Unreachable` after `timeout`.
+    pub async fn wait_until_leading(&self, timeout: Duration) -> Result<()> {
+        let mut leading = self.leading.clone();
+        let leads = leading.wait_for(Option::is_some);
+        match tokio::time::timeout(timeout, leads).await {
+            Ok(Ok(_)) => Ok(()),
+            Ok(Err(_)) => Err(stopping()),
+            Err(_) => Err(Error::new(
+                Code::Unreachable,
+                format!(
+                    "metaserver {} did not become the leader within {timeout:?}",
+                    self.server
+                ),
+            )),
+        }
+    }
+
+    async fn make_snapshot(&self) -> Result<()> {
+        let wanted = self.inner.metrics().borrow().last_applied;
+        let mut metrics = self.inner.metrics();
+        loop {
+            if metrics.borrow_and_update().snapshot >= wanted {
+                return self.retention.purge().await;
+            }
+            // Asked again after each change, since one that runs already may not hold `wanted`.
+            self.inner.trigger().snapshot().await.map_err(failed)?;
+            metrics.changed().await.map_err(|_| stopping())?;
+        }
+    }
+
+    /// Stops after a failure of the storage, without writing the state.
+    pub(crate) async fn halt(&self) -> Result<()> {
+        take(&self.machine);
+        self.shut_down().await
+    }
+
+    async fn shut_down(&self) -> Result<()> {
+        self.stopped.cancel();
+        take(&self.batcher);
+        let joined = self.inner.shutdown().await;
+        joined.map_err(|error| Error::bug(format!("Raft panicked: {error}")))?;
+        if let Some(machine) = take(&self.machine) {
+            blocking(|| machine.flush())?;
+        }
+        let closed = take(&self.closed);
+        if let Some(mut closed) = closed {
+            // Nothing is ever sent.
+            closed.recv().await;
+        }
+        Ok(())
+    }
+}
+
+fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner).take()
+}
+
+async fn is_sole_voter(inner: &Inner, own: NodeId) -> Result<bool> {
+    let asked = inner.with_raft_state(move |state| {
+        let members = state.membership_state.effective().membership();
+        members.voter_ids().eq([own])
+    });
+    asked.await.map_err(failed)
+}
+
+pub(super) fn failed(error: openraft::error::Fatal<NodeId>) -> Error {
+    match error {
+        openraft::error::Fatal::Stopped => stopping(),
+        openraft::error::Fatal::Panicked => Error::bug("Raft panicked"),
+        // The metaserver restarts, so its clients should retry.
+        openraft::error::Fatal::StorageError(error) => Error::new(
+            Code::Stopping,
+            format!("Raft stopped after a fatal error: {error}"),
+        )
+        .with_source(error),
+    }
+}
+
+pub(super) fn stopping() -> Error {
+    Error::new(
+        Code::Stopping,
+        "this metaserver is stopping: the request may or may not have been applied",
+    )
+}
