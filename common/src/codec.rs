@@ -8,6 +8,9 @@ use crate::error::{Code, Error, Result};
 use crate::limits::MESSAGE_LEN_MAX;
 use serde::{Serialize, de::DeserializeOwned};
 
+/// Most requests, replies and records fit into a buffer of this length, which then never grows.
+const TYPICAL_LEN: usize = 128;
+
 /// The limit makes bincode refuse a length before it allocates for it.
 fn configuration() -> impl bincode::config::Config {
     bincode::config::standard().with_limit::<{ 4 * MESSAGE_LEN_MAX }>()
@@ -18,7 +21,13 @@ fn configuration() -> impl bincode::config::Config {
 /// # Panics
 /// Never for the types of this crate: they have no unsized sequences or foreign errors.
 pub fn encode<T: Serialize>(value: &T) -> Vec<u8> {
-    bincode::serde::encode_to_vec(value, configuration()).expect("our own types can be encoded")
+    append(Vec::with_capacity(TYPICAL_LEN), value)
+}
+
+fn append<T: Serialize>(mut bytes: Vec<u8>, value: &T) -> Vec<u8> {
+    bincode::serde::encode_into_std_write(value, &mut bytes, configuration())
+        .expect("our own types can be encoded");
+    bytes
 }
 
 /// Decodes a message that must fill `bytes` exactly; `what` names it in the error.
@@ -50,11 +59,9 @@ pub(crate) fn expect_end(what: &str, rest: &[u8]) -> Result<()> {
 
 /// Encodes a record with its format version in the first byte.
 pub fn encode_record<T: Serialize>(version: u8, value: &T) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(64);
+    let mut bytes = Vec::with_capacity(TYPICAL_LEN);
     bytes.push(version);
-    bincode::serde::encode_into_std_write(value, &mut bytes, configuration())
-        .expect("our own types can be encoded");
-    bytes
+    append(bytes, value)
 }
 
 /// Decodes a record of which `version` is the only released format. Returns it with the number of bytes that it takes;

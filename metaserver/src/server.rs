@@ -15,7 +15,7 @@ pub(crate) use lock::DirectoryLock;
 
 use crate::clock::ClusterClock;
 use crate::config::{ClusterSeed, MetaserverConfig};
-use crate::kv::{Kv, Rocks, RocksOptions, Watched, warning};
+use crate::kv::{Kv, Recent, Rocks, RocksOptions, Watched, warning};
 use crate::raft::{Consensus, DAMAGED, Network, Raft, RaftOptions, SYNCED};
 use crate::serve::{
     BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, keep_time, lead,
@@ -164,7 +164,8 @@ async fn launch(
     let rocks = Rocks::open(&config.dir.join("state"), options)?;
     let alarm = Arc::clone(&running.alarm);
     let read_failed = Arc::new(move |error: Error| alarm.read_failed(error));
-    let kv: Arc<dyn Kv> = Arc::new(Watched::new(rocks, read_failed));
+    let store = Arc::new(Watched::new(rocks, read_failed));
+    let kv: Arc<dyn Kv> = Arc::new(Recent::new(store));
     level::check_supported(&*kv, &config.dir)?;
     check_cluster(&map_state::load(&*kv.view())?, &identity, &config.dir)?;
     // Before the first connection, because the certificate may have expired while the server was off.

@@ -2,14 +2,18 @@
 //!
 //! Everything except the Raft log goes through [`Kv`]: [`Rocks`] on disk, or [`Memory`] for tests and simulation. One
 //! model test checks that both behave the same. A writer uses an [`Overlay`], which reads its own writes and becomes
-//! one [`Batch`].
+//! one [`Batch`]. [`Recent`] caches the records that are in use.
 //!
 //! The store has no write-ahead log, because the Raft log serves as one. A write survives a crash only after
 //! [`Kv::flush`].
 
 mod batch;
+mod blocking;
+#[cfg(test)]
+mod counted;
 mod disk_space;
 mod family;
+mod key_map;
 mod memory;
 #[cfg(test)]
 mod model;
@@ -17,8 +21,12 @@ mod overlay;
 mod recent;
 mod rocks;
 mod watched;
+mod write_buffer;
 
 pub use batch::{Batch, Change};
+pub(crate) use blocking::blocking;
+#[cfg(test)]
+pub(crate) use counted::Counted;
 pub(crate) use disk_space::{DiskSpace, as_damage, io_error, rocks_error, warning};
 pub use family::Family;
 pub use memory::Memory;
@@ -28,6 +36,7 @@ pub(crate) use rocks::copy_dir;
 pub(crate) use rocks::read_only::{current_generation, open_existing, open_read_only};
 pub use rocks::{Rocks, RocksOptions};
 pub(crate) use watched::Watched;
+pub(crate) use write_buffer::WriteBuffer;
 
 use bytes::Bytes;
 use quarry_common::Result;

@@ -1,11 +1,12 @@
-//! A randomized test that both backends and the overlay behave like a `BTreeMap`.
+//! A randomized test that both backends, the cache, the write buffer and the overlay behave like a `BTreeMap`.
 
-use super::{Batch, Family, Kv, KvRead, Memory, Overlay, Rocks, RocksOptions};
+use super::{Batch, Family, Kv, KvRead, Memory, Overlay, Recent, Rocks, RocksOptions, WriteBuffer};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use std::collections::BTreeMap;
 use std::ops::{Bound, ControlFlow};
+use std::sync::Arc;
 
 type Model = BTreeMap<(Family, Vec<u8>), Vec<u8>>;
 type Entry = (Vec<u8>, Vec<u8>);
@@ -198,6 +199,49 @@ fn rocks_behaves_as_an_ordered_map() {
     let dir = tempfile::tempdir().unwrap();
     let kv = Rocks::open(dir.path(), RocksOptions::default()).unwrap();
     play_random(&kv, 128);
+}
+
+#[test]
+fn the_cache_behaves_as_an_ordered_map() {
+    play_random(&Recent::new(Arc::new(Memory::new())), 256);
+}
+
+#[test]
+fn a_write_buffer_behaves_as_an_ordered_map() {
+    let config = Config {
+        cases: 128,
+        failure_persistence: None,
+        ..Config::default()
+    };
+    let play = |steps: Vec<Step>| {
+        let (kv, mut model) = (Memory::new(), Model::new());
+        let buffer = WriteBuffer::new(&kv);
+        for step in steps {
+            let mut batch = Batch::new();
+            match step {
+                Step::Put(family, key, value) => {
+                    batch.put(family, key.clone(), vec![value]);
+                    model.insert((family, key), vec![value]);
+                }
+                Step::Delete(family, key) => {
+                    batch.delete(family, key.clone());
+                    model.remove(&(family, key));
+                }
+                Step::Read(family, from, to) => {
+                    check(&buffer, &model, family, &from, to.as_deref())
+                }
+                _ => {}
+            }
+            buffer.add(batch);
+        }
+        buffer.write(Batch::new()).unwrap();
+        for family in [Family::Inodes, Family::Extents] {
+            check(&kv, &model, family, &[], None);
+        }
+        Ok(())
+    };
+    let steps = prop::collection::vec(step(), 0..60);
+    TestRunner::new(config).run(&steps, play).unwrap();
 }
 
 fn sample(kv: &dyn Kv, value: &'static str) {

@@ -1,140 +1,129 @@
-//! A cache of recently written and read records.
+//! A write-through cache of recently written and read records, shared by the state machine and all readers.
 //!
-//! An entry mostly reads what recent entries wrote: the directory being filled, the usage totals above it, and the
-//! session. Measured with three metaservers, searching RocksDB's memtables for these records took a fifth of all time
-//! without the cache. Caching only the last entry still left a tenth, with 128 interleaved clients. Reads are cached
-//! too, because an operation reads most of its records twice.
+//! Commands and requests mostly read the same few records: the directory being filled, the usage totals above it, the
+//! session and some counters. Without the cache, searching RocksDB's memtables for them took a fifth of all time.
+//!
+//! Every read goes through a *revision*: a numbered view of the store, which is replaced after each write. The cache
+//! takes over a batch and its revision under one lock, so the two never disagree. It holds only the newest value of a
+//! key, with the revision from which that is valid. A reader of an older revision asks its own view instead.
+
+mod records;
+#[cfg(test)]
+mod tests;
 
 use super::{Batch, Family, Kv, KvRead, Visit};
 use bytes::Bytes;
 use quarry_common::Result;
-use std::collections::HashMap;
+use records::Records;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::path::Path;
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
 
-/// The limits on the keys and bytes of one generation, not counting its last batch. The cache has three generations.
-const KEYS_MAX: usize = 4 << 10;
-const LEN_MAX: usize = 4 << 20;
-
-/// What snapshots show is written in great numbers and seldom read again.
-fn is_remembered(family: Family) -> bool {
-    !matches!(family, Family::History | Family::Dead)
-}
-
-/// A store with a cache of its recent writes. Code that writes to the store directly must call [`Recent::forget`].
+/// A store with a cache of its recent reads and writes. Code that writes to the underlying store directly must call
+/// [`Recent::forget`].
 pub struct Recent {
     kv: Arc<dyn Kv>,
-    young: Generation,
-    /// What was young before: it goes when the young one is full.
-    old: Generation,
-    /// What was read and is in neither. Nobody else reads meanwhile: the lock is free.
-    read: Mutex<Generation>,
-    /// The state since the last write, of which a view finds older values faster.
-    view: Mutex<Option<Box<dyn KvRead>>>,
+    cache: Arc<Cache>,
 }
 
-/// The last value of each key that was written during one period.
-#[derive(Default)]
-struct Generation {
-    families: [HashMap<Bytes, Option<Bytes>>; Family::COUNT],
-    keys: usize,
-    /// Bytes in keys and values, those that were replaced among them.
-    len: usize,
+/// The state between two writes.
+struct Revision {
+    number: u64,
+    view: Box<dyn KvRead>,
 }
 
-impl Generation {
-    fn is_full(&self) -> bool {
-        self.keys >= KEYS_MAX || self.len >= LEN_MAX
+struct Cache(RwLock<Current>);
+
+/// The newest revision, and some of its records.
+struct Current {
+    revision: Arc<Revision>,
+    records: Records,
+}
+
+impl Cache {
+    fn current(&self) -> RwLockReadGuard<'_, Current> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps the room that it took, for the next ones.
-    fn clear(&mut self) {
-        self.families.iter_mut().for_each(HashMap::clear);
-        (self.keys, self.len) = (0, 0);
+    fn revision(&self) -> Arc<Revision> {
+        Arc::clone(&self.current().revision)
     }
 
-    fn get(&self, family: Family, key: &[u8]) -> Option<&Option<Bytes>> {
-        self.families[family.index()].get(key)
-    }
-
-    fn set(&mut self, family: Family, key: Bytes, value: Option<Bytes>) {
-        self.len += key.len() + value.as_ref().map_or(0, Bytes::len);
-        if self.families[family.index()].insert(key, value).is_none() {
-            self.keys += 1;
+    /// Reads a record that was not found in the cache, and caches it if `revision` is still the newest.
+    fn load(&self, revision: &Revision, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        let value = revision.view.get(family, key)?;
+        // Readers do not queue up behind each other just to fill the cache.
+        if records::is_cached(family)
+            && let Ok(mut current) = self.0.try_write()
+            && current.revision.number == revision.number
+        {
+            let evicted = current.records.evict_if_full();
+            let key = Bytes::copy_from_slice(key);
+            current
+                .records
+                .set(family, key, value.clone(), revision.number);
+            drop(current);
+            drop(evicted);
         }
+        Ok(value)
     }
 
-    fn remove(&mut self, family: Family, key: &[u8]) {
-        if self.families[family.index()].remove(key).is_some() {
-            self.keys -= 1;
-        }
+    /// Makes `view` the newest revision. It differs from the previous one by `batch`, or by anything if there is none.
+    fn advance(&self, view: Box<dyn KvRead>, batch: Option<&Batch>) {
+        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let number = current.revision.number + 1;
+        let previous =
+            std::mem::replace(&mut current.revision, Arc::new(Revision { number, view }));
+        let evicted = match batch {
+            Some(batch) => current.records.set_all(batch, number),
+            None => current.records.clear(),
+        };
+        // Freeing these takes longer than everything under the lock.
+        drop(current);
+        drop((previous, evicted));
     }
 }
 
 impl Recent {
-    /// Of a state.
+    /// Puts an empty cache in front of `kv`.
     pub fn new(kv: Arc<dyn Kv>) -> Recent {
-        Recent {
-            kv,
-            young: Generation::default(),
-            old: Generation::default(),
-            read: Mutex::default(),
-            view: Mutex::default(),
-        }
+        let revision = Arc::new(Revision {
+            number: 0,
+            view: kv.view(),
+        });
+        let records = Records::default();
+        let cache = Arc::new(Cache(RwLock::new(Current { revision, records })));
+        Recent { kv, cache }
     }
 
-    /// Writes a batch and remembers it.
+    /// Writes a batch and caches it, like [`Kv::write`].
     ///
     /// # Errors
-    /// Those of the state; then nothing is remembered.
+    /// Those of the store, after which the cache is empty.
     pub fn write(&mut self, batch: Batch) -> Result<()> {
-        self.view = Mutex::default();
-        if let Err(error) = self.kv.write(&batch) {
-            self.forget();
-            return Err(error);
-        }
-        if self.young.is_full() {
-            std::mem::swap(&mut self.young, &mut self.old);
-            self.young.clear();
-        }
-        let read = self.read.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let changes = batch.changes.into_iter();
-        for change in changes.filter(|change| is_remembered(change.family)) {
-            read.remove(change.family, &change.key);
-            self.young.set(change.family, change.key, change.value);
-        }
-        Ok(())
+        <Recent as Kv>::write(self, &batch)
     }
 
-    /// The state was changed by others.
+    /// Empties the cache, after the underlying store was changed directly.
     pub fn forget(&mut self) {
-        (self.young, self.old, self.read, self.view) = Default::default();
+        self.cache.advance(self.kv.view(), None);
     }
 }
 
 impl KvRead for Recent {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        if !is_remembered(family) {
-            return self.kv.get(family, key);
-        }
-        let young = self.young.get(family, key);
-        if let Some(written) = young.or_else(|| self.old.get(family, key)) {
-            return Ok(written.clone());
-        }
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(value) = read.get(family, key) {
-            return Ok(value.clone());
-        }
-        let value = self.kv.get(family, key)?;
-        if read.is_full() {
-            read.clear();
-        }
-        read.set(family, Bytes::copy_from_slice(key), value.clone());
-        Ok(value)
+        let revision = {
+            let current = self.cache.current();
+            match current.records.get(family, key, current.revision.number) {
+                Some(value) => return Ok(value),
+                None => Arc::clone(&current.revision),
+            }
+        };
+        self.cache.load(&revision, family, key)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
-        self.kv.scan(family, from, to, visit)
+        self.cache.revision().view.scan(family, from, to, visit)
     }
 
     fn last_before(
@@ -143,89 +132,71 @@ impl KvRead for Recent {
         low: &[u8],
         high: Bound<&[u8]>,
     ) -> Result<Option<(Bytes, Bytes)>> {
-        if is_remembered(family) {
-            return self.kv.last_before(family, low, high);
-        }
-        let mut view = self.view.lock().unwrap_or_else(PoisonError::into_inner);
-        let view = view.get_or_insert_with(|| self.kv.view());
-        view.last_before(family, low, high)
+        self.cache.revision().view.last_before(family, low, high)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::super::Memory;
-    use super::*;
-
-    #[test]
-    fn the_last_write_and_everything_before_it_is_read() {
-        let kv = Arc::new(Memory::new());
-        let mut recent = Recent::new(Arc::clone(&kv) as Arc<dyn Kv>);
-        let get = |recent: &Recent, key: &'static str| {
-            let found = recent.get(Family::Inodes, key.as_bytes()).unwrap();
-            assert_eq!(found, kv.get(Family::Inodes, key.as_bytes()).unwrap());
-            found.map(|value| String::from_utf8(value.to_vec()).unwrap())
-        };
-        let mut batch = Batch::new();
-        batch.put(Family::Inodes, "b", "1");
-        batch.put(Family::Inodes, "a", "2");
-        batch.put(Family::Dentries, "a", "3");
-        batch.put(Family::Inodes, "b", "4");
-        recent.write(batch).unwrap();
-        assert_eq!(get(&recent, "a"), Some("2".into()));
-        assert_eq!(get(&recent, "b"), Some("4".into()), "the later one counts");
-        assert_eq!(get(&recent, "c"), None);
-        let mut batch = Batch::new();
-        batch.delete(Family::Inodes, "a");
-        recent.write(batch).unwrap();
-        assert_eq!(get(&recent, "a"), None);
-        assert_eq!(get(&recent, "b"), Some("4".into()));
-        let mut batch = Batch::new();
-        batch.put(Family::Inodes, "a", "5");
-        kv.write(&batch).unwrap();
-        recent.forget();
-        assert_eq!(get(&recent, "a"), Some("5".into()));
+impl Kv for Recent {
+    fn view(&self) -> Box<dyn KvRead> {
+        Box::new(View {
+            revision: self.cache.revision(),
+            cache: Arc::clone(&self.cache),
+        })
     }
 
-    #[test]
-    fn so_much_is_remembered_and_no_more_and_all_of_it_is_what_the_state_has() {
-        let kv = Arc::new(Memory::new());
-        let mut recent = Recent::new(Arc::clone(&kv) as Arc<dyn Kv>);
-        let key = |number: usize| format!("{:05}", number % 50_000);
-        for round in 0..3_000_usize {
-            let mut batch = Batch::new();
-            for number in round * 37..round * 37 + 50 {
-                match number % 5 {
-                    0 => batch.delete(Family::Inodes, key(number * 7)),
-                    _ => batch.put(Family::Inodes, key(number * 7), round.to_string()),
-                }
-            }
-            // A few large ones: bytes count too.
-            batch.put(
-                Family::Sessions,
-                key(round % 3),
-                vec![7; round % 20 * 1_000],
-            );
-            recent.write(batch).unwrap();
-            // Some of them are written later, and read again then.
-            for number in (0..50).map(|number| round * 31 + number * 997) {
-                let key = key(number);
-                let found = recent.get(Family::Inodes, key.as_bytes()).unwrap();
-                let expected = kv.get(Family::Inodes, key.as_bytes()).unwrap();
-                assert_eq!(found, expected, "{key} in round {round}");
-            }
-            let read = recent.read.get_mut().unwrap();
-            for generation in [&recent.young, &recent.old, read] {
-                assert!(generation.keys <= KEYS_MAX + 51);
-                assert!(generation.len <= LEN_MAX + 51 * 20 + 20_000);
-            }
-        }
-        for number in 0..50_000 {
-            for family in [Family::Inodes, Family::Sessions] {
-                let key = key(number);
-                let found = recent.get(family, key.as_bytes()).unwrap();
-                assert_eq!(found, kv.get(family, key.as_bytes()).unwrap(), "{key}");
-            }
-        }
+    fn write(&self, batch: &Batch) -> Result<()> {
+        let written = self.kv.write(batch);
+        let known = written.is_ok().then_some(batch);
+        self.cache.advance(self.kv.view(), known);
+        written
+    }
+
+    fn flush(&self) -> Result<()> {
+        self.kv.flush()
+    }
+
+    fn export(&self, to: &Path) -> Result<()> {
+        self.kv.export(to)
+    }
+
+    fn import(&self, from: &Path) -> Result<()> {
+        let imported = self.kv.import(from);
+        self.cache.advance(self.kv.view(), None);
+        imported
+    }
+
+    fn open_copy(&self, from: &Path) -> Result<Box<dyn KvRead>> {
+        self.kv.open_copy(from)
+    }
+
+    fn len_on_disk(&self) -> u64 {
+        self.kv.len_on_disk()
+    }
+}
+
+/// A reader of one revision.
+struct View {
+    revision: Arc<Revision>,
+    cache: Arc<Cache>,
+}
+
+impl KvRead for View {
+    fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
+        let number = self.revision.number;
+        let cached = self.cache.current().records.get(family, key, number);
+        cached.map_or_else(|| self.cache.load(&self.revision, family, key), Ok)
+    }
+
+    fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
+        self.revision.view.scan(family, from, to, visit)
+    }
+
+    fn last_before(
+        &self,
+        family: Family,
+        low: &[u8],
+        high: Bound<&[u8]>,
+    ) -> Result<Option<(Bytes, Bytes)>> {
+        self.revision.view.last_before(family, low, high)
     }
 }

@@ -6,15 +6,15 @@
 
 pub(super) mod read_only;
 
-use super::{Batch, Family, Kv, KvRead, Visit, io_error, rocks_error};
+use super::{Batch, Family, Kv, KvRead, Visit, blocking, io_error, rocks_error};
 use bytes::Bytes;
 use quarry_common::durable::sync_directory;
 use quarry_common::{Code, Error, Result};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
     BlockBasedIndexType, BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB,
-    DBCompressionType, DBRawIterator, DBRecoveryMode, FlushOptions, Options, ReadOptions, Snapshot,
-    WriteBatch, WriteOptions,
+    DBCompressionType, DBRawIterator, DBRecoveryMode, ErrorKind, FlushOptions, Options,
+    ReadOptions, Snapshot, WriteBatch, WriteOptions,
 };
 use std::fs;
 use std::ops::Bound;
@@ -378,6 +378,20 @@ impl Generation {
         }
     }
 
+    fn encode(&self, batch: &Batch) -> Result<WriteBatch> {
+        let mut encoded = WriteBatch::default();
+        for changes in batch.changes.chunk_by(|a, b| a.family == b.family) {
+            let family = self.family(changes[0].family)?;
+            for change in changes {
+                match &change.value {
+                    Some(value) => encoded.put_cf(family, &change.key, value),
+                    None => encoded.delete_cf(family, &change.key),
+                }
+            }
+        }
+        Ok(encoded)
+    }
+
     fn flush(&self) -> Result<()> {
         let families = Family::ALL
             .iter()
@@ -431,20 +445,19 @@ impl Kv for Rocks {
 
     fn write(&self, batch: &Batch) -> Result<()> {
         let current = self.current();
-        let mut changes = WriteBatch::default();
-        for change in &batch.changes {
-            let family = current.family(change.family)?;
-            match &change.value {
-                Some(value) => changes.put_cf(family, &change.key, value),
-                None => changes.delete_cf(family, &change.key),
-            }
-        }
         let mut options = WriteOptions::default();
         options.disable_wal(true);
-        current
-            .db
-            .write_opt(changes, &options)
-            .map_err(|error| current.error("cannot be written", error))
+        // The caller may be on a thread of the runtime, which must not wait out a write stall.
+        options.set_no_slowdown(true);
+        let written = match current.db.write_opt(current.encode(batch)?, &options) {
+            Err(error) if error.kind() == ErrorKind::Incomplete => {
+                options.set_no_slowdown(false);
+                let changes = current.encode(batch)?;
+                blocking(|| current.db.write_opt(changes, &options))
+            }
+            written => written,
+        };
+        written.map_err(|error| current.error("cannot be written", error))
     }
 
     fn flush(&self) -> Result<()> {
@@ -602,6 +615,41 @@ mod tests {
         );
         drop(first);
         open().unwrap();
+    }
+
+    #[test]
+    fn writes_wait_for_the_end_of_a_stall() {
+        let dir = tempfile::tempdir().unwrap();
+        let rocks = Rocks::open(&dir.path().join("state"), RocksOptions::default()).unwrap();
+        let current = rocks.current().clone();
+        let family = current.family(Family::Inodes).unwrap();
+        // Every write fills a memtable, and writes stop while two wait for their flush.
+        let tiny = [
+            ("write_buffer_size", "65536"),
+            ("max_write_buffer_number", "2"),
+        ];
+        current.db.set_options_cf(family, &tiny).unwrap();
+        let has_stalled = || {
+            let stats = current
+                .db
+                .property_value_cf(family, "rocksdb.cf-write-stall-stats");
+            let stats = stats.unwrap().unwrap();
+            assert!(stats.contains("total-stops: "), "{stats}");
+            !stats.contains("total-stops: 0")
+        };
+        let begun = Instant::now();
+        while !has_stalled() {
+            assert!(begun.elapsed() < Duration::from_secs(60), "no stall");
+            for value in 0..4 {
+                let mut batch = Batch::new();
+                batch.put(Family::Inodes, "key", vec![value; 128 << 10]);
+                rocks.write(&batch).unwrap();
+                assert_eq!(
+                    rocks.get(Family::Inodes, b"key").unwrap().unwrap()[0],
+                    value
+                );
+            }
+        }
     }
 
     #[test]

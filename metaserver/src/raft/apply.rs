@@ -8,19 +8,24 @@ use quarry_common::version::FeatureLevel;
 /// The rules by which entries change the state. Deterministic: the same state and entry give
 /// the same batch and answers on every metaserver, at any time; no clock, no randomness.
 pub trait Apply: Send + Sync + 'static {
-    /// Works out what `entry` (an encoded [`super::entry::Entry`]) changes in `base`, the state after all
-    /// earlier entries, and its answers ([`super::entry::encode_answers`], one for each
-    /// command). The caller writes the batch together with the applied index before it calls again.
+    /// Computes the changes that `entry` (an encoded [`super::entry::Entry`]) makes to `base`, the state after all
+    /// earlier entries, and its replies ([`super::entry::encode_answers`], one per command). The caller writes the batch
+    /// together with the applied index. It may merge the batches of several entries, and then passes a `base` that
+    /// includes the earlier ones.
     ///
-    /// A command that is refused is an answer. An error means that the state can not be read or
-    /// the entry can not be understood: it ends the process, since going on would make this
-    /// state differ from the others.
+    /// A refusal is a reply. An error means that the state cannot be read or the entry cannot be decoded. It stops the
+    /// metaserver, whose state would otherwise diverge from the others.
     fn apply(&self, base: &dyn KvRead, entry: &[u8]) -> Result<(Batch, Bytes)>;
 
-    /// What the last entry changed is in the state now: whoever is told of it finds it there.
+    /// Whether `entry` is quick enough to be applied on a thread of the async runtime.
+    fn is_light(&self, _entry: &[u8]) -> bool {
+        false
+    }
+
+    /// Called when the changes of all entries since the previous call are visible to readers.
     fn written(&self) {}
 
-    /// The state was replaced as a whole by a snapshot: whatever is cached of it is wrong now.
+    /// Called when a snapshot has replaced the state, which invalidates anything cached of it.
     fn reset(&self);
 
     /// The feature level of the state once `batch` is written to `base`.

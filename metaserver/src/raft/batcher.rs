@@ -1,15 +1,19 @@
 //! Group commit: packs the waiting commands into one log entry.
 //!
-//! Raft waits for every entry to be synced, so throughput is the sync rate times the commands per entry. Two entries
-//! are in flight: the next one fills while the previous one is synced.
+//! Raft waits for every entry to be synced, so throughput is the sync rate times the commands per entry. Up to two
+//! entries are in flight, so that one is applied while the next is synced.
+//!
+//! An entry also costs the group as much CPU time as a dozen commands do. So while commands arrive faster than entries
+//! commit, a small entry waits briefly for more, as in Nagle's algorithm. A lone command never waits.
 
 use super::entry::{COMMAND_LEN_MAX, ENTRY_COMMANDS_MAX, Entry, decode_answers};
 use super::types::Pending;
 use bytes::Bytes;
 use quarry_common::{Code, Error, Result};
+use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
-use tokio::task::JoinSet;
 
 /// The limit on entries that are proposed but not yet applied.
 const IN_FLIGHT_MAX: usize = 2;
@@ -22,6 +26,17 @@ const WAITING_LEN_MAX: usize = 64 << 20;
 /// accept an entry within the timeout of an append.
 const PACKED_LEN_MAX: usize = 1 << 20;
 
+/// An entry does not wait for more commands if it has this many, or begins with one of this length.
+const ENOUGH_COMMANDS: usize = 128;
+const ENOUGH_LEN: usize = 16 << 10;
+
+/// The longest that a small entry waits for the one in flight. Where a commit takes longer, entries are too rare for
+/// their CPU time to matter, and overlapping them matters more.
+const HOLD_MAX: Duration = Duration::from_millis(5);
+
+/// How often a small entry lets other tasks run, as long as they add commands.
+const YIELDS_MAX: usize = 4;
+
 /// The time of the next entry in microseconds since 1970. It may go back: the state machine keeps versions in order.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
 
@@ -31,9 +46,11 @@ pub(crate) trait Propose: Send + Sync + 'static {
     fn propose(&self, entry: Bytes) -> Pending<'_, Pending<'static, Bytes>>;
 }
 
+type Caller = oneshot::Sender<Result<Bytes>>;
+
 struct Waiting {
     command: Bytes,
-    answer: oneshot::Sender<Result<Bytes>>,
+    answer: Caller,
     /// Its share of the room for those that wait.
     _room: OwnedSemaphorePermit,
 }
@@ -48,8 +65,12 @@ pub(crate) struct Batcher {
 impl Batcher {
     /// Starts the task that packs.
     pub(crate) fn start(log: Arc<dyn Propose>, clock: Clock) -> Batcher {
+        Batcher::holding_for(HOLD_MAX, log, clock)
+    }
+
+    fn holding_for(hold: Duration, log: Arc<dyn Propose>, clock: Clock) -> Batcher {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(pack(waiting, log, clock));
+        tokio::spawn(pack(waiting, hold, log, clock));
         Batcher {
             queue,
             room: Arc::new(Semaphore::new(WAITING_LEN_MAX)),
@@ -96,45 +117,83 @@ fn stopping() -> Error {
     )
 }
 
-async fn pack(mut waiting: mpsc::Receiver<Waiting>, log: Arc<dyn Propose>, clock: Clock) {
-    let mut in_flight = JoinSet::new();
-    let mut held = None;
+/// The entries that are proposed but not yet answered, oldest first. Raft answers them in that order.
+#[derive(Default)]
+struct InFlight(VecDeque<(Pending<'static, Bytes>, Vec<Caller>)>);
+
+impl InFlight {
+    /// Waits for the oldest entry and answers its callers. Returns `None` at once if there is none. Cancel-safe.
+    async fn finish_oldest(&mut self) -> Option<()> {
+        let answer = self.0.front_mut()?.0.as_mut().await;
+        deliver(answer, self.0.pop_front()?.1);
+        Some(())
+    }
+}
+
+async fn pack(
+    mut waiting: mpsc::Receiver<Waiting>,
+    hold: Duration,
+    log: Arc<dyn Propose>,
+    clock: Clock,
+) {
+    let mut in_flight = InFlight::default();
+    // The command that did not fit into the last entry, and whether that entry had several.
+    let (mut left_over, mut is_busy) = (None, false);
     loop {
-        while in_flight.try_join_next().is_some() {}
-        while in_flight.len() >= IN_FLIGHT_MAX {
-            in_flight.join_next().await;
+        if in_flight.0.len() >= IN_FLIGHT_MAX {
+            in_flight.finish_oldest().await;
         }
-        let first = match held.take() {
+        let first = match left_over.take() {
             Some(first) => first,
-            None => match waiting.recv().await {
-                Some(first) => first,
-                None => break,
-            },
+            None => {
+                let first = tokio::select! {
+                    biased;
+                    Some(()) = in_flight.finish_oldest() => continue,
+                    first = waiting.recv() => first,
+                };
+                let Some(first) = first else { break };
+                if is_busy && first.command.len() < ENOUGH_LEN {
+                    linger(&waiting, &mut in_flight, hold).await;
+                }
+                first
+            }
         };
         let (commands, callers);
-        (commands, callers, held) = gather(first, &mut waiting);
+        (commands, callers, left_over) = gather(first, &mut waiting);
+        is_busy = commands.len() > 1;
         let time_us = clock();
         let entry = Entry { time_us, commands }.encode();
         match log.propose(entry).await {
-            Ok(answer) => {
-                in_flight.spawn(async move { deliver(answer.await, callers) });
-            }
+            Ok(answer) => in_flight.0.push_back((answer, callers)),
             Err(error) => deliver(Err(error), callers),
         }
     }
-    while in_flight.join_next().await.is_some() {}
+    while in_flight.finish_oldest().await.is_some() {}
 }
 
-/// Takes what waits as long as it fits into the entry of `first`; the one that does not is held
-/// for the next entry.
+/// Lets commands queue up: until the entry in flight is answered, and then while more keep arriving.
+async fn linger(waiting: &mpsc::Receiver<Waiting>, in_flight: &mut InFlight, hold: Duration) {
+    if waiting.len() < ENOUGH_COMMANDS {
+        let _either_way = tokio::time::timeout(hold, in_flight.finish_oldest()).await;
+    }
+    for _ in 0..YIELDS_MAX {
+        let before = waiting.len();
+        if before >= ENOUGH_COMMANDS {
+            return;
+        }
+        // The runtime polls its sockets before it resumes this task.
+        tokio::task::yield_now().await;
+        if waiting.len() == before {
+            return;
+        }
+    }
+}
+
+/// Takes the waiting commands that fit into the entry of `first`. Also returns the first one that does not fit.
 fn gather(
     first: Waiting,
     waiting: &mut mpsc::Receiver<Waiting>,
-) -> (
-    Vec<Bytes>,
-    Vec<oneshot::Sender<Result<Bytes>>>,
-    Option<Waiting>,
-) {
+) -> (Vec<Bytes>, Vec<Caller>, Option<Waiting>) {
     let mut len = first.command.len();
     let mut commands = vec![first.command];
     let mut callers = vec![first.answer];
@@ -151,7 +210,7 @@ fn gather(
     (commands, callers, None)
 }
 
-fn deliver(answer: Result<Bytes>, callers: Vec<oneshot::Sender<Result<Bytes>>>) {
+fn deliver(answer: Result<Bytes>, callers: Vec<Caller>) {
     let answers = answer.and_then(|answer| {
         let answers = decode_answers(&answer)?;
         if answers.len() != callers.len() {
@@ -209,6 +268,10 @@ mod tests {
     }
 
     fn recorder() -> (Arc<Recorder>, Batcher) {
+        recorder_holding_for(HOLD_MAX)
+    }
+
+    fn recorder_holding_for(hold: Duration) -> (Arc<Recorder>, Batcher) {
         let let_through = Arc::new(Semaphore::new(0));
         let log = Arc::new(Recorder {
             entries: Mutex::default(),
@@ -217,7 +280,7 @@ mod tests {
         let ticks = AtomicU64::new(100);
         // A clock that goes backwards.
         let clock: Clock = Arc::new(move || ticks.fetch_sub(1, Ordering::Relaxed));
-        let batcher = Batcher::start(Arc::clone(&log) as Arc<dyn Propose>, clock);
+        let batcher = Batcher::holding_for(hold, Arc::clone(&log) as Arc<dyn Propose>, clock);
         (log, batcher)
     }
 
@@ -268,6 +331,42 @@ mod tests {
             [100, 99, 98, 97, 96],
             "a corrected clock is followed"
         );
+    }
+
+    /// Proposes `count` commands at once, lets the batcher run, and returns the sizes of all entries so far.
+    async fn sizes_after(log: &Recorder, batcher: &Arc<Batcher>, count: u32) -> Vec<usize> {
+        let batcher = Arc::clone(batcher);
+        tokio::spawn(async move {
+            let proposals = (0..count).map(|i| batcher.propose(number(i)));
+            tokio::task::unconstrained(futures_in_order(proposals)).await
+        });
+        for _ in 0..100 {
+            tokio::task::yield_now().await;
+        }
+        let entries = log.entries.lock().unwrap();
+        entries.iter().map(|entry| entry.commands.len()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_small_entry_waits_for_a_shared_one_in_flight_and_a_large_one_does_not() {
+        let (log, batcher) = recorder_holding_for(Duration::from_secs(3_600));
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        assert_eq!(sizes_after(&log, &batcher, 1).await, [3]);
+        assert_eq!(sizes_after(&log, &batcher, 4).await, [3]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 5]);
+        assert_eq!(sizes_after(&log, &batcher, 200).await, [3, 5, 200]);
+    }
+
+    #[tokio::test]
+    async fn a_slow_commit_holds_the_next_entry_only_briefly() {
+        let (log, batcher) = recorder();
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        sizes_after(&log, &batcher, 1).await;
+        tokio::time::sleep(2 * HOLD_MAX).await;
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
     }
 
     #[tokio::test]

@@ -8,14 +8,14 @@ use super::types::{
     Fatal, LogEntry, LogId, Membership, NodeId, Open, SnapshotMeta, StorageError, Types, any,
     blocking, named, state_failed,
 };
-use crate::kv::{Batch, Family, Kv, KvRead, Recent};
+use crate::kv::{Batch, Family, Kv, KvRead, WriteBuffer};
 use bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use openraft::{BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Serialize, de::DeserializeOwned};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 const VERSION: u8 = 1;
 /// Key in [`Family::System`]: the id of the last applied entry. Its format version is the feature level. Every release
@@ -34,8 +34,8 @@ struct Shared {
     kv: Arc<dyn Kv>,
     apply: Arc<dyn Apply>,
     snapshots: Snapshots,
-    /// Held while an entry is applied and while a copy is made of a state that stands still.
-    applying: Mutex<Recent>,
+    /// Held while entries are applied, and while the state is copied or replaced.
+    applying: Mutex<()>,
     flushed: Arc<Flushed>,
     growth: Arc<Growth>,
     fatal: Fatal,
@@ -63,12 +63,11 @@ impl Machine {
             apply.reset();
         }
         flushed.advance(read_applied(kv.as_ref())?);
-        let recent = Recent::new(Arc::clone(&kv));
         let shared = Shared {
             kv,
             apply,
             snapshots,
-            applying: Mutex::new(recent),
+            applying: Mutex::default(),
             flushed,
             growth,
             fatal,
@@ -97,9 +96,9 @@ impl Machine {
             .and_then(|(meta, _)| meta.last_log_id)
     }
 
-    /// Applies the entry that follows the last applied one, outside of Raft.
-    pub(super) fn apply_entry(&self, entry: LogEntry) -> Result<()> {
-        self.shared.apply(entry).map(drop)
+    /// Applies the entries that follow the last applied one, outside of Raft. Blocks.
+    pub(super) fn apply_entries(&self, entries: &[LogEntry]) -> Result<()> {
+        self.shared.apply(entries).map(drop)
     }
 
     /// An empty directory for a snapshot that arrives.
@@ -144,11 +143,50 @@ impl Machine {
 }
 
 impl Shared {
-    fn apply(&self, entry: LogEntry) -> Result<Bytes> {
-        let mut state = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
+    fn lock(&self) -> MutexGuard<'_, ()> {
+        self.applying.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Applies entries and returns their replies.
+    ///
+    /// Blocking hands this thread's tasks over to another thread, which costs more than a light entry does.
+    fn apply(&self, entries: &[LogEntry]) -> Result<Vec<Bytes>> {
+        if let [entry] = entries
+            && matches!(&entry.payload, EntryPayload::Normal(bytes) if self.apply.is_light(bytes))
+            && let Ok(_applying) = self.applying.try_lock()
+        {
+            return self.apply_locked(entries);
+        }
+        blocking(|| {
+            let _applying = self.lock();
+            self.apply_locked(entries)
+        })
+    }
+
+    /// Every batch holds its entry's index, so the store is at the end of some entry after each write.
+    fn apply_locked(&self, entries: &[LogEntry]) -> Result<Vec<Bytes>> {
+        let buffer = WriteBuffer::new(&*self.kv);
+        let mut answers = Vec::with_capacity(entries.len());
+        for entry in entries {
+            let failed =
+                |error: Error| error.context(format!("cannot apply entry {}", entry.log_id.index));
+            let (batch, answer) = self.run(&buffer, entry).map_err(failed)?;
+            answers.push(answer);
+            if answers.len() == entries.len() || buffer.is_full() {
+                buffer.write(batch).map_err(failed)?;
+                self.apply.written();
+            } else {
+                buffer.add(batch);
+            }
+        }
+        Ok(answers)
+    }
+
+    /// The changes and the reply of one entry.
+    fn run(&self, state: &dyn KvRead, entry: &LogEntry) -> Result<(Batch, Bytes)> {
         let (mut batch, answer) = match &entry.payload {
             EntryPayload::Blank => (Batch::new(), Bytes::new()),
-            EntryPayload::Normal(bytes) => self.apply.apply(&*state, bytes)?,
+            EntryPayload::Normal(bytes) => self.apply.apply(state, bytes)?,
             EntryPayload::Membership(members) => {
                 let members = Membership::new(Some(entry.log_id), members.clone());
                 let mut batch = Batch::new();
@@ -160,14 +198,10 @@ impl Shared {
                 (batch, Bytes::new())
             }
         };
-        let format = applied_format(self.apply.level(&*state, &batch)?);
+        let format = applied_format(self.apply.level(state, &batch)?);
         let applied = codec::encode_record(format, &entry.log_id);
         batch.put(Family::System, APPLIED, applied);
-        state.write(batch)?;
-        if matches!(entry.payload, EntryPayload::Normal(_)) {
-            self.apply.written();
-        }
-        Ok(answer)
+        Ok((batch, answer))
     }
 
     fn build(&self) -> Result<openraft::Snapshot<Types>> {
@@ -175,7 +209,7 @@ impl Shared {
         // Most of the writing happens here, while entries are applied.
         self.kv.flush()?;
         let made = self.snapshots.make(|to| {
-            let _still = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
+            let _still = self.lock();
             copy_state(self.kv.as_ref(), to)?;
             let last_log_id = read_applied(self.kv.as_ref())?;
             let last_membership = read_membership(self.kv.as_ref())?;
@@ -193,9 +227,8 @@ impl Shared {
         // First the snapshot, then the state: if this is interrupted, the next start sees a
         // snapshot newer than the state and completes it.
         self.snapshots.adopt(meta, received, |copy| {
-            // As when one is built: after what the snapshots hold, or each would wait for the other.
-            let mut state = self.applying.lock().unwrap_or_else(PoisonError::into_inner);
-            state.forget();
+            // After the snapshots' own lock, as in `build`, to avoid a deadlock.
+            let _still = self.lock();
             if let Err(error) = self.kv.import(&copy.copy_dir()) {
                 self.snapshots.discard_current();
                 return Err(error);
@@ -265,24 +298,10 @@ impl RaftStateMachine<Types> for Machine {
         I::IntoIter: OptionalSend,
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
-        let mut answers = Vec::with_capacity(entries.len());
-        // One call for all entries: each call hands the runtime's worker over to another thread.
-        let failure = blocking(|| {
-            for entry in entries {
-                let log_id = entry.log_id;
-                match self.shared.apply(entry) {
-                    Ok(answer) => answers.push(answer),
-                    Err(error) => return Some((log_id, error)),
-                }
-            }
-            None
-        });
-        let Some((log_id, error)) = failure else {
-            return Ok(answers);
-        };
-        let error = error.context(format!("cannot apply entry {}", log_id.index));
-        (self.shared.fatal)(&error);
-        Err(StorageIOError::apply(log_id, any(error)).into())
+        self.shared.apply(&entries).map_err(|error| {
+            (self.shared.fatal)(&error);
+            state_failed(error)
+        })
     }
 
     async fn get_snapshot_builder(&mut self) -> Machine {
@@ -328,7 +347,7 @@ impl RaftSnapshotBuilder<Types> for Machine {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Memory;
+    use crate::kv::{Counted, Memory, Recent};
     use openraft::CommittedLeaderId;
     use std::sync::mpsc::channel;
     use std::time::Duration;
@@ -350,8 +369,12 @@ mod tests {
     }
 
     fn machine(dir: &std::path::Path) -> Machine {
+        machine_over(dir, Arc::new(Memory::new()))
+    }
+
+    fn machine_over(dir: &std::path::Path, store: Arc<dyn Kv>) -> Machine {
         Machine::open(
-            Arc::new(Memory::new()),
+            Arc::new(Recent::new(store)),
             Arc::new(Keeping),
             Snapshots::open(dir).unwrap(),
             Arc::default(),
@@ -376,26 +399,41 @@ mod tests {
         }
     }
 
+    fn apply(machine: &Machine, entry: LogEntry) -> Bytes {
+        machine.shared.apply(&[entry]).unwrap().remove(0)
+    }
+
+    #[test]
+    fn entries_that_commit_together_see_each_other_and_share_one_write() {
+        let (dir, store) = (tempfile::tempdir().unwrap(), Arc::new(Counted::default()));
+        let machine = machine_over(dir.path(), Arc::clone(&store) as Arc<dyn Kv>);
+        let entries = [entry(0, "a"), blank(1), entry(2, "b"), entry(3, "c")];
+        assert_eq!(machine.shared.apply(&entries).unwrap(), ["", "", "a", "b"]);
+        assert_eq!((store.writes(), store.changes()), (1, 2));
+        assert_eq!(store.get(Family::Inodes, KEY).unwrap().unwrap(), "c");
+        assert_eq!(read_applied(&*store).unwrap(), Some(entries[3].log_id));
+    }
+
     #[test]
     fn entries_after_a_snapshot_read_what_it_brought() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [ahead, behind] = [&dirs[0], &dirs[1]].map(|dir| machine(dir.path()));
-        ahead.shared.apply(entry(4, "of the snapshot")).unwrap();
+        apply(&ahead, entry(4, "of the snapshot"));
         let sent = ahead.shared.build().unwrap();
-        behind.shared.apply(entry(0, "old")).unwrap();
+        apply(&behind, entry(0, "old"));
         let installed = behind.shared.install(&sent.meta, &sent.snapshot);
         installed.unwrap();
-        let before = behind.shared.apply(entry(5, "next")).unwrap();
+        let before = apply(&behind, entry(5, "next"));
         assert_eq!(before, "of the snapshot");
-        assert_eq!(behind.shared.apply(blank(6)).unwrap(), "");
-        assert_eq!(behind.shared.apply(entry(7, "last")).unwrap(), "next");
+        assert_eq!(apply(&behind, blank(6)), "");
+        assert_eq!(apply(&behind, entry(7, "last")), "next");
     }
 
     #[test]
     fn a_snapshot_that_was_received_is_the_state_before_another_one_is_built() {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [ahead, behind] = [&dirs[0], &dirs[1]].map(|dir| machine(dir.path()));
-        ahead.shared.apply(entry(4, "x")).unwrap();
+        apply(&ahead, entry(4, "x"));
         let sent = ahead.shared.build().unwrap();
         let snapshots = &behind.shared.snapshots;
         std::thread::scope(|scope| {
@@ -420,10 +458,10 @@ mod tests {
         let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
         let [ahead, behind] = [&dirs[0], &dirs[1]].map(|dir| machine(dir.path()));
         for index in 0..5 {
-            ahead.shared.apply(blank(index)).unwrap();
+            apply(&ahead, blank(index));
         }
         let sent = ahead.shared.build().unwrap();
-        behind.shared.apply(blank(0)).unwrap();
+        apply(&behind, blank(0));
 
         let (begun, begins) = channel();
         let (ended, ends) = channel();

@@ -4,8 +4,8 @@
 //! member of a group. A command passes through `batcher` (packed with others into one [`entry`]), openraft, `log`
 //! (synced) and `machine` (applied in one batch with its index), which returns its reply.
 //!
-//! `network` sends requests to the other members, `appender` entries and `transfer` snapshots. `members` changes the
-//! membership.
+//! `network` sends requests to the other members, `appender` entries and `transfer` snapshots. `commit_pacer` lets
+//! followers apply in bulk. `members` changes the membership.
 //! `election` admits inbound requests, and decides when to vote, to campaign and to serve as the leader. `timing`
 //! holds the timeouts, `retention` purges the log, and `recovery` handles damaged files.
 
@@ -14,6 +14,7 @@ mod appender;
 mod apply;
 mod barrier;
 mod batcher;
+mod commit_pacer;
 mod consensus;
 mod election;
 pub mod entry;

@@ -3,6 +3,7 @@
 
 use super::acknowledged::Acknowledged;
 use super::appender::Appender;
+use super::commit_pacer::{CommitPacer, Pace};
 use super::timing::Timing;
 use super::transfer;
 use super::types::{LogId, NodeId, Types, server_id};
@@ -214,6 +215,7 @@ pub(crate) struct Member {
     node: NodeId,
     address: String,
     appender: Appender,
+    pacer: CommitPacer,
     acknowledged: Arc<Acknowledged>,
 }
 
@@ -233,6 +235,7 @@ impl RaftNetworkFactory<Types> for Members {
                 server_id(target),
                 node.addr.clone(),
             ),
+            pacer: CommitPacer::new(self.network.timing().commit_interval()),
             acknowledged: Arc::clone(&self.acknowledged),
         }
     }
@@ -297,7 +300,20 @@ impl RaftNetwork<Types> for Member {
         let (leader, before) = (request.vote, request.prev_log_id);
         let last = request.entries.last().map(|entry| entry.log_id).or(before);
         let (timeout, commit) = (option.hard_ttl(), request.leader_commit);
+        let now = Instant::now();
+        let pace = self.pacer.pace(&request, now);
+        match pace {
+            Pace::Skip => {
+                self.acknowledged.note_commit(self.node, leader, commit);
+                return Ok(AppendEntriesResponse::Success);
+            }
+            // Not an older index, which a follower with a new log would take for proof that it has caught up.
+            Pace::Withhold => request.leader_commit = None,
+            Pace::Announce | Pace::CatchUp => {}
+        }
         let reply = self.appender.append(request).await;
+        let is_success = matches!(reply, Ok(AppendEntriesResponse::Success));
+        self.pacer.handle_reply(pace, now, is_success);
         let matched = match &reply {
             Ok(AppendEntriesResponse::Success) => last,
             Ok(AppendEntriesResponse::PartialSuccess(matched)) => *matched,

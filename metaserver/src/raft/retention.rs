@@ -5,6 +5,7 @@
 //! leader keeps the entries that a responsive member still needs, within a budget that protects its disk.
 
 use super::acknowledged::Acknowledged;
+use super::election::METRICS_PAUSE;
 use super::group::{RaftOptions, failed};
 use super::log::Growth;
 use super::types::Types;
@@ -14,6 +15,7 @@ use quarry_common::Result;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::sync::watch::error::RecvError;
 
 /// The interval at which a postponed purge is reconsidered. A new snapshot is acted on at once.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
@@ -114,7 +116,13 @@ impl Retention {
             if self.purge().await.is_err() {
                 return;
             }
-            let taken = metrics.wait_for(|now| now.snapshot != before);
+            let taken = async {
+                while metrics.borrow_and_update().snapshot == before {
+                    tokio::time::sleep(METRICS_PAUSE).await;
+                    metrics.changed().await?;
+                }
+                Ok::<(), RecvError>(())
+            };
             if let Ok(Err(_)) = tokio::time::timeout(CHECK_EVERY, taken).await {
                 return;
             }

@@ -9,6 +9,9 @@ use std::time::Duration;
 /// new leader relies on it to know when the cache leases that its predecessor granted have expired.
 pub(crate) const OPENRAFT_LEASE: Duration = Duration::from_millis(400);
 
+/// A busy follower is behind by the entries of this time, which a new leader applies before it serves.
+const COMMIT_INTERVAL_MAX: Duration = Duration::from_millis(50);
+
 const HEARTBEAT_INTERVAL_MS_MIN: u64 = 10;
 const ELECTION_TIMEOUT_MS_MAX: u64 = 60_000;
 
@@ -70,6 +73,12 @@ impl Timing {
     /// The interval between the leader's heartbeats.
     pub(super) fn heartbeat(self) -> Duration {
         self.heartbeat
+    }
+
+    /// The shortest time between two announcements of the commit index to a follower. It is below the heartbeat
+    /// interval, so that the next heartbeat or the one after it carries a withheld index.
+    pub(super) fn commit_interval(self) -> Duration {
+        (self.heartbeat / 2).min(COMMIT_INTERVAL_MAX)
     }
 
     /// After this much silence the leader is replaced. It may only be slow: openraft waits while its disk syncs.

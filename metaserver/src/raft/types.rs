@@ -11,6 +11,8 @@ use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
+pub(crate) use crate::kv::blocking;
+
 openraft::declare_raft_types!(
     /// An entry is an encoded [`super::entry::Entry`], its answer the encoded answers of its commands; a
     /// node is the number of a metaserver.
@@ -85,16 +87,6 @@ pub(crate) fn any(error: Error) -> openraft::AnyError {
 
 pub(crate) fn state_failed(error: Error) -> StorageError {
     StorageIOError::write_state_machine(any(error)).into()
-}
-
-/// Runs work that waits for a disk, without stopping the other tasks of this thread where the
-/// runtime has others.
-pub(crate) fn blocking<T>(work: impl FnOnce() -> T) -> T {
-    use tokio::runtime::{Handle, RuntimeFlavor};
-    match Handle::try_current().map(|handle| handle.runtime_flavor()) {
-        Ok(RuntimeFlavor::MultiThread) => tokio::task::block_in_place(work),
-        _ => work(),
-    }
 }
 
 #[cfg(test)]

@@ -21,6 +21,7 @@ pub mod history;
 pub mod join;
 pub mod keys;
 pub mod level;
+mod light;
 pub mod locks;
 pub mod map_state;
 pub mod merge;

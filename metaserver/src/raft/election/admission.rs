@@ -173,10 +173,11 @@ impl Raft {
         request: AppendEntriesRequest<Types>,
     ) -> Result<RaftReply> {
         self.check_leader(peer).await?;
-        check_append(node_id(peer), self.metrics_now().current_term, &request)?;
+        let term = self.inner.metrics().borrow().current_term;
+        check_append(node_id(peer), term, &request)?;
         self.check_leader_term(peer, &request.vote).await?;
         // Count the contact before the sync too, which may take longer than an election timeout.
-        if request.vote >= self.metrics_now().vote {
+        if request.vote >= self.inner.metrics().borrow().vote {
             self.timer.handle_heard();
         }
         let appended = Appended::of(&request);

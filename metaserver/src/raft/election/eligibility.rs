@@ -225,7 +225,7 @@ impl Appended {
     }
 
     /// Whether the log holds a committed entry of the leader's own term, and so every earlier committed entry.
-    fn has_all_committed(&self) -> bool {
+    pub(in crate::raft) fn has_all_committed(&self) -> bool {
         self.leader_commit.is_some_and(|commit| {
             commit.leader_id == self.leader.leader_id
                 && self.last.is_some_and(|last| last.index >= commit.index)

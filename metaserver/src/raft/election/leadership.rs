@@ -15,6 +15,10 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+/// openraft updates its metrics several times per entry, and waking a task for each update often wakes a thread too.
+/// A task that waits for a rare change pauses this long between two checks.
+pub(in crate::raft) const METRICS_PAUSE: Duration = Duration::from_millis(25);
+
 /// Publishes the term in which this metaserver serves as the leader.
 pub(in crate::raft) struct Leadership {
     term: watch::Sender<Option<u64>>,
@@ -71,7 +75,7 @@ pub(in crate::raft) struct LeadershipMonitor {
 impl LeadershipMonitor {
     /// Runs until Raft stops or `stopped` is cancelled.
     pub(in crate::raft) async fn run(self) {
-        let mut metrics = self.inner.metrics();
+        let (mut metrics, mut roles) = (self.inner.metrics(), self.inner.server_metrics());
         loop {
             tokio::select! {
                 () = self.stopped.cancelled() => break,
@@ -81,11 +85,11 @@ impl LeadershipMonitor {
                     }
                 }
                 changed = metrics.changed() => {
-                    let (state, term) = {
+                    let (state, term, role) = {
                         let now = metrics.borrow_and_update();
                         let serves = is_serving_leader(&now, self.end_at_start, self.timer.timing);
                         let term = serves.then_some(now.current_term);
-                        (now.running_state.clone(), term)
+                        (now.running_state.clone(), term, (now.state, now.vote))
                     };
                     match state {
                         Ok(()) if changed.is_ok() => {}
@@ -111,6 +115,14 @@ impl LeadershipMonitor {
                         }
                     }
                     self.leads.publish(term);
+                    let is_current = {
+                        let now = roles.borrow_and_update();
+                        (now.state, now.vote) == role
+                    };
+                    // A leader that does not serve yet checks every update. A change of role ends the pause.
+                    if is_current && (term.is_some() || role.0 != ServerState::Leader) {
+                        let _ended = tokio::time::timeout(METRICS_PAUSE, roles.changed()).await;
+                    }
                 }
             }
         }

@@ -41,9 +41,9 @@ mod term_recovery;
 mod timer;
 
 pub(super) use admission::MembershipCache;
-pub(super) use eligibility::{Loss, Rebuild, VoteEligibility};
+pub(super) use eligibility::{Appended, Loss, Rebuild, VoteEligibility};
 pub(super) use leadership::{
-    Leadership, LeadershipMonitor, is_serving_leader, not_leader, redirect,
+    Leadership, LeadershipMonitor, METRICS_PAUSE, is_serving_leader, not_leader, redirect,
 };
 #[cfg(test)]
 pub(super) use peers::testing;

@@ -1,7 +1,7 @@
 //! Applies the whole log of a stopped metaserver to its state, for the restore of a lost quorum.
 
 use super::check_ends;
-use crate::kv::Kv;
+use crate::kv::{Kv, Recent};
 use crate::raft::Apply;
 use crate::raft::log::{Growth, LogStore, StoredLog};
 use crate::raft::machine::Machine;
@@ -40,7 +40,7 @@ pub fn replay(dir: &Path, kv: Arc<dyn Kv>, apply: Arc<dyn Apply>) -> Result<Repl
     let growth = Arc::new(Growth::new(u64::MAX));
     let (open, _) = tokio::sync::mpsc::channel(1);
     let machine = Machine::open(
-        kv,
+        Arc::new(Recent::new(kv)),
         apply,
         Snapshots::open(&dir.join("snapshots"))?,
         Arc::default(),
@@ -58,11 +58,9 @@ pub fn replay(dir: &Path, kv: Arc<dyn Kv>, apply: Arc<dyn Apply>) -> Result<Repl
             let text = "the Raft log does not continue the state";
             return Err(Error::new(Code::ChecksumMismatch, text));
         }
-        for entry in batch {
-            applied = Some(entry.log_id);
-            machine.apply_entry(entry)?;
-            entries += 1;
-        }
+        applied = batch.last().map(|entry| entry.log_id);
+        entries += batch.len() as u64;
+        machine.apply_entries(&batch)?;
     }
     machine.flush()?;
     let last = applied.ok_or_else(empty)?;
