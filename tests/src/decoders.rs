@@ -394,6 +394,7 @@ fn state_keys() -> Decoder {
         SystemKey::MovePace,
         SystemKey::Scrub,
         SystemKey::CountCorrections,
+        SystemKey::UnencryptedReads,
     ];
     let system = system.map(|part| (format!("{part:?}"), keys::system(part)));
     let pinned = read_back.iter().chain(&system);

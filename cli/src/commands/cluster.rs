@@ -1,6 +1,7 @@
-//! `quarry cluster init`: generates the certificates and configuration of a new cluster.
+//! `quarry cluster`, and its `init`, which generates the certificates and configuration of a new cluster.
 
 use super::join_token::JoinToken;
+use super::read_encryption::ReadEncryption;
 use crate::context::Context;
 use crate::context::runtime::run_client;
 use crate::error::UsageError;
@@ -55,6 +56,15 @@ enum Action {
     /// Use --role dataserver if the token passes through other hands.
     #[command(verbatim_doc_comment)]
     JoinToken(JoinToken),
+    /// Show or switch the encryption of large reads
+    ///
+    /// With 'off', dataservers send the data of large reads over TCP without encryption,
+    /// which takes much less CPU time. Anyone on the network path can then read that
+    /// data, and alter it together with its checksums. Use it only on a trusted network.
+    ///
+    /// Clients are still authenticated. Metadata, writes and small reads stay encrypted.
+    #[command(verbatim_doc_comment)]
+    ReadEncryption(ReadEncryption),
 }
 
 #[derive(Debug, clap::Args)]
@@ -103,6 +113,7 @@ impl Cluster {
         match self.action {
             Action::Init(init) => init.run(context),
             Action::JoinToken(token) => run_client(token.run(context)),
+            Action::ReadEncryption(switch) => run_client(switch.run(context)),
         }
     }
 }

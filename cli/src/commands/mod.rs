@@ -49,6 +49,7 @@ pub mod mv;
 pub mod pg;
 pub mod policy;
 pub mod put;
+pub mod read_encryption;
 pub mod readlink;
 pub mod recovery_status;
 pub mod rm;

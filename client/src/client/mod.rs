@@ -22,6 +22,7 @@ pub mod locate;
 pub mod lock;
 pub mod namespace;
 pub mod publish;
+mod read_encryption;
 mod recovery;
 mod retirement;
 mod scrub;

@@ -3,6 +3,7 @@
 
 pub mod quic;
 pub mod stall_timeout;
+pub mod tcp;
 mod unix;
 
 use bytes::Bytes;

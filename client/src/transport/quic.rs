@@ -1,5 +1,7 @@
-//! The QUIC transport. It also reaches dataservers on this host over their Unix sockets.
+//! The QUIC transport. It also reaches dataservers over TCP for large reads, and those on this host over their Unix
+//! sockets.
 
+use super::tcp::{ReadTransport, Reads};
 use super::{
     DataFrame, FrameSink, FrameSource, InvalidationSink, InvalidationStream, Peer, Pending,
     PushSource, ReadStream, ReplySource, Transport, WriteFrame, WriteStream, unix,
@@ -28,13 +30,14 @@ use std::time::Duration;
 pub struct Quic {
     cluster: ClusterId,
     dial: Dial,
+    reads: Reads,
 }
 
 impl Quic {
     /// Creates a transport with its own UDP socket and the identity from a client file. Requires a Tokio runtime.
     ///
     /// # Errors
-    /// `Configuration` if the identity is unusable or belongs to another cluster.
+    /// `Configuration` if the identity is unusable or belongs to another cluster, or `QUARRY_READ_TRANSPORT` is invalid.
     pub fn new(file: &ClientFile) -> Result<Quic> {
         let identity = Identity::from_pem(&file.identity)?;
         if identity.name().cluster != file.cluster {
@@ -52,8 +55,16 @@ impl Quic {
         }
         Ok(Quic {
             cluster: file.cluster,
+            reads: Reads::new(ReadTransport::from_env()?, endpoint),
             dial,
         })
+    }
+
+    /// Sets the transport for large reads, in place of `QUARRY_READ_TRANSPORT`.
+    #[must_use]
+    pub fn with_read_transport(mut self, transport: ReadTransport) -> Quic {
+        self.reads = Reads::new(transport, self.dial.endpoint().clone());
+        self
     }
 
     fn name(&self, role: Role, to: &Peer) -> PeerName {
@@ -163,19 +174,7 @@ impl Transport for Quic {
         let to = to.clone();
         Box::pin(async move {
             let peer = self.peer(Role::Dataserver, &to).await?;
-            let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
-            let mut writer = BulkWriter::new(send);
-            writer.write_message(&header).await?;
-            writer.finish()?;
-            let mut reader = BulkReader::new(recv);
-            let reading = reader.read_message("a reply to a read");
-            let reply: Option<ReadReply> = peer.while_alive(DataRequest::ping(), reading).await?;
-            let reply =
-                reply.ok_or_else(|| Error::malformed("the read stream ended without a reply"))?;
-            Ok(ReadStream {
-                reply,
-                frames: Box::new(Frames { reader, peer }),
-            })
+            self.reads.read(peer, header).await
         })
     }
 
@@ -195,11 +194,12 @@ impl Transport for Quic {
         let peer = self.cached(Role::Dataserver, to);
         peer.map_or(0, |peer| {
             let stats = peer.connection.stats();
-            stats.udp_rx.bytes + stats.udp_tx.bytes
+            stats.udp_rx.bytes + stats.udp_tx.bytes + self.reads.received(&peer)
         })
     }
 
     fn disconnect(&self, cluster: &Topology) {
+        self.reads.disconnect();
         let metaservers = cluster.metaservers.keys();
         let metaservers = metaservers.map(|id| PeerName::metaserver(self.cluster, *id));
         let dataservers = cluster.servers.keys();
@@ -210,6 +210,22 @@ impl Transport for Quic {
             }
         }
     }
+}
+
+/// Opens a QUIC stream that reads a chunk, and waits for the reply that precedes the frames.
+pub(super) async fn read_over_quic(peer: net::Peer, header: ReadChunk) -> Result<ReadStream> {
+    let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
+    let mut writer = BulkWriter::new(send);
+    writer.write_message(&header).await?;
+    writer.finish()?;
+    let mut reader = BulkReader::new(recv);
+    let reading = reader.read_message("a reply to a read");
+    let reply: Option<ReadReply> = peer.while_alive(DataRequest::ping(), reading).await?;
+    let reply = reply.ok_or_else(|| Error::malformed("the read stream ended without a reply"))?;
+    Ok(ReadStream {
+        reply,
+        frames: Box::new(Frames { reader, peer }),
+    })
 }
 
 struct Acks(BulkWriter);

@@ -24,6 +24,7 @@ mod reset_key;
 mod resolver;
 mod serve;
 mod socket;
+pub mod tcp;
 
 #[cfg(test)]
 mod tests;

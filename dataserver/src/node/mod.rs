@@ -53,6 +53,8 @@ pub struct Node {
     pub dial: Dial,
     /// Files for clients on this host, if the system lets us hand them out.
     pub files: Option<Files>,
+    /// The TCP port for large reads.
+    pub tcp: std::sync::Arc<crate::read::tcp::TcpPort>,
     /// One permit for each chunk that is being written.
     pub write_streams: Semaphore,
     /// One permit for each chunk that is being read.
@@ -107,6 +109,7 @@ impl Node {
             pace: RepairThrottle::default(),
             queues,
             moves: Default::default(),
+            tcp: Default::default(),
             workers: Default::default(),
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),

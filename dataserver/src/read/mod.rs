@@ -1,7 +1,10 @@
 //! The read path: any member or holder serves its copy, with the stored checksums.
 
 pub mod files;
+mod sendfile;
+mod sink;
 pub mod stream;
+pub mod tcp;
 mod tickets;
 
 use crate::disk::{ChunkData, ChunkInfo, ChunkState, Disk};

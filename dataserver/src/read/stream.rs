@@ -1,84 +1,84 @@
-//! Streams a chunk, or a range of it, as frames on a dedicated stream.
+//! Streams a chunk, or a range of it, as frames on a QUIC stream or a TCP connection.
 
 use super::Readable;
+use super::sink::{Frame, Sink};
 use crate::disk::ChunkData;
 use crate::node::Node;
 use crate::node::caller::Caller;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::BulkWriter;
-use quarry_common::wire::data::frame;
 use quarry_common::wire::data::{ReadChunk, ReadReply};
 use quarry_common::{Code, Error, Result};
-use std::time::Duration;
+use tokio::sync::SemaphorePermit;
 
-/// A reader that does not accept a frame within this time is dropped, because it holds two frames
-/// in memory.
-const READER_WAIT: Duration = Duration::from_secs(60);
-
-/// Serves one stream on which a chunk is read, after its header.
+/// Serves one QUIC stream on which a chunk is read, after its header.
 pub async fn serve(node: &Node, caller: Caller, wanted: ReadChunk, mut writer: BulkWriter) {
-    if let Err(error) = answer(node, caller, &wanted, &mut writer).await {
+    let answered = answer(node, caller, &wanted, Sink::Quic(&mut writer)).await;
+    if let Err(error) = answered.and_then(|()| writer.finish()) {
         tracing::debug!("a read of chunk {} ended early: {error}", wanted.chunk);
-        // Without its last frame the reader must not take the stream for whole.
+        // A normal close would look like a complete read.
         writer.reset(false);
     }
 }
 
-/// Answers; an error is one that the reader can not be told any more.
-async fn answer(
+/// Sends the reply and its frames. A refusal is sent as the reply; after an error the sink is unusable.
+pub(super) async fn answer(
     node: &Node,
     caller: Caller,
     wanted: &ReadChunk,
-    writer: &mut BulkWriter,
+    mut sink: Sink<'_>,
 ) -> Result<()> {
+    let in_place = sink.takes_files();
     let begun = async {
-        let permit = node.queues.read_stream(caller).await?;
-        Ok::<_, Error>((permit, begin(node, caller, wanted).await?))
+        let permits = (slot(node, caller)?, node.queues.read_stream(caller).await?);
+        Ok::<_, Error>((permits, begin(node, caller, wanted, in_place).await?))
     };
-    let (_permit, (readable, mut now, end)) = match begun.await {
+    let (_permits, (readable, mut now, end)) = match begun.await {
         Ok(begun) => begun,
-        Err(error) => {
-            writer.write_message(&ReadReply::Failed(error)).await?;
-            return writer.finish();
-        }
+        Err(error) => return sink.reply(&ReadReply::Failed(error)).await,
     };
     let reply = ReadReply::Data {
-        start: now.offset,
+        start: block_start(wanted.offset),
         end,
-        chunk_len: now.chunk_len,
+        chunk_len: now.chunk_len(),
     };
-    writer.write_message(&reply).await?;
-    loop {
-        let from = now.offset + now.data.len() as u32;
-        let send = tokio::time::timeout(READER_WAIT, send_frame(writer, &now));
-        let late = |_| {
-            Err(Error::new(
-                Code::Disconnected,
-                "the reader is not accepting data",
-            ))
-        };
-        if from >= end {
-            send.await.unwrap_or_else(late)?;
-            return writer.finish();
-        }
+    sink.reply(&reply).await?;
+    while now.end() < end {
         // The next frame is read while this one is sent.
-        let ahead = async {
-            let len = (end - from).min(FRAME_LEN_MAX as u32);
-            cut(readable.read(from, len).await?, len)
-        };
-        let (sent, next) = tokio::join!(send, ahead);
-        sent.unwrap_or_else(late)?;
+        let from = now.end();
+        let len = (end - from).min(FRAME_LEN_MAX as u32);
+        let ahead = next_frame(&readable, from, len, in_place);
+        let (sent, next) = tokio::join!(sink.send(&readable, &now), ahead);
+        sent?;
         now = next?;
     }
+    sink.send(&readable, &now).await
 }
 
-/// Checks the request and reads the first frame; where the last one ends.
+/// Takes one of the server's slots for streaming reads. Repair has its own, so that it cannot keep clients from reading.
+fn slot(node: &Node, caller: Caller) -> Result<SemaphorePermit<'_>> {
+    let slots = match caller {
+        Caller::Dataserver(..) => &node.repair_streams,
+        Caller::Client(_) | Caller::Metaserver(_) => &node.read_streams,
+    };
+    slots.try_acquire().map_err(|_| {
+        let text = "this dataserver has reached its limit of concurrent chunk reads";
+        Error::new(Code::Overloaded, text)
+    })
+}
+
+fn block_start(offset: u32) -> u32 {
+    offset - offset % BLOCK_LEN as u32
+}
+
+/// Checks the request and loads the first frame. Also returns the end of the last frame.
 async fn begin<'a>(
     node: &'a Node,
     caller: Caller,
     wanted: &ReadChunk,
-) -> Result<(Readable<'a>, ChunkData, u32)> {
+    in_place: bool,
+) -> Result<(Readable<'a>, Frame, u32)> {
     let end = wanted.offset.checked_add(wanted.len);
     let Some(wanted_end) = end.filter(|_| wanted.len > 0) else {
         return Err(Error::malformed(format!(
@@ -88,19 +88,30 @@ async fn begin<'a>(
     };
     let name = (wanted.pool, wanted.chunk);
     let readable = Readable::admit(node, caller, wanted.disk, name, &wanted.capability)?;
-    let start = wanted.offset - wanted.offset % BLOCK_LEN as u32;
+    let start = block_start(wanted.offset);
     let first_len = (wanted_end - start).min(FRAME_LEN_MAX as u32);
-    let first = readable.read(start, first_len).await?;
-    if wanted_end > first.chunk_len {
+    let first = Frame::load(&readable, start, first_len, in_place).await?;
+    let chunk_len = first.chunk_len();
+    if wanted_end > chunk_len {
         let text = format!(
-            "chunk {} has {} bytes on disk {}, but bytes up to {wanted_end} were requested",
-            wanted.chunk, first.chunk_len, wanted.disk
+            "chunk {} has {chunk_len} bytes on disk {}, but bytes up to {wanted_end} were requested",
+            wanted.chunk, wanted.disk
         );
         return Err(readable.lacking(wanted_end, text));
     }
     let end = wanted_end.next_multiple_of(BLOCK_LEN as u32);
-    let end = end.min(first.chunk_len);
-    Ok((readable, first, end))
+    Ok((readable, first, end.min(chunk_len)))
+}
+
+/// Loads exactly `len` bytes.
+async fn next_frame(readable: &Readable<'_>, from: u32, len: u32, in_place: bool) -> Result<Frame> {
+    let data = match Frame::load(readable, from, len, in_place).await? {
+        Frame::Memory(data) => data,
+        frame if frame.end() == from + len => return Ok(frame),
+        // The chunk has grown, and only data in memory can be cut.
+        Frame::File(_) => readable.read(from, len).await?,
+    };
+    cut(data, len).map(Frame::Memory)
 }
 
 /// Cuts a frame to `len` bytes: a chunk that is being written may have grown since the stream began.
@@ -127,12 +138,6 @@ fn cut(mut frame: ChunkData, len: u32) -> Result<ChunkData> {
     frame.crcs.truncate(last + 1);
     frame.crcs[last] = Crc::of(&frame.data[from..]);
     Ok(frame)
-}
-
-async fn send_frame(writer: &mut BulkWriter, frame: &ChunkData) -> Result<()> {
-    let prefix = frame::data_prefix(frame.offset, frame.data.len() as u32, &frame.crcs);
-    let mut pieces = [prefix, frame.data.clone()];
-    writer.write_pieces(&mut pieces).await
 }
 
 #[cfg(test)]

@@ -77,10 +77,12 @@ impl Rules {
     /// Polls until the metaservers refuse this dataserver, and returns their reason.
     async fn follow(&mut self, node: &Node, metaservers: &Metaservers) -> Error {
         let worker = node.workers.register("revocations", Pace::Every(EVERY));
+        let mut encryption = super::read_encryption::Follower::default();
         loop {
             worker.tick().await;
             let applied = self.apply(metaservers.call(self.request(), ANSWER_WAIT).await);
             worker.record(applied.as_ref().map(drop));
+            let changes = self.changes.filter(|_| applied.is_ok());
             match applied {
                 // A ticket outlives the connection on which it was issued.
                 Ok(true) => node.files.iter().for_each(|files| files.cancel_tickets()),
@@ -89,6 +91,7 @@ impl Rules {
                 // The heartbeats report unreachable metaservers.
                 Err(error) => tracing::debug!("cannot fetch the revocations: {error}"),
             }
+            Box::pin(encryption.update(node, metaservers, changes)).await;
         }
     }
 }

@@ -6,6 +6,7 @@ use crate::node::caller::Caller;
 use crate::node::overload::Requester;
 use crate::pipeline::{hop, small};
 use crate::read;
+use crate::read::tcp::Issuer;
 use crate::repair;
 use bytes::Bytes;
 use quarry_common::fair_queue::ClientId;
@@ -18,7 +19,7 @@ use quarry_common::token::receipt::Durable;
 use quarry_common::wire::data::{
     DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Error, Result, codec};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -42,6 +43,7 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
         client: ClientId::unique(),
         is_brief: false,
     };
+    let issuer = Issuer::new(connection.clone(), caller, streams, tasks.clone());
     loop {
         let (kind, send, recv) = match connection.accept().await {
             Ok(stream) => stream,
@@ -54,7 +56,8 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
         // A connection has a bounded number of streams open, so there are no more tasks than that.
         match kind {
             StreamType::DataRequests => {
-                tasks.spawn(requests(node, caller, streams.client, send, recv));
+                let issuer = Arc::clone(&issuer);
+                tasks.spawn(requests(node, caller, streams.client, issuer, send, recv));
             }
             StreamType::WriteChunk => {
                 tasks.spawn(
@@ -84,15 +87,18 @@ async fn requests(
     node: Arc<Node>,
     caller: Caller,
     client: ClientId,
+    issuer: Arc<Issuer>,
     send: SendStream,
     recv: RecvStream,
 ) {
     let is_brief = matches!(caller, Caller::Client(_));
     let requester = Requester { client, is_brief };
     let handler = move |payload: Bytes| {
-        let node = Arc::clone(&node);
+        let (node, issuer) = (Arc::clone(&node), Arc::clone(&issuer));
         async move {
-            let answer = requester.scope(answer(&node, caller, &payload)).await;
+            let answer = requester
+                .scope(answer(&node, caller, &issuer, &payload))
+                .await;
             Bytes::from(codec::encode(&answer))
         }
     };
@@ -101,7 +107,12 @@ async fn requests(
     }
 }
 
-async fn answer(node: &Arc<Node>, caller: Caller, payload: &[u8]) -> Result<DataReply> {
+async fn answer(
+    node: &Arc<Node>,
+    caller: Caller,
+    issuer: &Arc<Issuer>,
+    payload: &[u8],
+) -> Result<DataReply> {
     if payload.len() > DATA_MESSAGE_LEN_MAX {
         return Err(Error::malformed(format!(
             "a request of {} bytes exceeds the dataserver limit of {DATA_MESSAGE_LEN_MAX}",
@@ -149,6 +160,7 @@ async fn answer(node: &Arc<Node>, caller: Caller, payload: &[u8]) -> Result<Data
             let answer = crate::scrub::inspect::answer(node, caller, wanted);
             answer.await.map(DataReply::Inspected)
         }
+        DataRequest::TcpTicket => issuer.issue(node).map(DataReply::TcpTicket),
         DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::Verify {
             disk,
@@ -185,25 +197,10 @@ async fn write_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvSt
 
 async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
-    let header = header::<ReadChunk>(&mut reader).await;
-    // What is copied for repair must not keep clients from reading.
-    let permits = match caller {
-        Caller::Dataserver(..) => &node.repair_streams,
-        Caller::Client(_) | Caller::Metaserver(_) => &node.read_streams,
-    };
-    let permit = permits.try_acquire();
-    let refused = match (header, permit) {
-        (Ok(header), Ok(_permit)) => {
-            return read::stream::serve(node, caller, header, writer).await;
-        }
-        (Err(error), _) => error,
-        (Ok(_), Err(_)) => Error::new(
-            Code::Overloaded,
-            "this dataserver has reached its limit of concurrent chunk reads",
-        ),
-    };
-    let reply = ReadReply::Failed(refused);
-    refuse(&mut reader, &mut writer, &reply).await;
+    match header::<ReadChunk>(&mut reader).await {
+        Ok(header) => read::stream::serve(node, caller, header, writer).await,
+        Err(error) => refuse(&mut reader, &mut writer, &ReadReply::Failed(error)).await,
+    }
 }
 
 /// Tells the peer what was wrong and ends its stream; nothing else is harmed.

@@ -5,6 +5,7 @@ mod certificate;
 pub mod dispatch;
 pub mod heartbeat;
 mod new_disks;
+mod read_encryption;
 mod removal;
 mod reports;
 pub mod startup;
@@ -162,6 +163,8 @@ impl Dataserver {
         if !node.membership.wait_for_lease(FIRST_BEAT_WAIT).await {
             tracing::warn!("no heartbeat has succeeded yet: writes are refused until one does");
         }
+        let tcp = crate::read::tcp::listen(Arc::clone(&node.tcp), address);
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(tcp));
         let accepting = accept(Arc::clone(&node), endpoint.clone(), tasks.clone());
         let ends = cancel.clone();
         tasks.spawn(async move { ends.run_until_cancelled(accepting).await });

@@ -21,6 +21,7 @@ impl Service {
                 | AdminOp::Certificate(_)
                 | AdminOp::Recovery(_)
                 | AdminOp::Join(_)
+                | AdminOp::ReadEncryption(_)
                 | AdminOp::Workers(_)
         ) {
             peer.user()?;
@@ -41,6 +42,10 @@ impl Service {
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
             AdminOp::Retirement(op) => self.retirement(peer, op).await.map(AdminReply::Retirement),
+            AdminOp::ReadEncryption(op) => self
+                .read_encryption(peer, op)
+                .await
+                .map(AdminReply::ReadEncryption),
             AdminOp::Servers => {
                 self.consensus.read_barrier().await?;
                 Ok(AdminReply::Servers(self.servers().await?))

@@ -26,6 +26,7 @@ mod members;
 mod merging;
 mod overload;
 mod publishing;
+mod read_encryption;
 mod recovery;
 mod requests;
 mod retirement;

@@ -286,6 +286,7 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
         DataRequest::List(_)
         | DataRequest::Confirm { .. }
         | DataRequest::Merge(_)
+        | DataRequest::TcpTicket
         | DataRequest::Inspect(_)
         | DataRequest::Ping => Err(Error::malformed("a client asks no such thing")),
     }

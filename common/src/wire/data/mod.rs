@@ -6,6 +6,7 @@
 
 pub mod frame;
 pub mod inspect;
+pub mod tcp;
 pub mod ticket;
 
 use crate::checksum::Crc;
@@ -173,6 +174,8 @@ pub enum DataRequest {
     Merge(MergeChunk),
     /// Checks or repairs replicas; from protocol revision 2 on. Reply: [`DataReply::Inspected`].
     Inspect(inspect::Inspect),
+    /// Asks for the right to open a TCP connection; from protocol revision 2 on. Reply: [`DataReply::TcpTicket`].
+    TcpTicket,
 }
 
 impl DataRequest {
@@ -304,6 +307,8 @@ pub enum DataReply {
     },
     /// To `Inspect`.
     Inspected(inspect::Inspected),
+    /// To `TcpTicket`.
+    TcpTicket(tcp::TcpTicket),
 }
 
 /// What a disk knows of a chunk.

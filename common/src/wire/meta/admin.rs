@@ -82,6 +82,8 @@ pub enum AdminOp {
         /// The `pg_count` that doubles.
         from: u32,
     },
+    /// A request about the encryption of reads over TCP. → `ReadEncryption`
+    ReadEncryption(super::read_encryption::ReadEncryptionOp),
 }
 
 impl AdminOp {
@@ -102,6 +104,7 @@ impl AdminOp {
             | AdminOp::Gateway(_)
             | AdminOp::Workers(_)
             | AdminOp::Fsck(_)
+            | AdminOp::ReadEncryption(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -162,6 +165,8 @@ pub enum AdminReply {
     Scrub(super::scrub::ScrubReply),
     /// To `Fsck`.
     Fsck(super::fsck::FsckReply),
+    /// Whether reads over TCP are encrypted.
+    ReadEncryption(bool),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -14,6 +14,7 @@ pub mod lock;
 pub mod op;
 pub mod push;
 pub mod read;
+pub mod read_encryption;
 pub mod recovery;
 mod removed;
 pub mod retirement;

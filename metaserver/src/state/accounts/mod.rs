@@ -1,14 +1,16 @@
-//! Applies changes to users, groups and revocations.
+//! Applies changes to users, groups, revocations and read encryption.
 //!
 //! These requests have no session. Each carries a random number instead, and the state remembers the latest ones, so
 //! that a retry does not fail or undo what happened in between.
 
 mod groups;
+mod read_encryption;
 mod records;
 #[cfg(test)]
 mod tests;
 mod users;
 
+pub use read_encryption::encrypts_reads;
 pub(super) use records::count_changes;
 pub use records::{
     AppliedRecord, GroupRecord, RemovedUserRecord, RevokedRecord, all, changes, groups, is_gateway,
@@ -25,7 +27,7 @@ use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::AccountChange;
 use serde::{Deserialize, Serialize};
 
-/// A change to users, groups and revocations.
+/// A change to users, groups, revocations or read encryption.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Change {
     /// An admin's request.
@@ -39,27 +41,45 @@ pub enum Change {
         /// The change.
         change: AccountChange,
     },
+    /// An admin switches the encryption of reads over TCP.
+    ReadEncryption {
+        /// The number that its retries share.
+        request: u64,
+        /// Whether to encrypt.
+        on: bool,
+    },
 }
 
 /// Applies a change, unless it was applied before.
 pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
-    let Change::Request {
-        request,
-        by,
-        clock,
-        change,
-    } = change;
+    let (Change::Request { request, .. } | Change::ReadEncryption { request, .. }) = change;
     if was_applied(txn.state(), request).map_err(OpError::Broken)? {
         return Ok(());
     }
     match change {
+        Change::Request {
+            by, clock, change, ..
+        } => change_account(txn, &by, clock, change)?,
+        Change::ReadEncryption { on, .. } => read_encryption::set(txn, on),
+    }
+    records::note_applied(txn, request)?;
+    records::count_change(txn)
+}
+
+fn change_account(
+    txn: &mut Txn<'_>,
+    by: &str,
+    clock: Nanos,
+    change: AccountChange,
+) -> OpResult<()> {
+    match change {
         AccountChange::AddUser { user, groups } => users::add(txn, user, &groups)?,
         AccountChange::RevokeUser { name, force } => {
-            users::check_revocable(txn, &by, &name, force)?;
+            users::check_revocable(txn, by, &name, force)?;
             revoke(txn, Role::User, &name, clock)?;
         }
         AccountChange::RemoveUser(name) => {
-            users::remove(txn, &by, &name)?;
+            users::remove(txn, by, &name)?;
             revoke(txn, Role::User, &name, clock)?;
         }
         AccountChange::AddGroup { name, gid } => groups::add(txn, &name, gid)?,
@@ -76,8 +96,7 @@ pub fn apply(txn: &mut Txn<'_>, change: Change) -> OpResult<()> {
             revoke(txn, Role::Metaserver, &id.to_string(), clock)?
         }
     }
-    records::note_applied(txn, request)?;
-    records::count_change(txn)
+    Ok(())
 }
 
 /// Revokes the certificates of a dataserver that is being removed.

@@ -58,6 +58,8 @@ pub enum SystemKey {
     BalancePaused,
     /// The pace of moves, if an admin has set it.
     MovePace,
+    /// Whether an admin has switched off the encryption of reads over TCP.
+    UnencryptedReads,
     /// How many times `quarry fsck` has corrected counts.
     CountCorrections,
 }
@@ -87,6 +89,7 @@ const PERIOD: &[u8] = b"period/";
 const ROTATION: &[u8] = b"rotation";
 const SCRUB: &[u8] = b"scrub";
 const SPARE: &[u8] = b"spare/";
+const UNENCRYPTED_READS: &[u8] = b"unencrypted_reads";
 const BALANCE_PAUSED: &[u8] = b"balance_paused";
 const MOVE_PACE: &[u8] = b"move_pace";
 const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
@@ -122,6 +125,7 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::BalancePaused => BALANCE_PAUSED.to_vec(),
         SystemKey::MovePace => MOVE_PACE.to_vec(),
         SystemKey::Scrub => SCRUB.to_vec(),
+        SystemKey::UnencryptedReads => UNENCRYPTED_READS.to_vec(),
         SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),
     }
