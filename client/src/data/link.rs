@@ -1,6 +1,7 @@
 //! The state that chunk readers and writers share (transport, cluster map and disk health), and the placement of new
 //! chunks.
 
+use crate::data::batch::Batches;
 use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
@@ -48,6 +49,7 @@ pub struct DataLink {
     pub(crate) map: Arc<MapCache>,
     pub(crate) sessions: Arc<Sessions>,
     pub(crate) health: Health,
+    pub(crate) batches: Batches,
     pub(crate) send_turns: SendTurns,
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
@@ -102,6 +104,7 @@ impl DataLink {
             name.nodename().to_string_lossy().into_owned()
         };
         DataLink {
+            batches: Batches::new(Arc::clone(&transport)),
             transport,
             meta,
             map,

@@ -1,6 +1,7 @@
 //! The data path: reads and writes chunks on the dataservers. This layer knows chunks and disks, but not inodes or paths.
 
 pub mod assembler;
+mod batch;
 pub mod budget;
 pub mod chunk_range;
 pub mod disk_cache;

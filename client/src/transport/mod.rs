@@ -11,6 +11,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::error::Result;
 use quarry_common::map::Topology;
 use quarry_common::net::Endpoint;
+use quarry_common::wire::Revision;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
@@ -56,6 +57,11 @@ pub trait Transport: Send + Sync + 'static {
     /// Returns the number of bytes sent to and received from a dataserver, including retransmissions.
     fn moved(&self, to: &Peer) -> u64;
 
+    /// Describes the established connection to a dataserver. A transport that returns `None` is sent no batches.
+    fn link_info(&self, _to: &Peer) -> Option<LinkInfo> {
+        None
+    }
+
     /// Returns the endpoint whose certificate the client should renew, if the transport has one.
     fn endpoint(&self) -> Option<Endpoint> {
         None
@@ -63,6 +69,15 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Closes the connections to the servers of a cluster, so that they need no keep-alives. Later requests connect again.
     fn disconnect(&self, _cluster: &Topology) {}
+}
+
+/// The properties of a connection to a dataserver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LinkInfo {
+    /// The protocol revision that both ends speak.
+    pub revision: Revision,
+    /// The shortest round trip so far.
+    pub round_trip: Duration,
 }
 
 /// Both halves of an invalidation stream.

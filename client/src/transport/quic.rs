@@ -131,6 +131,7 @@ impl Transport for Quic {
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
         let needs = match request {
             DataRequest::Inspect(_) => Revision::V2,
+            DataRequest::Batch(_) => Revision::V2,
             _ => Revision::V1,
         };
         let request = Bytes::from(codec::encode(request));
@@ -184,6 +185,14 @@ impl Transport for Quic {
 
     fn connected(&self, to: &Peer) -> bool {
         self.cached(Role::Dataserver, to).is_some()
+    }
+
+    fn link_info(&self, to: &Peer) -> Option<super::LinkInfo> {
+        let connection = self.cached(Role::Dataserver, to)?.connection;
+        Some(super::LinkInfo {
+            revision: connection.revision(),
+            round_trip: connection.stats().path.min_rtt,
+        })
     }
 
     fn endpoint(&self) -> Option<Endpoint> {

@@ -186,7 +186,7 @@ impl Disk {
             replaces: true,
             reply,
         };
-        let sent = self.small_writes()?.blocking_send(write);
+        let sent = self.small_writes()?.blocking_send(vec![write]);
         sent.map_err(|_| super::segment::stopped())?;
         Ok(Move::Begun(moved))
     }

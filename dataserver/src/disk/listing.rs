@@ -1,4 +1,4 @@
-//! Lists a disk's chunks by placement group.
+//! Lists a disk's chunks: one, all, or those of a placement group.
 
 use super::name::{ChunkName, orders_of};
 use super::{ChunkInfo, ChunkKind, ChunkState, Disk};
@@ -6,6 +6,7 @@ use quarry_common::Result;
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::pg_of;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// A page of a listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,6 +18,51 @@ pub struct Page {
 }
 
 impl Disk {
+    /// What the disk knows of a chunk: `None` if nothing.
+    pub fn stat(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkInfo>> {
+        let name = ChunkName { pool, chunk };
+        let shared = &self.0.shared;
+        let (open, entry) = match shared.open_chunks.get(name) {
+            Some(durable) => (true, durable),
+            None => (false, shared.index.get(name)?.map(Arc::new)),
+        };
+        // A bad copy counts as nothing else while it is replaced.
+        let state = match shared.is_bad(name) {
+            true => ChunkState::SetAside,
+            false if open => ChunkState::Open,
+            false if entry.is_some() => ChunkState::Sealed,
+            false => return Ok(None),
+        };
+        Ok(Some(ChunkInfo::new(entry.as_deref(), state)))
+    }
+
+    /// Every chunk of the disk, in no order that means anything: the open and the set-aside ones in memory,
+    /// the sealed ones as they were when this was called. Blocks.
+    pub fn chunks(&self) -> impl Iterator<Item = Result<(ChunkName, ChunkInfo)>> {
+        let shared = &self.0.shared;
+        let open =
+            shared.open_chunks.all().into_iter().map(|(name, durable)| {
+                (name, ChunkInfo::new(durable.as_deref(), ChunkState::Open))
+            });
+        // Bad copies without an entry are known by their marks alone.
+        let quarantine = shared.quarantine.names().into_iter().filter_map(|name| {
+            match shared.index.contains(name) {
+                Ok(true) => None,
+                Ok(false) => Some(Ok((name, ChunkInfo::new(None, ChunkState::SetAside)))),
+                Err(error) => Some(Err(error)),
+            }
+        });
+        let sealed = shared.index.entries().map(|item| {
+            let (name, entry) = item?;
+            let state = match shared.is_bad(name) {
+                true => ChunkState::SetAside,
+                false => ChunkState::Sealed,
+            };
+            Ok((name, ChunkInfo::new(Some(&entry), state)))
+        });
+        open.map(Ok).chain(quarantine).chain(sealed)
+    }
+
     /// Up to `limit` chunks of a group in any state, from `from` on: open ones with their durable length,
     /// set-aside ones as such. Whatever was durable when this was called is in it. Blocks.
     ///

@@ -6,9 +6,9 @@
 //! open        the numbers of the last two starts       identity
 //! lock        held by the running dataserver           identity
 //! chunks/XX/  one file per large chunk                 chunk_format, layout, chunk_file, writer, replica
-//! segments/   many small chunks per file               segment_format, segment, compaction
+//! segments/   many small chunks per file               segment_format, segment, small_writes, small_reads, compaction
 //! index/      chunk locations; can be rebuilt          index, entry, recovery, listing
-//! aside/      quarantine markers of bad copies         quarantine
+//! aside/      quarantine markers of bad copies         quarantine, verification
 //! scrub       the scrubber's progress                  integrity
 //! trash/      deleted files                            trash, delete
 //! metaservers last known metaserver addresses          contacts
@@ -46,10 +46,14 @@ mod salvage;
 mod segment;
 mod segment_format;
 mod shared;
+mod small_reads;
+mod small_writes;
 mod space;
+mod startup;
 #[cfg(test)]
 pub(crate) mod tests;
 mod trash;
+mod verification;
 pub(crate) mod volume;
 mod writer;
 
@@ -65,34 +69,28 @@ pub use reading::{ChunkData, ChunkLayout};
 pub use recovery::Report;
 pub use replica::CopyWriter;
 pub use salvage::{DeletedChunk, Salvage};
+pub(crate) use small_writes::SmallChunk;
 pub use space::Space;
 pub use writer::ChunkWriter;
 
-use bytes::Bytes;
 use compaction::Stuck;
-use data_file::Buffers;
 use entry::Entry;
-use health::Health;
-use identity::DiskPaths;
-use missing::Missing;
-use open_chunks::{ChunkGuard, OpenChunks};
-use quarantine::Quarantine;
+use open_chunks::ChunkGuard;
 use quarry_common::checksum::Crc;
-use quarry_common::ids::{ChunkId, ClusterId, OpenNumber, PoolId};
-use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT, SMALL_CHUNK_LEN_MAX};
+use quarry_common::ids::{ChunkId, OpenNumber, PoolId};
+use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT};
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::{Code, Error, Kind, Result};
-use recovery::{Recovered, Recovery};
-use segment::{SegmentWriter, SmallWrite};
+use segment::SmallWrite;
 use shared::Shared;
 use std::fs::File;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, mpsc, oneshot};
-use trash::{TRASH_AGE_MAX, Trash};
+use tokio::sync::{Semaphore, mpsc};
+use trash::TRASH_AGE_MAX;
 use volume::Volume;
 use writer::Purpose;
 
@@ -104,9 +102,6 @@ const SMALL_ROOM_LEN: usize = 64 << 20;
 
 /// How long shutdown waits for dropped writers to finish.
 const STOP_WAIT: Duration = Duration::from_secs(5);
-
-/// The space that startup may need for index files before anything can be freed.
-const OPEN_LEN: u64 = 16 << 20;
 
 /// Options for opening a disk.
 #[derive(Clone, Copy, Debug)]
@@ -184,7 +179,7 @@ struct DiskInner {
     shared: Arc<Shared>,
     read_buffers: Arc<ReadBuffers>,
     report: Report,
-    small_writes: Mutex<Option<mpsc::Sender<SmallWrite>>>,
+    small_writes: Mutex<Option<mpsc::Sender<Vec<SmallWrite>>>>,
     /// For the bytes of small chunks that wait.
     small_room: Semaphore,
     /// One permit for each large chunk that a client writes.
@@ -195,107 +190,6 @@ struct DiskInner {
 }
 
 impl Disk {
-    /// What is at `path`; changes nothing.
-    ///
-    /// Errors: `NotDirectory` for a file, `AccessDenied`, `TooNew` for a newer format (with both numbers),
-    /// `ChecksumMismatch` for a damaged identity file; each text names the remedy.
-    pub fn inspect(path: &Path) -> Result<State> {
-        identity::inspect(path)
-    }
-
-    /// Makes the empty or missing directory `path` the disk `identity`; durable when it returns. Blocks.
-    ///
-    /// Errors: `NotEmpty`, those of [`Disk::inspect`], IO errors.
-    pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
-        identity::format(path, identity)
-    }
-
-    /// Opens the disk at `path`, which must be one of `cluster`, and recovers what a crash left. Blocks: for
-    /// the listing of its chunk files, and as long as it takes to read what the index has not seen.
-    ///
-    /// Errors: `NotFound` where no disk is, `Configuration` for another cluster's, `Busy` for one in use,
-    /// `TooNew`, `AccessDenied`, `ReadOnly`, IO errors; each text names the remedy.
-    pub fn open(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Disk> {
-        let identity = identity::expect(path, cluster)?;
-        let root_id = identity::directory_id(path)?;
-        let lock = identity::lock(path)?;
-        let paths = DiskPaths::of(path);
-        // First, since a start writes: an index that finds no room can not be opened.
-        let permille = space::COLLECT_FREE_PERMILLE.min(u16::from(options.free_percent) * 10);
-        let lacking = Space::of(path)?.lacking(permille, OPEN_LEN);
-        if lacking > 0 {
-            Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
-        }
-        // 0 is what a disk has that was never opened.
-        let opens = identity::start(path, OpenNumber(rand::random::<u64>().max(1)))?;
-        let direct_io = options.direct_io && data_file::takes_direct_io(path)?;
-        if options.direct_io && !direct_io {
-            tracing::warn!(
-                "the file system of {} does not support direct IO: writes go through the page cache",
-                path.display()
-            );
-        }
-        let buffers = Buffers::default();
-        let health = Arc::new(Health::default());
-        let quarantine = Quarantine::open(&paths.quarantine)?;
-        let trash = Trash::open(&paths.trash, opens.current)?;
-        let Recovered {
-            index,
-            next_segment,
-            report,
-            missing,
-        } = Recovery {
-            paths: &paths,
-            identity,
-            direct_io,
-            buffers: &buffers,
-            health: &health,
-            quarantine: &quarantine,
-            trash: &trash,
-        }
-        .run()?;
-        index.begin_use(Arc::clone(&health));
-        let shared = Arc::new(Shared {
-            identity,
-            opens,
-            paths,
-            root_id,
-            direct_io,
-            free_percent: options.free_percent,
-            health,
-            index,
-            open_chunks: Arc::new(OpenChunks::default()),
-            quarantine,
-            missing: Missing::new(missing),
-            trash,
-            buffers,
-            stopping: AtomicBool::new(false),
-            active: Mutex::default(),
-            retired: Default::default(),
-            io_count: Default::default(),
-            _lock: lock,
-        });
-        let (small_writes, queue) = mpsc::channel(segment::QUEUE_LEN);
-        let writer = SegmentWriter::new(Arc::clone(&shared), next_segment);
-        let thread = std::thread::Builder::new()
-            .name("segment-writer".into())
-            .spawn(move || writer.run(queue))
-            .map_err(|error| {
-                Error::new(Code::Overloaded, format!("cannot start a thread: {error}"))
-            })?;
-        Ok(Disk(Arc::new(DiskInner {
-            shared,
-            read_buffers: Arc::default(),
-            report,
-            small_writes: Mutex::new(Some(small_writes)),
-            small_room: Semaphore::new(SMALL_ROOM_LEN),
-            large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
-            segment_writer: Mutex::new(Some(thread)),
-            stuck: Mutex::default(),
-            volume: Mutex::new(Volume::of(path)),
-        })))
-    }
-
     /// Begins to write a large chunk of at most `capacity` bytes. The file is created while the first data is
     /// received. Blocks: looks into the index and at the free space.
     ///
@@ -316,63 +210,6 @@ impl Disk {
         self.0.shared.check_space(u64::from(capacity))?;
         let shared = Arc::clone(&self.0.shared);
         ChunkWriter::start(shared, claim, capacity, Purpose::New, Some(room))
-    }
-
-    /// Writes a small chunk; durable and readable when it returns. Shares its sync with all others that
-    /// wait. The caller has checked `crc`. If this is cancelled, the chunk may be written all the same. Nothing
-    /// here blocks: a disk that hangs is waited for, by whoever wants to.
-    ///
-    /// Errors: as [`Disk::create_chunk`]; `Overloaded` if too many bytes wait already.
-    pub async fn write_small(
-        &self,
-        pool: PoolId,
-        chunk: ChunkId,
-        data: Bytes,
-        crc: Crc,
-    ) -> Result<()> {
-        if data.len() > SMALL_CHUNK_LEN_MAX {
-            return Err(Error::malformed(format!(
-                "invalid length for a small chunk: {} bytes",
-                data.len()
-            )));
-        }
-        self.0.shared.note_io();
-        let room = self.0.small_room.try_acquire_many(data.len() as u32);
-        let _room = room.map_err(|_| {
-            let text = "too many small chunks are queued for this disk";
-            Error::new(Code::Overloaded, text)
-        })?;
-        // The rest is looked at by the segment writer, which may wait for the disk.
-        let claim = self.reserve(ChunkName { pool, chunk })?;
-        self.store_small(claim, data, crc, false).await
-    }
-
-    /// Lets the segment writer store a small chunk, and waits for it.
-    async fn store_small(
-        &self,
-        claim: ChunkGuard,
-        data: Bytes,
-        crc: Crc,
-        replaces: bool,
-    ) -> Result<()> {
-        let (reply, answer) = oneshot::channel();
-        let write = SmallWrite {
-            claim,
-            data,
-            crc,
-            replaces,
-            reply,
-        };
-        let sent = self.small_writes()?.send(write).await;
-        sent.map_err(|_| segment::stopped())?;
-        answer.await.unwrap_or_else(|_| Err(segment::stopped()))
-    }
-
-    /// The queue of the segment writer.
-    fn small_writes(&self) -> Result<mpsc::Sender<SmallWrite>> {
-        let queue = self.0.small_writes.lock();
-        let queue = queue.unwrap_or_else(PoisonError::into_inner);
-        queue.clone().ok_or_else(segment::stopped)
     }
 
     /// Takes an id for a writer, if the disk takes writes at all and does not have the id.
@@ -443,51 +280,6 @@ impl Disk {
         reading::open_file(&self.0.shared, ChunkName { pool, chunk })
     }
 
-    /// What the disk knows of a chunk: `None` if nothing.
-    pub fn stat(&self, pool: PoolId, chunk: ChunkId) -> Result<Option<ChunkInfo>> {
-        let name = ChunkName { pool, chunk };
-        let shared = &self.0.shared;
-        let (open, entry) = match shared.open_chunks.get(name) {
-            Some(durable) => (true, durable),
-            None => (false, shared.index.get(name)?.map(Arc::new)),
-        };
-        // A bad copy counts as nothing else while it is replaced.
-        let state = match shared.is_bad(name) {
-            true => ChunkState::SetAside,
-            false if open => ChunkState::Open,
-            false if entry.is_some() => ChunkState::Sealed,
-            false => return Ok(None),
-        };
-        Ok(Some(ChunkInfo::new(entry.as_deref(), state)))
-    }
-
-    /// Every chunk of the disk, in no order that means anything: the open and the set-aside ones in memory,
-    /// the sealed ones as they were when this was called. Blocks.
-    pub fn chunks(&self) -> impl Iterator<Item = Result<(ChunkName, ChunkInfo)>> {
-        let shared = &self.0.shared;
-        let open =
-            shared.open_chunks.all().into_iter().map(|(name, durable)| {
-                (name, ChunkInfo::new(durable.as_deref(), ChunkState::Open))
-            });
-        // Bad copies without an entry are known by their marks alone.
-        let quarantine = shared.quarantine.names().into_iter().filter_map(|name| {
-            match shared.index.contains(name) {
-                Ok(true) => None,
-                Ok(false) => Some(Ok((name, ChunkInfo::new(None, ChunkState::SetAside)))),
-                Err(error) => Some(Err(error)),
-            }
-        });
-        let sealed = shared.index.entries().map(|item| {
-            let (name, entry) = item?;
-            let state = match shared.is_bad(name) {
-                true => ChunkState::SetAside,
-                false => ChunkState::Sealed,
-            };
-            Ok((name, ChunkInfo::new(Some(&entry), state)))
-        });
-        open.map(Ok).chain(quarantine).chain(sealed)
-    }
-
     /// How many sealed chunks there are, and their bytes; kept, not counted.
     pub fn counts(&self) -> Counts {
         self.0.shared.index.counts()
@@ -533,151 +325,6 @@ impl Disk {
         too_old.map_or(Ok(()), |time| shared.trash.remove_older(time))?;
         shared.reclaim_space()?;
         self.compact().map(drop)
-    }
-
-    /// Marks a chunk as a bad copy: it is not served any more and its id stays refused. Durable when it
-    /// returns. Blocks.
-    ///
-    /// Errors: `ChunkMissing` if the disk does not have it sealed; `DiskFailed`.
-    pub fn quarantine(&self, pool: PoolId, chunk: ChunkId, reason: &str) -> Result<()> {
-        let name = ChunkName { pool, chunk };
-        let shared = &self.0.shared;
-        shared.health.check()?;
-        if !shared.index.contains(name)? {
-            return Err(Error::new(
-                Code::ChunkMissing,
-                format!("{name} is not on disk {}", shared.identity.disk),
-            ));
-        }
-        shared.quarantine.put(name, reason, &shared.health)
-    }
-
-    /// Whether the bytes of a chunk that the disk has sealed are what they should be, read from the disk. A bad
-    /// copy is set aside. `false` then, and if the chunk is not here or was set aside already. Blocks.
-    ///
-    /// Errors: those of the index, `DiskFailed`.
-    pub fn verify(&self, pool: PoolId, chunk: ChunkId) -> Result<bool> {
-        let name = ChunkName { pool, chunk };
-        let shared = &self.0.shared;
-        if shared.open_chunks.get(name).is_some() {
-            return Ok(true);
-        }
-        if shared.is_bad(name) {
-            return Ok(false);
-        }
-        let verified = twice(|| {
-            let Some(entry) = shared.index.get(name)? else {
-                return Ok(false);
-            };
-            let verified = reading::verify(&shared.path_of(name, &entry), name, &entry);
-            verified.map(|()| true)
-        });
-        match verified {
-            Ok(is_good) => Ok(is_good),
-            Err(error) if is_of_chunk(&error) => self.settle(name),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Looks once more at a chunk that seems to be bad, while nobody moves, replaces or deletes it, and marks it if it is:
-    /// an error of the disk may pass. Whether it is good.
-    fn settle(&self, name: ChunkName) -> Result<bool> {
-        let shared = &self.0.shared;
-        let look = || shared.index.get(name);
-        // Who has it has the last word.
-        let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
-            return Ok(false);
-        };
-        let Some(entry) = claim.durable() else {
-            return Ok(false);
-        };
-        match reading::verify(&shared.path_of(name, &entry), name, &entry) {
-            Ok(()) => Ok(true),
-            Err(error) if is_of_chunk(&error) => {
-                shared.quarantine.put(name, &error.text, &shared.health)?;
-                Ok(false)
-            }
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Takes the mark from a chunk that was set aside, or was missing, if all of its bytes are what its entry says after
-    /// all: an error of the disk may have passed, or somebody has brought the file back. Whether they are. Blocks.
-    ///
-    /// One that is bad still ends at its longest flush that verifies, if nobody needs more than that: its first `needed` bytes.
-    ///
-    /// Errors: those of the index, `DiskFailed`.
-    pub fn reconsider(&self, pool: PoolId, chunk: ChunkId, needed: u32) -> Result<bool> {
-        let name = ChunkName { pool, chunk };
-        let shared = &self.0.shared;
-        if !shared.is_bad(name) {
-            return Ok(false);
-        }
-        let look = || shared.index.get(name);
-        let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
-            return Ok(false);
-        };
-        let Some(entry) = claim.durable() else {
-            return Ok(false);
-        };
-        match reading::verify(&shared.path_of(name, &entry), name, &entry) {
-            Ok(()) => replica::unmark(shared, name).map(|()| true),
-            Err(error) if is_of_chunk(&error) => match self.is_shortened(&claim, &entry, needed) {
-                true => replica::unmark(shared, name).map(|()| true),
-                false => Ok(false),
-            },
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Lets a chunk whose bytes are not what `entry` says end at its longest flush that verifies, if it has one of at least so many
-    /// bytes.
-    fn is_shortened(&self, claim: &ChunkGuard, entry: &Entry, needed: u32) -> bool {
-        let (shared, name) = (&self.0.shared, claim.name());
-        if matches!(entry, Entry::Small { .. }) {
-            return false;
-        }
-        let part = match recovery::part_of(&shared.chunk_path(name), shared.owner(name)) {
-            Ok(Some(part)) if (needed..entry.len()).contains(&part.len()) => part,
-            Ok(_) => return false,
-            Err(error) => {
-                tracing::warn!("cannot verify {name}: {error}");
-                return false;
-            }
-        };
-        let (len, old_len) = (part.len(), entry.len());
-        claim.set_durable(part.clone());
-        match shared.index.replace(name, part) {
-            Ok(()) => {
-                tracing::warn!(
-                    "{name} was truncated to its intact prefix, {len} of {old_len} bytes"
-                )
-            }
-            Err(error) => tracing::warn!("{error}"),
-        }
-        true
-    }
-
-    /// The CRC of the first `len` bytes of a chunk, which are durable here; `None` if they are not, or the copy
-    /// was set aside. Reads one block at most. Blocks.
-    ///
-    /// Errors: `ChecksumMismatch` if that block is bad; those of the index.
-    pub fn prefix_crc(&self, pool: PoolId, chunk: ChunkId, len: u32) -> Result<Option<Crc>> {
-        let name = ChunkName { pool, chunk };
-        let shared = &self.0.shared;
-        if shared.is_bad(name) {
-            return Ok(None);
-        }
-        twice(|| {
-            let entry = match shared.open_chunks.get(name) {
-                Some(durable) => durable,
-                None => shared.index.get(name)?.map(Arc::new),
-            };
-            let Some(entry) = entry.filter(|entry| entry.len() >= len) else {
-                return Ok(None);
-            };
-            reading::prefix_crc(&shared.path_of(name, &entry), name, &entry, len).map(Some)
-        })
     }
 
     /// Deletes a chunk in whatever state it is: moves its file to the trash or takes its record out of the

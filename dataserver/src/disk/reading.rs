@@ -272,7 +272,7 @@ fn read_runs(file: &File, cuts: &[u32], from: u32, bytes: &mut [u8]) -> io::Resu
 }
 
 /// Reads the data of a record of a segment, whose head must be that of the chunk.
-fn read_record(file: &File, name: ChunkName, len: u32, crc: Crc, at: u32) -> Result<Bytes> {
+pub fn read_record(file: &File, name: ChunkName, len: u32, crc: Crc, at: u32) -> Result<Bytes> {
     let mut bytes = vec![0; RecordHead::LEN + len as usize];
     file.read_exact_at(&mut bytes, u64::from(at))
         .map_err(|error| unreadable(name, error))?;

@@ -24,7 +24,7 @@ use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot};
 
-/// Limit on queued small chunks, each up to 64 KiB.
+/// Limit on queued groups of small chunks. A group is written with one sync, so it must fit in one buffer.
 pub const QUEUE_LEN: usize = 256;
 
 /// How many zeros are written ahead at a time.
@@ -61,8 +61,8 @@ pub struct SegmentWriter {
     next: SegmentId,
     active: Option<Active>,
     buffer: Buffer,
-    /// A write that did not fit into the last batch.
-    left: Option<SmallWrite>,
+    /// A group that did not fit into the last batch.
+    left: Option<Vec<SmallWrite>>,
 }
 
 impl SegmentWriter {
@@ -79,7 +79,7 @@ impl SegmentWriter {
     }
 
     /// Writes what comes until the queue is closed.
-    pub fn run(mut self, mut queue: mpsc::Receiver<SmallWrite>) {
+    pub fn run(mut self, mut queue: mpsc::Receiver<Vec<SmallWrite>>) {
         while let Some(first) = self.left.take().or_else(|| queue.blocking_recv()) {
             let gathered = self.gather(first, &mut queue);
             let batch = self.admit(gathered);
@@ -106,21 +106,20 @@ impl SegmentWriter {
         }
     }
 
-    /// Everything that waits and fits into one write.
+    /// Adds to `batch` the waiting groups that fit into the same write.
     fn gather(
         &mut self,
-        first: SmallWrite,
-        queue: &mut mpsc::Receiver<SmallWrite>,
+        mut batch: Vec<SmallWrite>,
+        queue: &mut mpsc::Receiver<Vec<SmallWrite>>,
     ) -> Vec<SmallWrite> {
-        let mut len = RecordHead::record_len_of(first.data.len());
-        let mut batch = vec![first];
-        while let Ok(write) = queue.try_recv() {
-            len += RecordHead::record_len_of(write.data.len());
+        let mut len = records_len(&batch);
+        while let Ok(group) = queue.try_recv() {
+            len += records_len(&group);
             if len > BUFFER_LEN {
-                self.left = Some(write);
+                self.left = Some(group);
                 break;
             }
-            batch.push(write);
+            batch.extend(group);
         }
         batch
     }
@@ -159,7 +158,11 @@ impl SegmentWriter {
     fn write(&mut self, batch: &[SmallWrite]) -> Result<()> {
         let health = &self.shared.health;
         health.check()?;
-        // Clients' were held to what they must leave free.
+        // The buffer would silently drop the excess.
+        if records_len(batch) > BUFFER_LEN {
+            return Err(Error::bug("a group of small chunks exceeds one write"));
+        }
+        // `admit` has already applied the larger reserve to clients' chunks.
         self.shared.check_collect_space(BUFFER_LEN as u64)?;
         let active = match &mut self.active {
             Some(active) if active.takes_more(&self.shared) => active,
@@ -268,6 +271,12 @@ impl Active {
             ))),
         }
     }
+}
+
+/// The bytes that the records of these chunks take in a segment.
+fn records_len(writes: &[SmallWrite]) -> usize {
+    let lens = writes.iter().map(|write| write.data.len());
+    lens.map(RecordHead::record_len_of).sum()
 }
 
 /// Creates a segment; its name and header are durable when this returns.

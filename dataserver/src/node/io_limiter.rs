@@ -51,14 +51,26 @@ impl DiskIoLimiter {
         disk: &Disk,
         work: impl FnOnce(&Disk) -> Result<T> + Send + 'static,
     ) -> Result<T> {
+        self.take_many(disk, 1, work).await
+    }
+
+    /// [`DiskIoLimiter::take`] for work that loads the disk like `cost` operations.
+    pub(crate) async fn take_many<T: Send + 'static>(
+        &self,
+        disk: &Disk,
+        cost: usize,
+        work: impl FnOnce(&Disk) -> Result<T> + Send + 'static,
+    ) -> Result<T> {
         let (id, disk) = (disk.identity().disk, disk.clone());
-        self.take_within(WORK_WAIT, id, move || work(&disk)).await
+        self.take_within(WORK_WAIT, id, cost, move || work(&disk))
+            .await
     }
 
     async fn take_within<T: Send + 'static>(
         &self,
         wait: Duration,
         disk: DiskId,
+        cost: usize,
         work: impl FnOnce() -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let unknown = || Error::bug(format!("disk {disk} has no IO queue"));
@@ -66,7 +78,7 @@ impl DiskIoLimiter {
         let Requester { client, is_brief } = Requester::current();
         let queue_wait = if is_brief { REQUEST_WAIT } else { wait };
         let working = async {
-            let turn = queue.admit(client, 1, queue_wait).await?;
+            let turn = queue.admit(client, cost, queue_wait).await?;
             // The turn ends with the work, not with whoever waits for it: there are no more threads than turns.
             let work = move || {
                 let _turn = turn;
@@ -116,26 +128,26 @@ mod tests {
         for _ in 0..WORK_MAX {
             let hanging = Arc::clone(&hanging);
             let hang = move || Ok(hanging.lock().unwrap().recv().is_ok());
-            let hung = turns.take_within(soon, bad, hang).await;
+            let hung = turns.take_within(soon, bad, 1, hang).await;
             assert_eq!(hung.unwrap_err().code, Code::Overloaded);
         }
         // It is not even begun.
-        let hopeless = turns.take_within(soon, bad, || panic!("it has no turn"));
+        let hopeless = turns.take_within(soon, bad, 1, || panic!("it has no turn"));
         let refused: Result<()> = hopeless.await;
         assert_eq!(refused.unwrap_err().code, Code::Overloaded);
         let long = Duration::from_secs(60);
-        assert_eq!(turns.take_within(long, good, || Ok(7)).await.unwrap(), 7);
+        assert_eq!(turns.take_within(long, good, 1, || Ok(7)).await.unwrap(), 7);
         let other = Requester {
             client: ClientId::unique(),
             is_brief: true,
         };
-        let beside = other.scope(turns.take_within(long, bad, || Ok(9)));
+        let beside = other.scope(turns.take_within(long, bad, 1, || Ok(9)));
         assert_eq!(
             beside.await.unwrap(),
             9,
             "one requester cannot take every thread"
         );
         drop(release);
-        assert_eq!(turns.take_within(long, bad, || Ok(8)).await.unwrap(), 8);
+        assert_eq!(turns.take_within(long, bad, 1, || Ok(8)).await.unwrap(), 8);
     }
 }

@@ -4,7 +4,7 @@ use super::core::HopPosition;
 use crate::disk::Disk;
 use crate::node::Node;
 use crate::node::caller::Caller;
-use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, Row};
 use quarry_common::token::{Access, CertificateHash};
 use quarry_common::wire::data::WriteTarget;
@@ -65,15 +65,7 @@ pub async fn admit(
     let disk = node.disks.get(target.disk)?.clone();
     node.membership.check_lease()?;
     let map = node.membership.map_of(pool, chunk, target.pg_epoch).await?;
-    let chunk_len_max = map.pool(pool)?.chunk_len_max;
-    if capacity > chunk_len_max {
-        return Err(Error::malformed(format!(
-            "the announced chunk size of {capacity} bytes exceeds the limit of pool {pool}, {chunk_len_max} bytes"
-        )));
-    }
-    let (_, row) = map.locate(pool, chunk)?;
-    crate::node::membership::check_epoch(row, target.pg_epoch, chunk)?;
-    check_members(&map, pool, row)?;
+    let row = writable_row(&map, (pool, chunk), target.pg_epoch, capacity)?;
     let after = after(&map, row, target.disk, caller)?;
     let next = after.first().map(|next| find(&map, *next)).transpose()?;
     let epoch: Epoch = row.epoch;
@@ -93,6 +85,25 @@ pub async fn admit(
     })
 }
 
+/// Returns the chunk's row if a write of that epoch and size may go to its members.
+pub(super) fn writable_row(
+    map: &ClusterMap,
+    (pool, chunk): (PoolId, ChunkId),
+    epoch: Epoch,
+    capacity: u32,
+) -> Result<&Row> {
+    let chunk_len_max = map.pool(pool)?.chunk_len_max;
+    if capacity > chunk_len_max {
+        return Err(Error::malformed(format!(
+            "the announced chunk size of {capacity} bytes exceeds the limit of pool {pool}, {chunk_len_max} bytes"
+        )));
+    }
+    let (_, row) = map.locate(pool, chunk)?;
+    crate::node::membership::check_epoch(row, epoch, chunk)?;
+    check_members(map, pool, row)?;
+    Ok(row)
+}
+
 fn check_members(map: &ClusterMap, pool: PoolId, row: &Row) -> Result<()> {
     let pool_of = map.pool(pool)?;
     let needed = pool_of.redundancy.min_members();
@@ -109,8 +120,8 @@ fn check_members(map: &ClusterMap, pool: PoolId, row: &Row) -> Result<()> {
     ))
 }
 
-/// The members after `disk`, which must be called by the one before it: a client writes to the head, and
-/// a member only to the next one, so that no write reaches but a part of the members.
+/// Returns the members after `disk`, if the caller precedes it in the pipeline: a client writes to the head, and a
+/// member only to the next one.
 fn after(map: &ClusterMap, row: &Row, disk: DiskId, caller: Caller) -> Result<Vec<DiskId>> {
     let chain: Vec<DiskId> = row.chain().collect();
     let named: Vec<String> = chain.iter().map(DiskId::to_string).collect();

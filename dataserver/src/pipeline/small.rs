@@ -6,13 +6,14 @@ use crate::node::caller::Caller;
 use crate::node::io_limiter;
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
+use quarry_common::ids::ChunkId;
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::token::MemberMac;
 use quarry_common::token::receipt::Durable;
 use quarry_common::wire::data::{DataReply, DataRequest, WriteTarget};
 use quarry_common::{Code, Error, Result};
 
-/// Writes a small chunk here and on all members after us, at the same time; the words of all of them.
+/// Writes a small chunk here and on all later members concurrently, and returns the MACs of all of them.
 ///
 /// # Errors
 /// Those of [`admit::admit`]; `DamagedOnTheWay`; those of the disk and of the members after us, which are
@@ -30,12 +31,7 @@ pub async fn write(
             data.len()
         )));
     }
-    if Crc::of(&data) != crc {
-        return Err(Error::new(
-            Code::DamagedOnTheWay,
-            format!("chunk {} does not match its checksum", target.chunk),
-        ));
-    }
+    check_crc(target.chunk, &data, crc)?;
     let len = data.len() as u32;
     let _permit = node
         .queues
@@ -67,7 +63,16 @@ pub async fn write(
     Ok(macs)
 }
 
-/// The words of the members after us.
+/// Checks a received chunk against the client's CRC.
+pub(super) fn check_crc(chunk: ChunkId, data: &[u8], crc: Crc) -> Result<()> {
+    if Crc::of(data) != crc {
+        let text = format!("chunk {chunk} does not match its checksum");
+        return Err(Error::new(Code::DamagedOnTheWay, text));
+    }
+    Ok(())
+}
+
+/// Forwards the chunk, and returns the MACs of the later members.
 async fn pass_on(
     node: &Node,
     admitted: &Admitted,
@@ -94,13 +99,6 @@ async fn pass_on(
     let after = admitted.place.after.iter().copied();
     match reply {
         DataReply::Written { macs } if macs.iter().map(|word| word.disk).eq(after) => Ok(macs),
-        DataReply::Written { .. }
-        | DataReply::Data { .. }
-        | DataReply::Chunk(_)
-        | DataReply::FileTicket(_)
-        | DataReply::Listed { .. }
-        | DataReply::Pong
-        | DataReply::Inspected(_)
-        | DataReply::Merged { .. } => Err(named(Error::malformed("unexpected reply type"))),
+        _ => Err(named(Error::malformed("unexpected reply type"))),
     }
 }

@@ -1,5 +1,6 @@
 //! The read path: any member or holder serves its copy, with the stored checksums.
 
+pub(crate) mod batch;
 pub mod files;
 mod sendfile;
 mod sink;

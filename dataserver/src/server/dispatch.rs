@@ -16,6 +16,7 @@ use quarry_common::net::{
     self, BulkReader, BulkWriter, Connection, RecvStream, SendStream, StreamType,
 };
 use quarry_common::token::receipt::Durable;
+use quarry_common::wire::data::batch::{Batch, BatchReply};
 use quarry_common::wire::data::{
     DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
@@ -161,6 +162,18 @@ async fn answer(
             answer.await.map(DataReply::Inspected)
         }
         DataRequest::TcpTicket => issuer.issue(node).map(DataReply::TcpTicket),
+        DataRequest::Batch(batch) => {
+            let len = batch.checked_len()?;
+            Ok(DataReply::Batch(match batch {
+                Batch::Write { disk, chunks } => {
+                    let writing = crate::pipeline::batch::write(node, caller, disk, chunks, len);
+                    BatchReply::Written(writing.await?)
+                }
+                Batch::Read { disk, chunks } => {
+                    BatchReply::Read(read::batch::read(node, caller, disk, chunks).await?)
+                }
+            }))
+        }
         DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::Verify {
             disk,

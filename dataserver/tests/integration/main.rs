@@ -1,5 +1,6 @@
 //! Integration tests of the dataserver. They share one binary, so RocksDB is linked once.
 
+mod batches;
 mod gc;
 mod harness;
 mod lifecycle;

@@ -5,6 +5,7 @@
 //! on other disks.
 
 pub mod core;
+mod small;
 
 use self::core::{Core, Durable, HELD_MAX, Part, Plan};
 use crate::data::health::IoKind;
@@ -20,7 +21,7 @@ use quarry_common::ids::DiskId;
 use quarry_common::limits::{FRAME_LEN_MAX, FREED_AFTER, STREAM_SILENCE_MAX};
 use quarry_common::retry::Backoff;
 use quarry_common::token::{Receipt, receipt};
-use quarry_common::wire::data::{DataReply, DataRequest, WriteChunk, WriteReply};
+use quarry_common::wire::data::{WriteChunk, WriteReply};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
@@ -32,9 +33,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often an idle stream checks whether an acknowledgement has become due.
 const IDLE_POLL: Duration = Duration::from_secs(1);
-
-/// Timeout of one small write.
-const SMALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait for the reason after a server stops reading. The reason may need a retransmission and arrive after
 /// the stop. The server closes both directions, so this rarely runs out.
@@ -228,33 +226,12 @@ impl Runner {
     }
 
     async fn small(&mut self, data: Bytes, deadline: Instant) -> Result<(), Failure> {
-        let target = self.link.target(true, deadline).await?;
-        let crc = Crc::of(&data);
-        let len = data.len() as u32;
-        let request = DataRequest::WriteSmall {
-            target: target.wire(),
-            data,
-            crc,
-        };
-        let reply = self
-            .link
-            .transport
-            .data(&target.head, &request, SMALL_TIMEOUT);
-        match reply.await {
-            Ok(DataReply::Written { macs }) => {
-                self.link.handle_written(&target);
-                let part = self.shared.core().handle_small_written(len, crc, macs);
-                self.keep(part, target);
-                Ok(())
-            }
-            Ok(_) => Err(Error::malformed("unexpected reply from a dataserver").into()),
-            Err(error) => {
-                let named = disk_named(&error.text, &target.members);
-                // If no disk is named, suspect the head, but not of being full.
-                let head = (error.kind() != Kind::NoSpace).then_some(target.disk);
-                Err(Failure::of(named.or(head), error).among(&target.members))
-            }
-        }
+        let (len, crc) = (data.len() as u32, Crc::of(&data));
+        let (target, macs) = small::write(&self.link, data, crc, deadline).await?;
+        self.link.handle_written(&target);
+        let part = self.shared.core().handle_small_written(len, crc, macs);
+        self.keep(part, target);
+        Ok(())
     }
 
     fn keep(&mut self, part: Part, target: Target) {
@@ -404,18 +381,6 @@ impl Runner {
     }
 }
 
-/// Returns the disk that the error of a small write blames. Each member prefixes its own name to the error it received,
-/// so that is the last disk named.
-fn disk_named(text: &str, members: &[DiskId]) -> Option<DiskId> {
-    let named = text.rmatch_indices("disk ").find_map(|(at, word)| {
-        let after = &text[at + word.len()..];
-        let digits = after.split(|c: char| !c.is_ascii_digit()).next()?;
-        digits.parse().ok()
-    });
-    let disk = DiskId(named?);
-    members.contains(&disk).then_some(disk)
-}
-
 fn stalled(what: &str) -> Error {
     let text = format!(
         "the write pipeline {what} ({} s without progress)",
@@ -561,14 +526,5 @@ mod tests {
         assert_eq!(told(Some(DiskId(7))), Some(DiskId(5)));
         assert_eq!(told(Some(DiskId(5))), None, "that is what the client saw");
         assert_eq!((told(Some(DiskId(1))), told(None)), (None, None));
-    }
-
-    #[test]
-    fn the_last_disk_that_is_named_is_blamed() {
-        let members = [DiskId(1), DiskId(5), DiskId(12)];
-        let text = "disk 5 of dataserver 2: disk 12 of dataserver 3: the disk is full";
-        assert_eq!(disk_named(text, &members), Some(DiskId(12)));
-        assert_eq!(disk_named("disk 7: it is full", &members), None);
-        assert_eq!(disk_named("the disk is full", &members), None);
     }
 }

@@ -10,6 +10,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, KeyNumber};
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::token::MemberMac;
+use quarry_common::wire::data::batch::{Batch, BatchReply, NewChunk, StoredChunk, WantedChunk};
 use quarry_common::wire::data::frame::{check_crcs, compute_crcs};
 use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
@@ -232,6 +233,72 @@ async fn blocks_of(fake: &Fake, read: &ReadChunk) -> Result<(u32, u32, Vec<u8>, 
     Ok((start as u32, chunk.len() as u32, bytes, crcs))
 }
 
+/// Writes one chunk of a batch. The outer error fails the whole batch.
+fn write_member(fake: &Fake, disk: DiskId, new: &NewChunk) -> Result<Result<MemberMac>> {
+    {
+        let mut state = fake.state();
+        let (_, row) = state.map.locate(POOL, new.chunk)?;
+        let at = row.chain().position(|member| member == disk);
+        state.small_writes += u32::from(at.expect("written to a member") == 0);
+        let is_new = !state.chunks.contains_key(&(disk, new.chunk));
+        assert!(is_new, "an id used twice");
+    }
+    assert_eq!(Crc::of(&new.data), new.crc);
+    match fake.failing(&[disk], new.data.len() as u64) {
+        Some((_, error)) if error.code == Code::Unreachable => Err(error),
+        Some((_, error)) => Ok(Err(error)),
+        None => {
+            fake.store(&[disk], new.chunk, &new.data);
+            Ok(Ok(words(&[disk]).remove(0)))
+        }
+    }
+}
+
+fn read_member(fake: &Fake, disk: DiskId, wanted: &WantedChunk) -> Option<StoredChunk> {
+    let state = fake.state();
+    let mut bytes = state.chunks.get(&(disk, wanted.chunk))?.clone();
+    let crc = Crc::of(&bytes);
+    bytes[0] ^= u8::from(state.faults.corrupt.contains(&disk));
+    let data = Bytes::from(bytes);
+    (data.len() == wanted.len as usize).then_some(StoredChunk { crc, data })
+}
+
+async fn answer_batch(fake: &Fake, batch: Batch) -> Result<BatchReply> {
+    batch.checked_len().unwrap();
+    let late = {
+        let mut state = fake.state();
+        if state.faults.cut {
+            return Err(unreachable());
+        }
+        let mut late = state.faults.batches_late;
+        match &batch {
+            Batch::Write { chunks, .. } => state.write_batches.push(chunks.len()),
+            Batch::Read { disk, chunks } => {
+                state.read_batches.push(chunks.len());
+                *state.reads.entry(*disk).or_default() += chunks.len() as u32;
+                if state.faults.dead.contains(disk) {
+                    return Err(unreachable());
+                }
+                late += state.faults.slow.get(disk).copied().unwrap_or_default();
+            }
+        }
+        late
+    };
+    if !late.is_zero() {
+        tokio::time::sleep(late).await;
+    }
+    match batch {
+        Batch::Write { disk, chunks } => {
+            let results = chunks.iter().map(|new| write_member(fake, disk, new));
+            results.collect::<Result<_>>().map(BatchReply::Written)
+        }
+        Batch::Read { disk, chunks } => {
+            let found = chunks.iter().map(|wanted| read_member(fake, disk, wanted));
+            Ok(BatchReply::Read(found.collect()))
+        }
+    }
+}
+
 pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
     match request {
         DataRequest::WriteSmall { target, data, crc } => {
@@ -242,6 +309,7 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
                 return Err(error.context("disk 999 of dataserver 999"));
             }
             assert_eq!(Crc::of(&data), crc);
+            fake.state().pipeline_writes += 1;
             fake.store(&members, target.chunk, &data);
             let macs = words(&members);
             Ok(DataReply::Written { macs })
@@ -283,12 +351,14 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
             fake.state().reported.insert((disk, chunk));
             Ok(DataReply::Pong)
         }
+        DataRequest::Batch(batch) => answer_batch(&fake, batch).await.map(DataReply::Batch),
+        DataRequest::Ping if fake.state().faults.cut => Err(unreachable()),
+        DataRequest::Ping => Ok(DataReply::Pong),
         DataRequest::List(_)
         | DataRequest::Confirm { .. }
         | DataRequest::Merge(_)
         | DataRequest::TcpTicket
-        | DataRequest::Inspect(_)
-        | DataRequest::Ping => Err(Error::malformed("a client asks no such thing")),
+        | DataRequest::Inspect(_) => Err(Error::malformed("a client asks no such thing")),
     }
 }
 

@@ -6,7 +6,7 @@ mod data;
 mod meta;
 
 use quarry_client::transport::{
-    InvalidationStream, Peer, Pending, ReadStream, Transport, WriteStream,
+    InvalidationStream, LinkInfo, Peer, Pending, ReadStream, Transport, WriteStream,
 };
 use quarry_client::{Client, ClientFile, MetaAddress, Options};
 use quarry_common::Error;
@@ -17,6 +17,7 @@ use quarry_common::ids::{
 use quarry_common::map::{
     ClusterMap, Disk, DiskState, FailureDomain, Member, MemberState, Pool, Redundancy, Row, Server,
 };
+use quarry_common::wire::Revision;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, WriteChunk};
 use quarry_common::wire::meta::admin::AdminReply;
@@ -109,6 +110,14 @@ pub struct Faults {
     pub reads_hang_after: Option<u64>,
     /// No file is handed out for a ticket.
     pub no_files: bool,
+    /// Requests from the client do not reach these dataservers. Pipelines still do.
+    pub cut_off: BTreeSet<ServerId>,
+    /// These dataservers run release 0.1.0.
+    pub first_release: BTreeSet<ServerId>,
+    /// The round trip that the connections to dataservers report.
+    pub round_trip: Duration,
+    /// A batch takes this long.
+    pub batches_late: Duration,
     /// No dataserver is reached.
     pub cut: bool,
 }
@@ -123,6 +132,12 @@ pub struct State {
     pub write_streams: u32,
     /// Chunks that came in one message.
     pub small_writes: u32,
+    /// Small chunks that were written through the pipeline.
+    pub pipeline_writes: usize,
+    /// The number of chunks in each batch of writes.
+    pub write_batches: Vec<usize>,
+    /// The number of chunks in each batch of reads.
+    pub read_batches: Vec<usize>,
     /// Reads over the network, by disk.
     pub reads: BTreeMap<DiskId, u32>,
     /// Bytes that went over each link.
@@ -303,6 +318,13 @@ impl Transport for Fake {
         if self.state().faults.refused.contains(&to.server) {
             return Box::pin(async { Err(refused()) });
         }
+        if self.state().faults.cut_off.contains(&to.server) {
+            return Box::pin(async { Err(unreachable()) });
+        }
+        let is_old = self.state().faults.first_release.contains(&to.server);
+        if is_old && matches!(request, DataRequest::Batch(_)) {
+            return Box::pin(async { Err(Error::new(Code::NotSupported, "upgrade it first")) });
+        }
         Box::pin(data::ask(self.clone(), request.clone()))
     }
 
@@ -328,6 +350,17 @@ impl Transport for Fake {
 
     fn connected(&self, _: &Peer) -> bool {
         true
+    }
+
+    fn link_info(&self, to: &Peer) -> Option<LinkInfo> {
+        let state = self.state();
+        Some(LinkInfo {
+            revision: match state.faults.first_release.contains(&to.server) {
+                true => Revision::V1,
+                false => Revision::V2,
+            },
+            round_trip: state.faults.round_trip,
+        })
     }
 
     fn moved(&self, _: &Peer) -> u64 {

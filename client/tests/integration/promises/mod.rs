@@ -1,5 +1,6 @@
 //! The library's guarantees, tested against an in-memory cluster with fault injection.
 
+mod batches;
 mod commits;
 mod files;
 mod locks;

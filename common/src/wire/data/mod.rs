@@ -4,6 +4,7 @@
 //! own bulk stream, which carries a [`WriteChunk`] or [`ReadChunk`] header (`u16` little-endian length, then
 //! bincode) followed by frames.
 
+pub mod batch;
 pub mod frame;
 pub mod inspect;
 pub mod tcp;
@@ -174,6 +175,8 @@ pub enum DataRequest {
     Merge(MergeChunk),
     /// Checks or repairs replicas; from protocol revision 2 on. Reply: [`DataReply::Inspected`].
     Inspect(inspect::Inspect),
+    /// Writes or reads many small chunks on one disk; from protocol revision 2 on. Reply: [`DataReply::Batch`].
+    Batch(batch::Batch),
     /// Asks for the right to open a TCP connection; from protocol revision 2 on. Reply: [`DataReply::TcpTicket`].
     TcpTicket,
 }
@@ -307,6 +310,8 @@ pub enum DataReply {
     },
     /// To `Inspect`.
     Inspected(inspect::Inspected),
+    /// To `Batch`.
+    Batch(batch::BatchReply),
     /// To `TcpTicket`.
     TcpTicket(tcp::TcpTicket),
 }

@@ -1,7 +1,8 @@
-//! Tests that the bytes read for a lookup do not grow with the index.
+//! Tests that the cost of lookups and scans does not grow with the index.
 
 use super::*;
-use quarry_common::ids::{ClusterId, DiskId};
+use crate::disk::name::orders_of;
+use quarry_common::ids::{ChunkId, ClusterId, DiskId, PgId, PoolId};
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
 use rocksdb::{BlockBasedOptions, Cache};
 
@@ -90,4 +91,33 @@ fn a_lookup_reads_about_one_block_of_a_table_of_the_first_release() {
         // The table is large enough to show the fault.
         assert_eq!(before > 1 << 20, chunks == 500_000);
     }
+}
+
+#[test]
+fn a_scan_does_not_step_over_the_deleted_chunks_beyond_its_range() {
+    const CHUNKS: u64 = 4_000;
+    const GROUPS: u32 = 16;
+    let dir = filled(CHUNKS, &options::options());
+    let index = Index::open(dir.path(), DISK).unwrap();
+    for chunk in 0..CHUNKS {
+        index.remove(name(chunk)).unwrap();
+    }
+    set_perf_stats(PerfStatsLevel::EnableCount);
+    let mut counters = PerfContext::default();
+    counters.reset();
+    // The scans of a start.
+    assert_eq!(read_segments(&index.db).unwrap().len(), 1);
+    for folder in 0..=u8::MAX {
+        assert_eq!(index.files_in(folder).unwrap(), []);
+    }
+    assert_eq!(counters.metric(PerfMetric::InternalDeleteSkippedCount), 0);
+    // The listings of all groups pass each deleted chunk once.
+    for pg in (0..GROUPS).map(PgId) {
+        let listed = index.group(PoolId(1), orders_of(pg, GROUPS), (0, ChunkId(0)));
+        assert_eq!(listed.count(), 0);
+    }
+    assert_eq!(
+        counters.metric(PerfMetric::InternalDeleteSkippedCount),
+        CHUNKS
+    );
 }

@@ -1,6 +1,7 @@
 //! The queries with which a scrub compares a segment with the index.
 
-use super::{Index, SMALL, SegmentState, key, parse_key, position_key};
+use super::keys::{SMALL, key, parse_key, position_key};
+use super::{Index, SegmentState};
 use crate::disk::entry::Entry;
 use crate::disk::name::ChunkName;
 use crate::disk::segment_format::SegmentId;

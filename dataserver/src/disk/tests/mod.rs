@@ -1,9 +1,11 @@
 //! Tests of a disk's guarantees, one per test.
 
+mod batches;
 mod chunks;
 mod compaction;
 mod delete;
 mod integrity;
+mod long;
 mod model;
 pub(crate) mod mounts;
 mod open;
@@ -14,10 +16,12 @@ mod salvage;
 mod small;
 mod speed;
 
+use super::identity::DiskPaths;
 use super::*;
+use bytes::Bytes;
 use quarry_common::checksum;
-use quarry_common::ids::DiskId;
-use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
+use quarry_common::ids::{ClusterId, DiskId};
+use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX, SMALL_CHUNK_LEN_MAX};
 use std::fs;
 use std::path::PathBuf;
 use tempfile::TempDir;

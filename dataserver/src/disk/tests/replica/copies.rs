@@ -2,6 +2,7 @@
 //! and blocked.
 
 use super::*;
+use std::sync::atomic::AtomicBool;
 
 #[tokio::test]
 async fn a_copy_of_a_new_chunk_is_there_and_stays() {

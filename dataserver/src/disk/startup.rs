@@ -1,0 +1,127 @@
+//! Formats and opens a data directory.
+
+use super::data_file::{self, Buffers};
+use super::health::Health;
+use super::identity::{self, DiskIdentity, DiskPaths, State};
+use super::missing::Missing;
+use super::open_chunks::OpenChunks;
+use super::quarantine::Quarantine;
+use super::recovery::{Recovered, Recovery};
+use super::segment::{self, SegmentWriter};
+use super::shared::Shared;
+use super::space::{self, Space};
+use super::trash::Trash;
+use super::volume::Volume;
+use super::{Disk, DiskInner, DiskOptions, OPEN_CHUNKS_MAX, SMALL_ROOM_LEN};
+use quarry_common::ids::{ClusterId, OpenNumber};
+use quarry_common::{Code, Error, Result};
+use std::path::Path;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use tokio::sync::{Semaphore, mpsc};
+
+/// The space that startup may need for index files before anything can be freed.
+const OPEN_LEN: u64 = 16 << 20;
+
+impl Disk {
+    /// What is at `path`; changes nothing.
+    ///
+    /// Errors: `NotDirectory` for a file, `AccessDenied`, `TooNew` for a newer format (with both numbers),
+    /// `ChecksumMismatch` for a damaged identity file; each text names the remedy.
+    pub fn inspect(path: &Path) -> Result<State> {
+        identity::inspect(path)
+    }
+
+    /// Makes the empty or missing directory `path` the disk `identity`; durable when it returns. Blocks.
+    ///
+    /// Errors: `NotEmpty`, those of [`Disk::inspect`], IO errors.
+    pub fn format(path: &Path, identity: DiskIdentity) -> Result<()> {
+        identity::format(path, identity)
+    }
+
+    /// Opens the disk at `path`, which must be one of `cluster`, and recovers what a crash left. Blocks: for
+    /// the listing of its chunk files, and as long as it takes to read what the index has not seen.
+    ///
+    /// Errors: `NotFound` where no disk is, `Configuration` for another cluster's, `Busy` for one in use,
+    /// `TooNew`, `AccessDenied`, `ReadOnly`, IO errors; each text names the remedy.
+    pub fn open(path: &Path, cluster: ClusterId, options: DiskOptions) -> Result<Disk> {
+        let identity = identity::expect(path, cluster)?;
+        let root_id = identity::directory_id(path)?;
+        let lock = identity::lock(path)?;
+        let paths = DiskPaths::of(path);
+        // First, since a start writes: an index that finds no room can not be opened.
+        let permille = space::COLLECT_FREE_PERMILLE.min(u16::from(options.free_percent) * 10);
+        let lacking = Space::of(path)?.lacking(permille, OPEN_LEN);
+        if lacking > 0 {
+            Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
+        }
+        // 0 is what a disk has that was never opened.
+        let opens = identity::start(path, OpenNumber(rand::random::<u64>().max(1)))?;
+        let direct_io = options.direct_io && data_file::takes_direct_io(path)?;
+        if options.direct_io && !direct_io {
+            tracing::warn!(
+                "the file system of {} does not support direct IO: writes go through the page cache",
+                path.display()
+            );
+        }
+        let buffers = Buffers::default();
+        let health = Arc::new(Health::default());
+        let quarantine = Quarantine::open(&paths.quarantine)?;
+        let trash = Trash::open(&paths.trash, opens.current)?;
+        let Recovered {
+            index,
+            next_segment,
+            report,
+            missing,
+        } = Recovery {
+            paths: &paths,
+            identity,
+            direct_io,
+            buffers: &buffers,
+            health: &health,
+            quarantine: &quarantine,
+            trash: &trash,
+        }
+        .run()?;
+        index.begin_use(Arc::clone(&health));
+        let shared = Arc::new(Shared {
+            identity,
+            opens,
+            paths,
+            root_id,
+            direct_io,
+            free_percent: options.free_percent,
+            health,
+            index,
+            open_chunks: Arc::new(OpenChunks::default()),
+            quarantine,
+            missing: Missing::new(missing),
+            trash,
+            buffers,
+            stopping: AtomicBool::new(false),
+            active: Mutex::default(),
+            retired: Default::default(),
+            io_count: Default::default(),
+            _lock: lock,
+        });
+        let (small_writes, queue) = mpsc::channel(segment::QUEUE_LEN);
+        let writer = SegmentWriter::new(Arc::clone(&shared), next_segment);
+        let thread = std::thread::Builder::new()
+            .name("segment-writer".into())
+            .spawn(move || writer.run(queue))
+            .map_err(|error| {
+                Error::new(Code::Overloaded, format!("cannot start a thread: {error}"))
+            })?;
+        Ok(Disk(Arc::new(DiskInner {
+            shared,
+            read_buffers: Arc::default(),
+            report,
+            small_writes: Mutex::new(Some(small_writes)),
+            small_room: Semaphore::new(SMALL_ROOM_LEN),
+            large_room: Arc::new(Semaphore::new(OPEN_CHUNKS_MAX)),
+            segment_writer: Mutex::new(Some(thread)),
+            stuck: Mutex::default(),
+            volume: Mutex::new(Volume::of(path)),
+        })))
+    }
+}

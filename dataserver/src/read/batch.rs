@@ -1,0 +1,47 @@
+//! Reads a batch of small chunks from one disk, with one hand-off to a blocking thread.
+
+use super::Readable;
+use crate::disk::{ChunkName, Disk};
+use crate::node::Node;
+use crate::node::caller::Caller;
+use quarry_common::Result;
+use quarry_common::ids::DiskId;
+use quarry_common::wire::data::batch::{StoredChunk, WantedChunk};
+
+/// A batch takes one of the disk's slots for this many chunks. A full batch then takes a quarter of the slots, and the
+/// admitted work stays within what a hard disk does before its clients time out.
+const CHUNKS_PER_SLOT: usize = 4;
+
+/// Returns each chunk that the caller may read and the disk has intact in a segment. The client asks for any other with
+/// a single read, which reports the reason and has a bad replica repaired.
+///
+/// # Errors
+/// `NotMember` or `DiskFailed` for the disk; `Overloaded`.
+pub async fn read(
+    node: &Node,
+    caller: Caller,
+    id: DiskId,
+    chunks: Vec<WantedChunk>,
+) -> Result<Vec<Option<StoredChunk>>> {
+    let disk = node.disks.get(id)?;
+    let mut found = vec![None; chunks.len()];
+    let (mut slots, mut wanted) = (Vec::new(), Vec::new());
+    for (slot, one) in chunks.iter().enumerate() {
+        let (pool, chunk) = (one.pool, one.chunk);
+        if Readable::admit(node, caller, id, (pool, chunk), &one.capability).is_ok() {
+            slots.push(slot);
+            wanted.push((ChunkName { pool, chunk }, one.len));
+        }
+    }
+    if wanted.is_empty() {
+        return Ok(found);
+    }
+    node.pace.note_client();
+    let cost = wanted.len().div_ceil(CHUNKS_PER_SLOT);
+    let read = move |disk: &Disk| Ok(disk.read_small_batch(&wanted));
+    let stored = node.turns.take_many(disk, cost, read).await?;
+    for (slot, chunk) in slots.into_iter().zip(stored) {
+        found[slot] = chunk;
+    }
+    Ok(found)
+}
