@@ -24,7 +24,7 @@ use tokio::sync::{Semaphore, mpsc};
 const OPEN_LEN: u64 = 16 << 20;
 
 impl Disk {
-    /// What is at `path`; changes nothing.
+    /// Returns the state of the directory `path`, without changing it.
     ///
     /// Errors: `NotDirectory` for a file, `AccessDenied`, `TooNew` for a newer format (with both numbers),
     /// `ChecksumMismatch` for a damaged identity file; each text names the remedy.
@@ -49,13 +49,13 @@ impl Disk {
         let root_id = identity::directory_id(path)?;
         let lock = identity::lock(path)?;
         let paths = DiskPaths::of(path);
-        // First, since a start writes: an index that finds no room can not be opened.
+        // Free space first, because opening the index writes to the disk.
         let permille = space::COLLECT_FREE_PERMILLE.min(u16::from(options.free_percent) * 10);
         let lacking = Space::of(path)?.lacking(permille, OPEN_LEN);
         if lacking > 0 {
             Trash::open(&paths.trash, OpenNumber(0))?.free(lacking)?;
         }
-        // 0 is what a disk has that was never opened.
+        // 0 is reserved for a disk that was never opened.
         let opens = identity::start(path, OpenNumber(rand::random::<u64>().max(1)))?;
         let direct_io = options.direct_io && data_file::takes_direct_io(path)?;
         if options.direct_io && !direct_io {

@@ -10,8 +10,7 @@ use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 
 impl Disk {
-    /// Marks a chunk as a bad copy: it is not served any more and its id stays refused. Durable when it
-    /// returns. Blocks.
+    /// Marks a replica as bad, durably. It is no longer served, and its id stays refused. Blocks.
     ///
     /// Errors: `ChunkMissing` if the disk does not have it sealed; `DiskFailed`.
     pub fn quarantine(&self, pool: PoolId, chunk: ChunkId, reason: &str) -> Result<()> {
@@ -27,8 +26,8 @@ impl Disk {
         shared.quarantine.put(name, reason, &shared.health)
     }
 
-    /// Whether the bytes of a chunk that the disk has sealed are what they should be, read from the disk. A bad
-    /// copy is set aside. `false` then, and if the chunk is not here or was set aside already. Blocks.
+    /// Reads a sealed chunk from the device, and returns whether it matches its checksums. A bad replica is quarantined.
+    /// Also returns `false` for a chunk that is missing or already quarantined. Blocks.
     ///
     /// Errors: those of the index, `DiskFailed`.
     pub fn verify(&self, pool: PoolId, chunk: ChunkId) -> Result<bool> {
@@ -54,12 +53,12 @@ impl Disk {
         }
     }
 
-    /// Looks once more at a chunk that seems to be bad, while nobody moves, replaces or deletes it, and marks it if it is:
-    /// an error of the disk may pass. Whether it is good.
+    /// Verifies a suspect chunk again with exclusive access, because an IO error may be transient. Quarantines it if it is
+    /// still bad, and returns whether it is good.
     fn settle(&self, name: ChunkName) -> Result<bool> {
         let shared = &self.0.shared;
         let look = || shared.index.get(name);
-        // Who has it has the last word.
+        // Another task is moving, replacing or deleting the chunk, and decides its state.
         let Some(claim) = shared.open_chunks.claim_again(name, look)? else {
             return Ok(false);
         };
@@ -76,10 +75,10 @@ impl Disk {
         }
     }
 
-    /// Takes the mark from a chunk that was set aside, or was missing, if all of its bytes are what its entry says after
-    /// all: an error of the disk may have passed, or somebody has brought the file back. Whether they are. Blocks.
+    /// Releases a quarantined or missing chunk if it verifies after all: the IO error may have been transient, or an
+    /// operator may have restored the file. Returns whether it was released. Blocks.
     ///
-    /// One that is bad still ends at its longest flush that verifies, if nobody needs more than that: its first `needed` bytes.
+    /// A bad chunk is truncated to its longest flush that verifies, if that covers its first `needed` bytes.
     ///
     /// Errors: those of the index, `DiskFailed`.
     pub fn reconsider(&self, pool: PoolId, chunk: ChunkId, needed: u32) -> Result<bool> {
@@ -105,8 +104,7 @@ impl Disk {
         }
     }
 
-    /// Lets a chunk whose bytes are not what `entry` says end at its longest flush that verifies, if it has one of at least so many
-    /// bytes.
+    /// Truncates a damaged chunk to its longest flush that verifies, if that has at least `needed` bytes.
     fn is_shortened(&self, claim: &ChunkGuard, entry: &Entry, needed: u32) -> bool {
         let (shared, name) = (&self.0.shared, claim.name());
         if matches!(entry, Entry::Small { .. }) {
@@ -133,8 +131,8 @@ impl Disk {
         true
     }
 
-    /// The CRC of the first `len` bytes of a chunk, which are durable here; `None` if they are not, or the copy
-    /// was set aside. Reads one block at most. Blocks.
+    /// The CRC of the first `len` bytes of a chunk; `None` if they are not durable here, or the replica is quarantined.
+    /// Reads at most one block. Blocks.
     ///
     /// Errors: `ChecksumMismatch` if that block is bad; those of the index.
     pub fn prefix_crc(&self, pool: PoolId, chunk: ChunkId, len: u32) -> Result<Option<Crc>> {

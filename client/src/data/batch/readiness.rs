@@ -17,7 +17,7 @@ const PAUSE: Duration = Duration::from_secs(10);
 /// batching saves, and the link is usually too slow to carry each chunk once per replica.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(10);
 
-/// What is known about the path to a disk.
+/// The state of the path to a disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Readiness {
     /// The disk was needed this many times, and its server has not been pinged.
