@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 static SEED: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// Hashes one byte string with XXH3.
-struct KeyHasher(u64);
+pub(super) struct KeyHasher(u64);
 
 impl Default for KeyHasher {
     fn default() -> KeyHasher {

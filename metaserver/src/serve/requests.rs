@@ -3,6 +3,7 @@
 use super::caller::Peer;
 use super::publishing::Mutation;
 use super::{Service, locks, lookup, overload};
+use crate::kv::KvRead;
 use crate::state::command::{Action, Reply};
 use crate::state::keys::SystemKey;
 use crate::state::ops::grant_range;
@@ -91,14 +92,13 @@ impl Service {
             MetaBody::Read(read) => {
                 let _admitted = self.queues.read(peer.client).await?;
                 self.consensus.read_barrier().await?;
-                let _thread = self.queues.scan(peer.client, &read).await?;
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
-                let Some(watch) = peer.watch() else {
-                    return self.read(peer, &caller, &read).map(MetaReply::Read);
+                let watch = peer.watch();
+                let answer = |state: &dyn KvRead| self.read(state, peer, &caller, &read);
+                let (point, reply) = self.read_recalling(peer, watch, &read, answer).await?;
+                let Some(watch) = watch else {
+                    return reply.map(MetaReply::Read);
                 };
-                // Before the state is looked at.
-                let point = self.invalidations.table().point();
-                let reply = self.read(peer, &caller, &read);
                 let shown = shown_by_read(&read, reply.as_ref());
                 let since = self
                     .invalidations
@@ -119,6 +119,7 @@ impl Service {
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
                 self.check_session(peer, session)?;
                 self.check_plan(&op)?;
+                self.note_holder(peer, session, &op);
                 let is_first_grant = match op {
                     Op::GrantRange { pool, .. } => self.check_grant(pool)?,
                     _ => false,
@@ -147,6 +148,23 @@ impl Service {
                     ))),
                 }
             }
+            // Boxed, because every request allocates and moves a future that is as large as its largest branch.
+            _ => Box::pin(self.answer_other(peer, request, len)).await,
+        }
+    }
+
+    /// Answers an admitted request that is neither a read nor a mutation.
+    async fn answer_other(
+        self: &Arc<Self>,
+        peer: &Peer,
+        request: MetaRequest,
+        len: usize,
+    ) -> Result<MetaReply> {
+        match request.body {
+            MetaBody::Read(_) | MetaBody::Mutate { .. } => Err(Error::bug(
+                "a read or mutation reached the dispatcher for other requests",
+            )),
+            MetaBody::AwaitRecall(poll) => self.await_recall(peer, poll).await,
             MetaBody::OpenSession => self.open_session(peer).await,
             MetaBody::RenewSession(renewal) => self.renew_session(peer, renewal).await,
             MetaBody::WaitForLock(wait) => self.wait_for_lock(peer, wait).await,
@@ -240,11 +258,11 @@ impl Service {
 
     fn read(
         &self,
+        state: &dyn KvRead,
         peer: &Peer,
         caller: &quarry_common::wire::meta::Caller,
         read: &Read,
     ) -> Result<ReadReply> {
-        let view = self.kv.view();
         let key = self.capability_key()?;
         let expires_at = self.capability_expiry();
         let capability = |pool: PoolId, chunk: ChunkId| {
@@ -257,7 +275,7 @@ impl Service {
                 expires_at,
             )
         };
-        let mut reply = read::read(&*view, caller, read, &capability)?;
+        let mut reply = read::read(state, caller, read, &capability)?;
         if let ReadReply::Opened { opening, .. } = &mut reply {
             *opening = opening.take().map(|opening| self.sign(peer, opening));
         }
@@ -292,6 +310,7 @@ impl Service {
                 let replies = replies.into_iter().map(|reply| self.complete(peer, reply));
                 OpReply::List(replies.collect::<Result<_>>()?)
             }
+            OpReply::Delegation(reply) => OpReply::Delegation(self.sign_openings(peer, reply)),
             OpReply::Made { attr, opening } => OpReply::Made {
                 attr,
                 opening: self.sign(peer, opening),
