@@ -87,6 +87,13 @@ impl Gate {
         refused.values().map(|(_, why)| why.clone()).collect()
     }
 
+    /// Whether any open connection passes `test`.
+    pub(super) fn any_open(&self, test: impl Fn(&Connection) -> bool) -> bool {
+        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = state.open.iter().filter_map(WeakConnection::upgrade);
+        open.any(|connection| !connection.is_closed() && test(&connection))
+    }
+
     /// Closes all open connections. The peers may connect again.
     pub(super) fn close_all(&self, reason: &str) {
         let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -1,10 +1,11 @@
-//! Bulk data streams. Headers are small and read whole. Data is passed on in the buffers in which it arrived,
-//! because copying it costs a third of the throughput.
+//! Bulk data streams. Headers are small and read whole. Data is returned in the buffers in which it arrived, or
+//! gathered into an aligned buffer for a caller that would have to copy it anyway.
 
 use super::connection::{EndCode, refuse};
 use crate::error::{Code, Error, Result};
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
+use tokio::io::AsyncReadExt;
 
 /// The longest thing that [`BulkReader::read_small`] reads.
 pub const SMALL_LEN_MAX: usize = 64 << 10;
@@ -90,6 +91,32 @@ impl BulkReader {
             pieces.push(piece);
         }
         Ok(pieces)
+    }
+
+    /// Exactly `len` bytes in one buffer whose address is a multiple of `alignment`, a power of two. The caller has
+    /// bounded `len`.
+    ///
+    /// Use this for data that is forwarded: for every packet that it sends, quinn searches the unacknowledged pieces of
+    /// the stream from the first, which is slow if each is as short as a packet.
+    ///
+    /// # Errors
+    /// `Disconnected`: the stream broke. `Malformed`: it ended before.
+    pub async fn read_aligned(&mut self, len: usize, alignment: usize) -> Result<Bytes> {
+        let mut bytes = BytesMut::with_capacity(len + alignment);
+        let padding = bytes.as_ptr().align_offset(alignment);
+        bytes.put_bytes(0, padding);
+        bytes.advance(padding);
+        bytes.extend_from_slice(&self.held.split_to(len.min(self.held.len())));
+        while bytes.len() < len {
+            let missing = len - bytes.len();
+            let mut rest = (&mut bytes).limit(missing);
+            match self.recv.read_buf(&mut rest).await {
+                Ok(0) => return Err(ended_early(missing)),
+                Ok(_) => {}
+                Err(error) => return Err(broke(&error).with_source(error)),
+            }
+        }
+        Ok(bytes.freeze())
     }
 
     /// Waits for the end of the stream, which must be here.

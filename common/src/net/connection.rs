@@ -13,7 +13,7 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OwnedSemaphorePermit};
 use tokio::task::JoinSet;
 
 /// What a stream is for: its first byte. Numbers are stable on the wire.
@@ -114,6 +114,8 @@ struct Inner {
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
     /// waiting for the next stream, so that each stream goes to one of several callers.
     arriving: Mutex<JoinSet<Option<Arrived>>>,
+    /// Counts the connection among those with [large windows](super::distance).
+    _large_windows: Option<OwnedSemaphorePermit>,
 }
 
 /// A reference that does not keep a connection open.
@@ -133,6 +135,7 @@ impl Connection {
         credential: Credential,
         hello: Option<Hello>,
         peer_process: Option<ProcessNumber>,
+        large_windows: Option<OwnedSemaphorePermit>,
     ) -> Connection {
         let ahead = |hello: &Hello| hello.clock.0.saturating_sub(Nanos::now().0) / 1_000_000;
         Connection {
@@ -144,6 +147,7 @@ impl Connection {
                 build: hello.map_or_else(Build::first_release, |hello| hello.build),
                 peer_process,
                 arriving: Mutex::default(),
+                _large_windows: large_windows,
             }),
         }
     }
@@ -296,6 +300,11 @@ impl Connection {
     /// How long a round trip takes, smoothed, as QUIC has measured (RFC 9002 §5.3).
     pub(super) fn round_trip(&self) -> Duration {
         self.inner.quic.rtt()
+    }
+
+    /// Sets how many bytes may be written and not yet acknowledged.
+    pub(super) fn set_send_window(&self, len: u32) {
+        self.inner.quic.set_send_window(len.into());
     }
 
     /// Tells the operator if the peer has closed the connection because it does not admit this server. A leader dials

@@ -1,48 +1,68 @@
 //! QUIC transport parameters for each kind of link. All values come from measurements: wrong ones cost up to
 //! a factor of four, or stall the connection.
 
+use super::route;
+use super::socket::{BATCH_LEN_MAX, TRANSMIT_SEGMENTS};
+use crate::identity::Role;
 use crate::limits::BULK_STREAMS_MAX;
 use quinn::{IdleTimeout, MtuDiscoveryConfig, TransportConfig, VarInt};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The largest UDP payload that fits an IPv4 packet: what an endpoint is ready to receive.
+/// The largest UDP payload that fits an IPv4 packet, and that an endpoint accepts.
 pub const DATAGRAM_LEN_MAX: u16 = 65_507;
 
-/// Socket buffers, and the windows that must not exceed them: what is in flight beyond the
-/// receiver's socket buffer is lost, not faster.
+/// The UDP payload of a jumbo frame of 9,000 bytes.
+const JUMBO_LEN: u16 = 9_000 - HEADERS_LEN;
+
+/// The UDP payload of an Ethernet frame. No connection starts with more: quinn panics at 16 KiB, and never moves data
+/// if a datagram exceeds the initial congestion window.
+const ETHERNET_LEN: u16 = 1_500 - HEADERS_LEN;
+
+/// The UDP payload that QUIC requires of every path.
+const DATAGRAM_LEN_MIN: u16 = 1_200;
+
+/// The IPv6 and UDP headers. Those of IPv4 are shorter.
+const HEADERS_LEN: u16 = 48;
+
+const _: () = assert!(JUMBO_LEN as usize * TRANSMIT_SEGMENTS <= BATCH_LEN_MAX);
+
+/// Socket buffers, and the windows of a short link. On such a link, data in flight beyond the receiver's socket buffer
+/// is lost.
 pub const BUFFER_LEN: usize = 4 << 20;
 
-/// Nothing heard for this long: the connection is dead. The keep-alive fits it four times.
+/// A connection that is silent for this long is dead. Four keep-alives fit into it.
 const IDLE_TIMEOUT_MS: u32 = 10_000;
 const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
-/// A connection's window in windows of one stream: so many streams whose readers stand still do not
-/// stop the others. What is in flight stays bounded by the send window.
+/// A connection's window, in stream windows: fewer stalled streams than this do not stop the others.
 const STALLED_STREAMS: u32 = 16;
 
 /// A connection window that holds the windows of all streams, so that no number of stalled ones stops the others.
 pub(super) const ALL_STREAMS_WINDOW: u32 =
     BUFFER_LEN as u32 * (BULK_STREAMS_MAX + REQUEST_STREAMS_MAX);
 
-/// What may be in flight at first on loopback. The probes of discovery count: with the usual 14 KB a
-/// single one of 57 KB holds up all else, even the news that a connection is closed (measured).
+/// The initial congestion window on loopback. MTU probes count against it: with the usual 12 KB, one probe would hold
+/// up everything else, even the closing of the connection.
 const LOOPBACK_INITIAL_WINDOW: u64 = 1 << 20;
 
-/// Discovery on loopback ends when its next step were smaller than this, with a last probe of the most: 33, 49, 57, 61 and 65.5 KB.
-/// A step of 20 bytes, the default, makes eleven probes of 640 KB in all, each way, and their padding is read byte for byte:
-/// a fifth of the time of 128 clients that came to make a few thousand files (measured).
-const LOOPBACK_DISCOVERY_STEP: u16 = 4_000;
+/// The initial congestion window with jumbo frames, in datagrams, as in Linux's TCP.
+const JUMBO_INITIAL_DATAGRAMS: u64 = 10;
 
-// Of the halves that discovery tries, the fourth one must be no smaller: else there is no last probe.
-const _: () = assert!((DATAGRAM_LEN_MAX - INITIAL_MTU) / 16 >= LOOPBACK_DISCOVERY_STEP);
+/// The finest step of path MTU discovery.
+const DISCOVERY_STEP_MIN: u16 = 20;
 
-/// The UDP payload that a connection begins with: it fits an Ethernet frame.
-const INITIAL_MTU: u16 = 1_452;
+/// How long a connection keeps the minimum datagram size after losing large datagrams. Congestion can look the same, and
+/// a retry costs only a few probes.
+const BLACK_HOLE_COOLDOWN: Duration = Duration::from_secs(10);
 
-/// Streams beside the bulk ones: requests, Raft, push, with room for replaced ones.
+/// Streams beside the bulk ones: requests, Raft and push, with space for replaced ones.
 const REQUEST_STREAMS_MAX: u32 = 32;
+
+/// The round trip that a new connection assumes. A lost handshake packet is resent after three times as long. With the
+/// 333 ms of RFC 9002, dialing a server that is just starting takes longer than an election timeout.
+const INITIAL_RTT: Duration = Duration::from_millis(50);
 
 /// The link between two peers. It belongs to the connection, not to the process: each end decides
 /// for what it sends.
@@ -52,21 +72,21 @@ pub enum LinkProfile {
     Loopback,
     /// Ethernet frames of 1,500 bytes, with segmentation offload.
     Ethernet,
-    /// Ethernet with jumbo frames of 9,000 bytes: 6,500-byte datagrams, with segmentation offload
-    /// (larger ones do not fit the offload's 64 KiB in the count that quinn uses).
+    /// Ethernet with jumbo frames of 9,000 bytes, with segmentation offload. An [`Endpoint`](super::Endpoint) uses them
+    /// on an Ethernet link whose route allows it.
     Jumbo,
 }
 
 impl LinkProfile {
     /// The profile for a peer at `address`: loopback when it is this machine, else Ethernet.
     pub fn of(address: SocketAddr) -> LinkProfile {
-        match is_here(address.ip()) {
+        match route::is_local(address.ip()) {
             true => LinkProfile::Loopback,
             false => LinkProfile::Ethernet,
         }
     }
 
-    /// Of an incoming connection: loopback when it comes from the address that it came to.
+    /// The profile of an incoming connection: loopback if its source and destination address are the same.
     pub fn of_incoming(remote: IpAddr, local: Option<IpAddr>) -> LinkProfile {
         let remote = remote.to_canonical();
         match remote.is_loopback() || local.map(|ip| ip.to_canonical()) == Some(remote) {
@@ -75,51 +95,106 @@ impl LinkProfile {
         }
     }
 
-    /// What quinn is told.
+    /// The transport parameters of this profile, for any quinn endpoint.
     pub fn transport(self) -> Arc<TransportConfig> {
-        // Discovery starts from 1,452: an initial value of 16 KiB panics, and one above the initial
-        // congestion window never moves data. Above 6,550 with offload it falls back to 1,200.
-        let (mtu_max, offload) = match self {
-            LinkProfile::Loopback => (DATAGRAM_LEN_MAX, false),
-            LinkProfile::Ethernet => (INITIAL_MTU, true),
-            LinkProfile::Jumbo => (6_500, true),
+        let datagram_len = match self {
+            LinkProfile::Loopback => DATAGRAM_LEN_MAX,
+            LinkProfile::Ethernet => ETHERNET_LEN,
+            // quinn's own socket sends ten datagrams at once, which must fit into 64 KiB.
+            LinkProfile::Jumbo => 6_500,
+        };
+        Link::new(self, datagram_len).transport()
+    }
+}
+
+/// What one end of a connection knows about its path before the handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Link {
+    profile: LinkProfile,
+    /// The largest UDP payload to try. Beyond [`ETHERNET_LEN`], it is used only after a probe of that size has arrived.
+    datagram_len: u16,
+    /// The bytes that the peer may send on a stream before they are read.
+    pub(super) stream_window: u32,
+}
+
+impl Link {
+    fn new(profile: LinkProfile, datagram_len: u16) -> Link {
+        Link {
+            profile,
+            datagram_len,
+            stream_window: BUFFER_LEN as u32,
+        }
+    }
+
+    /// The link to `peer`, by the kernel's route. `acceptor` is the role of the connection's accepting end.
+    pub(super) fn to(peer: SocketAddr, profile: LinkProfile, acceptor: Role) -> Link {
+        Link::with_mtu(route::mtu(peer), profile, acceptor)
+    }
+
+    /// The link over a route with this MTU, if it is known.
+    pub(super) fn with_mtu(mtu: Option<u32>, profile: LinkProfile, acceptor: Role) -> Link {
+        let is_loopback = profile == LinkProfile::Loopback;
+        // Metaservers move little data. The receiver parses a probe's padding byte by byte, which takes milliseconds
+        // for 64 KiB, and elections should not depend on a network's jumbo frames.
+        let useful = match (is_loopback, acceptor == Role::Dataserver) {
+            (true, true) => DATAGRAM_LEN_MAX,
+            (true, false) | (false, true) => JUMBO_LEN,
+            (false, false) => ETHERNET_LEN,
+        };
+        let possible = mtu.map_or(ETHERNET_LEN.into(), |mtu| {
+            mtu.saturating_sub(HEADERS_LEN.into())
+        });
+        let datagram_len = possible.clamp(DATAGRAM_LEN_MIN.into(), useful.into()) as u16;
+        let profile = match (is_loopback, datagram_len > ETHERNET_LEN) {
+            (true, _) => LinkProfile::Loopback,
+            (false, true) => LinkProfile::Jumbo,
+            (false, false) => LinkProfile::Ethernet,
+        };
+        Link::new(profile, datagram_len)
+    }
+
+    /// The transport parameters.
+    pub(super) fn transport(self) -> Arc<TransportConfig> {
+        let initial_len = self.datagram_len.min(ETHERNET_LEN);
+        let unproven = self.datagram_len - initial_len;
+        let mut congestion = quinn::congestion::CubicConfig::default();
+        // Discovery bisects until its next step would be smaller than this, and then probes the upper bound.
+        let step = match self.profile {
+            // One probe.
+            LinkProfile::Loopback => {
+                congestion.initial_window(LOOPBACK_INITIAL_WINDOW);
+                unproven
+            }
+            // Three probes.
+            LinkProfile::Jumbo => {
+                congestion.initial_window(JUMBO_INITIAL_DATAGRAMS * u64::from(self.datagram_len));
+                unproven / 4
+            }
+            LinkProfile::Ethernet => 0,
         };
         let mut discovery = MtuDiscoveryConfig::default();
-        discovery.upper_bound(mtu_max);
-        let mut congestion = quinn::congestion::CubicConfig::default();
-        if self == LinkProfile::Loopback {
-            congestion.initial_window(LOOPBACK_INITIAL_WINDOW);
-            discovery.minimum_change(LOOPBACK_DISCOVERY_STEP);
-        }
-        let window = VarInt::from_u32(BUFFER_LEN as u32);
+        discovery
+            .upper_bound(self.datagram_len)
+            .minimum_change(step.max(DISCOVERY_STEP_MIN))
+            .black_hole_cooldown(BLACK_HOLE_COOLDOWN);
         let mut config = TransportConfig::default();
         config
-            .initial_mtu(INITIAL_MTU)
+            .initial_mtu(initial_len)
             .mtu_discovery_config(Some(discovery))
-            .enable_segmentation_offload(offload)
+            .enable_segmentation_offload(self.datagram_len <= JUMBO_LEN)
             .congestion_controller_factory(Arc::new(congestion))
-            .stream_receive_window(window)
-            .receive_window(VarInt::from_u32(BUFFER_LEN as u32 * STALLED_STREAMS))
+            .stream_receive_window(VarInt::from_u32(self.stream_window))
+            .receive_window(VarInt::from_u32(self.stream_window * STALLED_STREAMS))
             .send_window(BUFFER_LEN as u64)
             .max_concurrent_bidi_streams(VarInt::from_u32(BULK_STREAMS_MAX + REQUEST_STREAMS_MAX))
-            // One: the acceptor's welcome.
+            // The greeting.
             .max_concurrent_uni_streams(VarInt::from_u32(1))
             .datagram_receive_buffer_size(None)
-            .initial_rtt(RTT)
+            .initial_rtt(INITIAL_RTT)
             .max_idle_timeout(Some(IdleTimeout::from(VarInt::from_u32(IDLE_TIMEOUT_MS))))
             .keep_alive_interval(Some(KEEP_ALIVE));
         Arc::new(config)
     }
-}
-
-/// The round trip that a new connection assumes: what is lost of its handshake is sent again after three times as long,
-/// and then after twice as long each time. RFC 9002 says 333 ms, of the Internet. With that, whoever dialled a server in
-/// the moment it was started waited for a second or three, in which a metaserver that hears no leader asks for votes.
-const RTT: Duration = Duration::from_millis(50);
-
-/// Whether an address is this machine's: a socket can be bound to no other.
-fn is_here(ip: IpAddr) -> bool {
-    ip.to_canonical().is_loopback() || UdpSocket::bind((ip, 0)).is_ok()
 }
 
 #[cfg(test)]
@@ -146,5 +221,25 @@ mod tests {
             of(ip("192.0.2.1"), Some(ip("192.0.2.2"))),
             LinkProfile::Ethernet
         );
+    }
+
+    #[test]
+    fn the_route_and_the_role_bound_the_datagram_size() {
+        use LinkProfile::{Ethernet, Jumbo, Loopback};
+        use Role::{Dataserver, Metaserver};
+        for (mtu, profile, acceptor, expected) in [
+            (Some(1_500), Ethernet, Dataserver, (Ethernet, 1_452)),
+            (Some(1_420), Ethernet, Dataserver, (Ethernet, 1_372)),
+            (Some(576), Ethernet, Dataserver, (Ethernet, 1_200)),
+            (None, Ethernet, Dataserver, (Ethernet, 1_452)),
+            (Some(8_896), Ethernet, Dataserver, (Jumbo, 8_848)),
+            (Some(65_520), Ethernet, Dataserver, (Jumbo, 8_952)),
+            (Some(9_000), Ethernet, Metaserver, (Ethernet, 1_452)),
+            (Some(65_535), Loopback, Dataserver, (Loopback, 65_487)),
+            (Some(65_535), Loopback, Metaserver, (Loopback, 8_952)),
+        ] {
+            let link = Link::with_mtu(mtu, profile, acceptor);
+            assert_eq!((link.profile, link.datagram_len), expected, "{mtu:?}");
+        }
     }
 }

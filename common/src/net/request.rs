@@ -16,8 +16,9 @@ use tokio::sync::{mpsc, oneshot};
 /// time is no faster.
 pub(super) const GATHERED_LEN_MAX: usize = 256 << 10;
 
-/// With more requests than this in flight a writer lets other tasks run before it gathers.
-pub(super) const MANY: usize = 32;
+/// With more concurrent requests than this, a writer lets other tasks run before it gathers frames. The runtime would
+/// otherwise run it after each of them, and every frame would take a datagram. Fewer requests would only wait longer.
+pub(super) const MANY: usize = 4;
 
 /// The longest piece taken from a stream at a time.
 pub(super) const PIECE_LEN_MAX: usize = 1 << 20;
@@ -39,8 +40,16 @@ struct Inner {
 struct Waiting {
     calls: HashMap<u64, oneshot::Sender<Bytes>>,
     last_id: u64,
+    /// The calls that the last read answered. Their callers are probably about to call again.
+    just_answered: usize,
     /// Why no call will be answered any more.
     ended: Option<Error>,
+}
+
+impl Waiting {
+    fn has_many_callers(&self) -> bool {
+        self.calls.len().max(self.just_answered) > MANY
+    }
 }
 
 impl Requests {
@@ -216,10 +225,7 @@ async fn write_frames(
     let mut writer = FrameWriter::default();
     while let Some(frame) = queued.recv().await {
         writer.push(frame)?;
-        // Let those who are about to ask do so first. Without it hundreds of callers on several
-        // threads send datagrams of a few frames (measured: 4.9 instead of 1.8 µs a request with
-        // 1,024 in flight); a few callers would only wait longer.
-        if lock(waiting).calls.len() > MANY {
+        if lock(waiting).has_many_callers() {
             tokio::task::yield_now().await;
         }
         while writer.len() < GATHERED_LEN_MAX
@@ -255,6 +261,9 @@ async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result
                 if let Some(call) = waiting.calls.remove(&id) {
                     answered.push((call, payload));
                 }
+            }
+            if !answered.is_empty() {
+                waiting.just_answered = answered.len();
             }
         }
         // Without the lock: those who are woken make their next calls at once.

@@ -135,8 +135,9 @@ async fn write_answers(
     while let Some((frame, place)) = answered.recv().await {
         writer.push(frame)?;
         places.push(place);
-        // As in the requests' writer: gather the answers that are about to be ready.
-        if max_in_flight - in_flight.available_permits().min(max_in_flight) > MANY {
+        // Handlers often finish together, for example when one commit answers them all.
+        let unanswered = max_in_flight.saturating_sub(in_flight.available_permits());
+        if unanswered > MANY && unanswered > 1 + answered.len() {
             tokio::task::yield_now().await;
         }
         while writer.len() < GATHERED_LEN_MAX

@@ -26,6 +26,9 @@ use tokio::sync::mpsc;
 /// waits for the frame's checksum, so a damaged frame is never forwarded whole.
 const SLICE_LEN: usize = 256 << 10;
 
+/// Each slice is gathered into a buffer with the alignment of direct IO, so that the disk writes it without a copy.
+const SLICE_ALIGNMENT: usize = 4 << 10;
+
 /// Limit on slices queued for forwarding. With the disk queue and the connection windows, this
 /// bounds a stream to a few MiB.
 const SLICES_WAITING: usize = 4;
@@ -43,7 +46,7 @@ const PAUSED_AFTER: Duration = Duration::from_millis(20);
 enum Arrival {
     Head(Head, Vec<Crc>),
     /// A slice of the data of the frame whose head came last.
-    Slice(Vec<Bytes>),
+    Slice(Bytes),
 }
 
 /// An operation for the disk.
@@ -254,8 +257,10 @@ async fn read_frame(
     }
     let mut left = len as usize;
     while left > 0 {
-        let slice = reader.read_exact_pieces(left.min(SLICE_LEN)).await?;
-        left -= left.min(SLICE_LEN);
+        let slice = reader
+            .read_aligned(left.min(SLICE_LEN), SLICE_ALIGNMENT)
+            .await?;
+        left -= slice.len();
         if arrivals.send(Ok(Arrival::Slice(slice))).await.is_err() {
             return Ok(false);
         }
@@ -424,7 +429,7 @@ impl Owner<'_> {
         }
         match arrival {
             Arrival::Head(head, crcs) => self.take_head(head, crcs),
-            Arrival::Slice(pieces) => self.take_slice(pieces).await,
+            Arrival::Slice(slice) => self.take_slice(slice).await,
         }
     }
 
@@ -443,12 +448,11 @@ impl Owner<'_> {
         actions
     }
 
-    async fn take_slice(&mut self, pieces: Vec<Bytes>) -> Vec<Action> {
+    async fn take_slice(&mut self, slice: Bytes) -> Vec<Action> {
         let frame = &mut self.frame;
-        let len: usize = pieces.iter().map(Bytes::len).sum();
-        frame.left = frame.left.saturating_sub(len);
-        frame.data.extend(pieces.iter().cloned());
-        frame.outgoing.extend(pieces);
+        frame.left = frame.left.saturating_sub(slice.len());
+        frame.data.push(slice.clone());
+        frame.outgoing.push(slice);
         if frame.left > 0 {
             let outgoing = std::mem::take(&mut frame.outgoing);
             self.pass_on(outgoing).await;

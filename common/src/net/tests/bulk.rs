@@ -41,6 +41,24 @@ async fn heads_and_data_come_out_as_they_went_in() {
 }
 
 #[tokio::test]
+async fn gathered_data_is_aligned_and_takes_no_byte_too_many() {
+    let (mut writer, mut reader, _pair) = stream().await;
+    let data: Bytes = (0..300_000u32).map(|i| (i % 251) as u8).collect();
+    writer.write(data.clone()).await.unwrap();
+    writer.finish().unwrap();
+    let mut at = 0;
+    for len in [0, 5, 262_144, 4_096] {
+        let head = soon(reader.read_small(9)).await.unwrap();
+        let bytes = soon(reader.read_aligned(len, 4_096)).await.unwrap();
+        assert!([head, bytes.clone()].concat() == data[at..at + 9 + len]);
+        assert!(bytes.is_empty() || bytes.as_ptr().addr().is_multiple_of(4_096));
+        at += 9 + len;
+    }
+    let error = soon(reader.read_aligned(100_000, 4_096)).await.unwrap_err();
+    assert_eq!(error.code, Code::Malformed);
+}
+
+#[tokio::test]
 async fn a_stream_that_ends_early_or_goes_on_is_malformed() {
     let (mut writer, mut reader, _pair) = stream().await;
     writer.write("abcdefgh".into()).await.unwrap();
@@ -83,6 +101,10 @@ async fn a_reset_is_no_end() {
     let (mut writer, mut reader, _pair) = stream().await;
     writer.write("abc".into()).await.unwrap();
     assert_eq!(soon(reader.read_small(3)).await.unwrap(), "abc");
+    writer.reset(false);
+    let error = soon(reader.read_aligned(1, 8)).await.unwrap_err();
+    assert_eq!(error.code, Code::Disconnected);
+    let (mut writer, mut reader, _pair) = stream().await;
     writer.reset(false);
     let error = soon(reader.read_small_or_end(1)).await.unwrap_err();
     assert_eq!(error.code, Code::Disconnected);

@@ -3,10 +3,13 @@
 mod bulk;
 mod dial;
 mod hostile;
+mod links;
 mod liveness;
 mod peers;
+mod relay;
 mod requests;
 mod revisions;
+mod sockets;
 mod trust;
 
 use super::*;

@@ -34,6 +34,27 @@ async fn thousands_in_flight_come_back_right() {
     assert_eq!(answered.len(), 6_000);
 }
 
+/// One worker thread, because only the multi-threaded scheduler runs a woken task ahead of the queue.
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn concurrent_callers_share_datagrams() {
+    const CALLERS: u64 = 16;
+    const ROUNDS: u64 = 100;
+    let (requests, pair) = echoing().await;
+    let mut callers = JoinSet::new();
+    for _ in 0..CALLERS {
+        let requests = requests.clone();
+        callers.spawn(async move {
+            for _ in 0..ROUNDS {
+                requests.call("b".into(), SOON).await.unwrap();
+            }
+        });
+    }
+    callers.join_all().await;
+    let stats = pair.ours.stats();
+    let datagrams = stats.udp_tx.datagrams + stats.udp_rx.datagrams;
+    assert!(datagrams < CALLERS * ROUNDS / 4, "{datagrams} datagrams");
+}
+
 #[tokio::test]
 async fn a_slow_request_holds_up_no_other() {
     let pair = pair().await;

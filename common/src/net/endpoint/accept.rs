@@ -1,0 +1,162 @@
+//! The acceptor's side of a handshake, and the limits on unauthenticated peers.
+
+use super::CONNECT_TIMEOUT;
+use super::handshake::{WELCOME, peer_of, refused_by_peer, send_greeting};
+use super::settings::SharedSettings;
+use crate::error::{Code, Error, Result};
+use crate::identity::{PeerName, Role};
+use crate::ids::ProcessNumber;
+use crate::net::admission::Gate;
+use crate::net::connection::{Connection, EndCode, canonical, negotiated_revision};
+use crate::net::distance::{self, LargeWindows};
+use crate::net::hello::Hello;
+use crate::net::profile::{Link, LinkProfile};
+use crate::net::socket::Sockets;
+use crate::wire::Revision;
+use quinn::Incoming;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{AbortHandle, JoinHandle};
+
+/// The limit on handshakes in progress. One more aborts the oldest: an honest handshake takes milliseconds, so the
+/// oldest is usually one that its peer has abandoned.
+pub(super) const HANDSHAKES_MAX: usize = 1_024;
+
+/// With this many in progress, a dialer must first prove that it receives at its address (RFC 9000 §8.1.2), so that
+/// spoofed addresses cost no memory.
+pub(in crate::net) const HANDSHAKES_TRUSTED: usize = 64;
+
+/// The limit on an endpoint's connections. The leader has one per mount.
+const CONNECTIONS_MAX: usize = 131_072;
+
+/// Decides by name and certificate hash whether a peer may connect.
+type Allow = Box<dyn Fn(&PeerName, &[u8; 32]) -> bool + Send + Sync>;
+
+/// Runs the handshakes of all sockets of one endpoint, under common limits.
+pub(super) struct Acceptor {
+    process: ProcessNumber,
+    settings: SharedSettings,
+    allow: Allow,
+    gate: Arc<Gate>,
+    finished: mpsc::Sender<Connection>,
+    trusted: Arc<Semaphore>,
+    /// The latest handshakes, oldest first.
+    handshakes: Mutex<VecDeque<AbortHandle>>,
+    large_windows: LargeWindows,
+}
+
+impl Acceptor {
+    pub(super) fn new(
+        process: ProcessNumber,
+        settings: SharedSettings,
+        allow: Allow,
+        gate: Arc<Gate>,
+        finished: mpsc::Sender<Connection>,
+    ) -> Acceptor {
+        Acceptor {
+            process,
+            settings,
+            allow,
+            gate,
+            finished,
+            trusted: Arc::new(Semaphore::new(HANDSHAKES_TRUSTED)),
+            handshakes: Mutex::default(),
+            large_windows: LargeWindows::default(),
+        }
+    }
+
+    /// Starts one task per socket.
+    pub(super) fn start(self, sockets: &Sockets) -> Vec<JoinHandle<()>> {
+        let acceptor = Arc::new(self);
+        let start = |quic: &quinn::Endpoint| {
+            let (acceptor, quic, sockets) = (Arc::clone(&acceptor), quic.clone(), sockets.clone());
+            tokio::spawn(async move {
+                while let Some(incoming) = quic.accept().await {
+                    match sockets.open_connections() < CONNECTIONS_MAX {
+                        true => acceptor.begin_handshake(incoming),
+                        false => incoming.refuse(),
+                    }
+                }
+            })
+        };
+        sockets.all().iter().map(start).collect()
+    }
+
+    fn begin_handshake(self: &Arc<Self>, incoming: Incoming) {
+        let permit = Arc::clone(&self.trusted).try_acquire_owned().ok();
+        if permit.is_none() && !incoming.remote_address_validated() && incoming.may_retry() {
+            if let Err(error) = incoming.retry() {
+                tracing::debug!(%error, "an address could not be validated");
+            }
+            return;
+        }
+        let acceptor = Arc::clone(self);
+        let task = tokio::spawn(async move {
+            let remote = canonical(incoming.remote_address());
+            let result = tokio::time::timeout(CONNECT_TIMEOUT, acceptor.welcome(incoming)).await;
+            drop(permit);
+            match result {
+                Ok(Ok(connection)) => {
+                    tracing::debug!(peer = %connection.peer(), %remote, "connected");
+                    // If the endpoint is gone, dropping the connection closes it.
+                    let _closed = acceptor.finished.send(connection).await;
+                }
+                Ok(Err(error)) => tracing::info!(%remote, %error, "refused a peer"),
+                Err(_) => tracing::debug!(%remote, "handshake timed out"),
+            }
+        });
+        let handshakes = self.handshakes.lock();
+        let mut handshakes = handshakes.unwrap_or_else(PoisonError::into_inner);
+        if handshakes.len() >= HANDSHAKES_MAX
+            && let Some(oldest) = handshakes.pop_front()
+        {
+            oldest.abort();
+        }
+        handshakes.push_back(task.abort_handle());
+    }
+
+    async fn welcome(&self, incoming: Incoming) -> Result<Connection> {
+        let settings = self.settings.get();
+        let (remote, role) = (incoming.remote_address(), settings.identity.name().role);
+        let profile = LinkProfile::of_incoming(remote.ip(), incoming.local_ip());
+        let mut link = Link::to(remote, profile, role);
+        let large_windows = match role {
+            Role::Dataserver => self.large_windows.grant(&incoming.orig_dst_cid()),
+            _ => None,
+        };
+        if large_windows.is_some() {
+            link.stream_window = distance::WINDOW_MAX;
+        }
+        let quic = incoming
+            .accept_with(settings.accept_on(link))
+            .map_err(refused_by_peer)?
+            .await
+            .map_err(refused_by_peer)?;
+        let credential = peer_of(&quic)?;
+        let name = &credential.name;
+        if !(self.allow)(name, &credential.hash) {
+            let text = format!(
+                "{name} is not allowed here: its certificate is revoked, or its role may not connect to this server"
+            );
+            quic.close(EndCode::NotAllowed.into(), text.as_bytes());
+            return Err(Error::new(Code::WrongRole, text));
+        }
+        let mut greeting = vec![WELCOME];
+        greeting.extend_from_slice(&self.process.0.to_le_bytes());
+        let mut hello = None;
+        if negotiated_revision(&quic) >= Revision::V2 {
+            let mut stream = quic.accept_uni().await.map_err(refused_by_peer)?;
+            hello = Some(Hello::read(&mut stream).await?);
+            greeting.extend(Hello::now().encode());
+        }
+        let is_large = large_windows.is_some();
+        let connection = Connection::new(quic.clone(), credential, hello, None, large_windows);
+        self.gate.admit(&connection)?;
+        if is_large {
+            distance::grow_send_window(&connection);
+        }
+        send_greeting(&quic, &greeting).await?;
+        Ok(connection)
+    }
+}
