@@ -1,7 +1,7 @@
 //! A chunk file that is being written. Tracks which bytes are received, in flight and durable.
 
 use super::chunk_format::{FlushRecord, Footer, Header, Owner};
-use super::data_file::{Buffer, Buffers, DataFile};
+use super::data_file::{BUFFER_LEN, Buffer, Buffers, DataFile, is_aligned};
 use super::entry::Entry;
 use super::health::Health;
 use super::layout::{self, DATA_AT, SECTOR_LEN};
@@ -171,6 +171,15 @@ impl ChunkFile {
             )));
         }
         self.received.extend(len, crcs)?;
+        if self.buffer.len() == 0
+            && len == BUFFER_LEN
+            && pieces.iter().all(|piece| is_aligned(piece))
+        {
+            // The same write that the buffer would make, without the copy.
+            self.file.write_pieces(self.buffer_at, pieces, health)?;
+            self.buffer_at += len as u64;
+            return Ok(());
+        }
         pieces.iter().try_for_each(|piece| self.push(piece, health))
     }
 

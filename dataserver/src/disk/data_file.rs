@@ -2,16 +2,24 @@
 
 use super::health::Health;
 use super::layout::SECTOR_LEN;
+use bytes::Bytes;
 use quarry_common::limits::FRAME_LEN_MAX;
 use quarry_common::{Code, Error, Result};
 use rustix::fs::OFlags;
 use std::fs::{File, OpenOptions};
+use std::io::{ErrorKind, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 /// The maximum size of one write. Direct writes of 1 MiB measured fastest.
 pub const BUFFER_LEN: usize = FRAME_LEN_MAX;
+
+/// Whether direct IO can write `bytes` from where they are: whole sectors at an aligned address.
+pub fn is_aligned(bytes: &[u8]) -> bool {
+    let is_whole = !bytes.is_empty() && bytes.len().is_multiple_of(SECTOR_LEN);
+    is_whole && bytes.as_ptr().addr().is_multiple_of(SECTOR_LEN)
+}
 
 /// A write buffer, aligned for direct IO.
 pub struct Buffer {
@@ -108,7 +116,7 @@ impl DataFile {
             .create_new(true)
             .open(path)
             .map_err(|error| match error.kind() {
-                std::io::ErrorKind::AlreadyExists => Error::new(
+                ErrorKind::AlreadyExists => Error::new(
                     Code::ChunkUsed,
                     format!("{} already exists: use another chunk id", path.display()),
                 ),
@@ -150,6 +158,26 @@ impl DataFile {
         self.file
             .write_all_at(bytes, at)
             .map_err(|error| health.write_error("write", &self.path, error))
+    }
+
+    /// Writes `pieces`, each of which [is aligned](is_aligned), one after another at `at`.
+    pub fn write_pieces(&self, mut at: u64, pieces: &[Bytes], health: &Health) -> Result<()> {
+        debug_assert!(at.is_multiple_of(SECTOR_LEN as u64));
+        let failed = |error| health.write_error("write", &self.path, error);
+        let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+        let mut rest = &mut slices[..];
+        while !rest.is_empty() {
+            match rustix::io::pwritev(&self.file, rest, at) {
+                Ok(0) => return Err(failed(ErrorKind::WriteZero.into())),
+                Ok(written) => {
+                    at += written as u64;
+                    IoSlice::advance_slices(&mut rest, written);
+                }
+                Err(rustix::io::Errno::INTR) => {}
+                Err(error) => return Err(failed(error.into())),
+            }
+        }
+        Ok(())
     }
 
     /// Cuts the file or lets it grow to `len` bytes.

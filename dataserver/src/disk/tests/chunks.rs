@@ -508,3 +508,24 @@ async fn small_chunks_that_wait_take_no_room_from_large_ones() {
     settled(&disk).await;
     create(998).unwrap();
 }
+
+#[tokio::test]
+async fn aligned_frames_that_bypass_the_buffer_read_back_among_copied_ones() {
+    let dir = formatted();
+    let disk = open(&dir);
+    let len = 3 * FRAME_LEN_MAX + 100;
+    let memory = bytes(1, len + layout::SECTOR_LEN);
+    let start = memory.as_ptr().align_offset(layout::SECTOR_LEN);
+    let data = memory.slice(start..start + len);
+    let writer = disk.create_chunk(POOL, ChunkId(1), len as u32).unwrap();
+    for at in (0..len).step_by(FRAME_LEN_MAX) {
+        let mut frame = data.slice(at..len.min(at + FRAME_LEN_MAX));
+        let crcs = frame_crcs(at, &frame);
+        let is_aligned = at.is_multiple_of(2 * FRAME_LEN_MAX);
+        let first = frame.split_to(if is_aligned { BLOCK_LEN } else { 7 });
+        assert_eq!(data_file::is_aligned(&first), is_aligned);
+        writer.append(vec![first, frame], &crcs).await.unwrap();
+    }
+    writer.seal(len as u32, Crc::of(&data)).await.unwrap();
+    same(read(&disk, 1).unwrap(), data);
+}
