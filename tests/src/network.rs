@@ -110,6 +110,27 @@ impl Cable {
         Ok(lost)
     }
 
+    /// Replaces the rules for packets that arrive at the clients. Each is an nft rule with a `counter`.
+    pub fn filter(&self, rules: &[&str]) -> Result<()> {
+        let rules = format!(
+            "flush ruleset\ntable inet quarry {{ chain arriving {{ type filter hook input priority 0\n{}\n}}\n}}",
+            rules.join("\n")
+        );
+        tool("ip", ["netns", "exec", &self.clients, "nft", &rules]).map(drop)
+    }
+
+    /// The bytes that each rule of [`Cable::filter`] has counted.
+    pub fn counted(&self) -> Result<Vec<u64>> {
+        let list = ["netns", "exec", &self.clients, "nft", "list", "ruleset"];
+        let rules = tool("ip", list)?;
+        // Each counter reads `counter packets N bytes N`.
+        let bytes = |counter: &str| counter.split_whitespace().nth(2)?.parse().ok();
+        let counters = rules.split("counter packets").skip(1);
+        counters
+            .map(|counter| bytes(counter).context("a counter"))
+            .collect()
+    }
+
     /// Bytes that have come and gone over the cable, lost ones too.
     pub fn carried(&self) -> Result<u64> {
         let counter = |name| format!("/sys/class/net/wire/statistics/{name}");

@@ -112,7 +112,7 @@ pub struct Run {
     /// File with this server's certificate and private key
     #[arg(long, value_name = "FILE", env = "QUARRY_IDENTITY")]
     identity: Option<PathBuf>,
-    /// UDP address to listen on
+    /// Address to listen on, for UDP and TCP
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_LISTEN")]
     listen: Option<String>,
     /// Address at which clients and other servers reach this server

@@ -290,8 +290,9 @@ impl DataLink {
             len,
         };
         let answer = if small {
-            let request = DataRequest::Read(request);
-            let reply = self.transport.data(&source.peer, &request, stall_timeout);
+            let reply = self
+                .batches
+                .read(&source.peer, request, range.chunk_len, stall_timeout);
             let DataReply::Data {
                 start,
                 chunk_len,

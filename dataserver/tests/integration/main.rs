@@ -7,3 +7,4 @@ mod lifecycle;
 mod pipeline;
 mod repair;
 mod same_host;
+mod tcp;

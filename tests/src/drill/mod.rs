@@ -157,6 +157,9 @@ impl Drill {
         }
         cluster.start_several(&metaservers)?;
         cluster.start_several(&dataservers)?;
+        if let Ok(setting) = std::env::var("QUARRY_DRILL_READ_ENCRYPTION") {
+            cluster.ok(["cluster", "read-encryption", &setting])?;
+        }
         let local = scratch.path().join("local");
         fs::create_dir(&local)?;
         let file = ClientFile::load(&cluster.client_file())?;

@@ -36,6 +36,7 @@ mod snapshot_figures;
 mod snapshots;
 mod splitting;
 mod targets;
+mod tcp_reads;
 mod trees;
 mod undelete;
 mod unix_tools;

@@ -65,8 +65,9 @@ fn busiest(drill: &Drill, transfer: &mut Child) -> Result<String> {
 }
 
 /// Runs a transfer by the command line and kills a dataserver that has a part in it.
-fn transfer_with_a_death(drill: &mut Drill, args: &[&str]) -> Result<()> {
-    let mut transfer = drill.cluster.quarry(args).spawn()?;
+fn transfer_with_a_death(drill: &mut Drill, args: &[&str], transport: &str) -> Result<()> {
+    let mut command = drill.cluster.quarry(args);
+    let mut transfer = command.env("QUARRY_READ_TRANSPORT", transport).spawn()?;
     let victim = busiest(drill, &mut transfer)?;
     let begun = Instant::now();
     drill.strike_and(&Fault::Killed(vec![victim.clone()]), |drill| {
@@ -95,12 +96,13 @@ fn dataservers_are_killed_in_transfers() -> Result<()> {
             local.to_str().context("utf-8")?,
             back.to_str().context("utf-8")?,
         );
-        for _ in 0..if drill.is_long { 3 } else { 1 } {
+        let transports = ["auto", "quic", "tcp"];
+        for transport in &transports[..if drill.is_long { 3 } else { 1 }] {
             let mut bytes = vec![0; len()];
             drill.random.fill_bytes(&mut bytes);
             fs::write(local, &bytes)?;
-            transfer_with_a_death(drill, &["put", local, "/big"])?;
-            transfer_with_a_death(drill, &["get", "/big", back])?;
+            transfer_with_a_death(drill, &["put", local, "/big"], transport)?;
+            transfer_with_a_death(drill, &["get", "/big", back], transport)?;
             ensure!(fs::read(back)? == bytes, "other bytes came back");
         }
         Ok(())
