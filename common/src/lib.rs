@@ -21,6 +21,8 @@ pub mod limits;
 pub mod locks;
 pub mod map;
 pub mod net;
+pub mod permissions;
+pub mod predict;
 pub mod read_buffers;
 pub mod retention;
 pub mod retry;

@@ -134,6 +134,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<gateway::calls::CallQueueRecord>("CallQueueRecord"),
         record::<gateway::calls::CallRecord>("CallRecord"),
         record::<gateway::leases::LeaseRecord>("LeaseRecord"),
+        record::<quarry_metaserver::state::delegation::DelegationRecord>("DelegationRecord"),
         record::<join::JoinRecord>("JoinRecord"),
         record::<rotation::RotationRecord>("RotationRecord"),
         record::<recovery::CheckpointsRecord>("CheckpointsRecord"),

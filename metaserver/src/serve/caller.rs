@@ -7,7 +7,7 @@ use crate::state::accounts;
 use crate::state::map_state::users;
 use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::{PeerName, Revocations, Role};
-use quarry_common::ids::{InodeId, ServerId};
+use quarry_common::ids::{InodeId, ServerId, SessionId};
 use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
 use quarry_common::net::Connection;
 use quarry_common::token::{CertificateHash, OpenFileToken};
@@ -29,6 +29,8 @@ pub struct Peer {
     pub client: ClientId,
     /// The watch on the connection; 0: there was none.
     watch: AtomicU64,
+    /// The session that has used delegations on this connection, or [`SessionId::NONE`].
+    holder: AtomicU64,
     /// The incarnation that a dataserver has agreed to follow on this connection.
     pub(super) incarnation: std::sync::atomic::AtomicU16,
     /// The account as it was last read.
@@ -78,6 +80,7 @@ impl Peer {
             connection,
             client: ClientId::unique(),
             watch: AtomicU64::new(0),
+            holder: AtomicU64::new(SessionId::NONE.0),
             incarnation: 0.into(),
             account: RwLock::default(),
         }
@@ -94,6 +97,16 @@ impl Peer {
     /// There is a watch on the connection from now on.
     pub fn set_watch(&self, watch: InvalidationStreamId) {
         self.watch.store(watch.0, Ordering::Release);
+    }
+
+    /// The session whose delegations this connection's reads do not recall.
+    pub(super) fn holder(&self) -> Option<SessionId> {
+        let session = SessionId(self.holder.load(Ordering::Acquire));
+        (session != SessionId::NONE).then_some(session)
+    }
+
+    pub(super) fn set_holder(&self, session: SessionId) {
+        self.holder.store(session.0, Ordering::Release);
     }
 
     /// The dataserver that it is.

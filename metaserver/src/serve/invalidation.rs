@@ -2,8 +2,9 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::session::{InvalidationStreamId, InvalidationTable};
+use crate::session::{InvalidationStreamId, InvalidationTable, Recalls};
 use crate::state::apply::{AppliedCommand, Listener};
+use crate::state::delegation::Table;
 use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::net::{BulkReader, BulkWriter, RecvStream, SendStream};
 use quarry_common::wire::meta::PushReply;
@@ -12,20 +13,27 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
-/// The invalidation table, shared by the request handlers and the state machine, which reports changes.
+/// The invalidation table and the recalls, shared by the request handlers and the state machine, which reports changes.
 #[derive(Debug, Default)]
-pub struct Invalidations(Mutex<InvalidationTable>);
+pub struct Invalidations {
+    table: Mutex<InvalidationTable>,
+    pub(super) recalls: Recalls,
+}
 
 impl Invalidations {
     /// The table. Not to be held across an await.
     pub(super) fn table(&self) -> MutexGuard<'_, InvalidationTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Listener for Invalidations {
     fn handle_ran(&self, ran: Vec<AppliedCommand>) {
         self.table().handle_ran(ran, Instant::now());
+    }
+
+    fn handle_delegations(&self, table: Arc<Table>, is_written: bool) {
+        self.recalls.handle_table(table, is_written);
     }
 }
 

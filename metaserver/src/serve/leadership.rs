@@ -12,7 +12,7 @@ use crate::raft::{OPENRAFT_LEASE, blocking, not_leader};
 use crate::session::Leases;
 use crate::state::command::{Action, Bootstrap};
 use crate::state::map_state::downs;
-use crate::state::session;
+use crate::state::{delegation, session};
 use quarry_common::ids::{KeyNumber, ServerId};
 use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
@@ -144,6 +144,8 @@ impl Service {
         let sessions = sessions.map(|(session, record)| (session, record.certificate));
         *self.leases() = Leases::with_length(self.settings.session_lease, sessions, now);
         self.health().reset(downs::downs(&*self.kv)?, now);
+        let load = || delegation::Table::load(&*self.kv);
+        self.invalidations.recalls.reset(load)?;
         self.update_admission()?;
         self.set_serving(true);
         Ok(())

@@ -119,7 +119,7 @@ impl Service {
         Ok(())
     }
 
-    fn handle_spoke(&self, peer: &Peer, session: SessionId) {
+    pub(super) fn handle_spoke(&self, peer: &Peer, session: SessionId) {
         let connection = peer.connection.clone();
         self.client_liveness()
             .handle_spoke(session, connection, Instant::now());
@@ -222,8 +222,8 @@ impl Service {
     }
 }
 
-/// Ends the sessions of clients that had locks and died, for ever: those who are silent and on whose machine nothing listens
-/// any more where they were. Whoever is cut off or stands still has its lease.
+/// Ends the sessions of dead clients that held locks or delegations: those that are silent and whose hosts report a closed
+/// port. A client that is partitioned or paused keeps its lease.
 pub async fn expire_dead_clients(service: Arc<Service>) {
     let worker = service
         .workers
@@ -258,7 +258,7 @@ pub async fn expire_dead_clients(service: Arc<Service>) {
                     .handle_refused(session, address, now);
                 continue;
             }
-            tracing::info!(%session, "ending the session of a dead client that held locks: {gone}");
+            tracing::info!(%session, "ending the session of a dead client that held locks or delegations: {gone}");
             let action = Action::EndSession {
                 session,
                 lost: true,

@@ -13,6 +13,7 @@ mod certificates;
 mod clock;
 mod connection;
 mod dataservers;
+mod delegations;
 mod fsck;
 mod gateways;
 mod gc;

@@ -5,6 +5,8 @@
 
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
+use quarry_common::wire::meta::delegation::DelegationOp;
+use quarry_common::wire::meta::files::FileRead;
 use quarry_common::wire::meta::{Op, Read};
 use std::time::Duration;
 
@@ -93,6 +95,7 @@ impl RequestQueues {
 fn is_scan(read: &Read) -> bool {
     match read {
         Read::Stat { inodes, .. } => inodes.len() > POINT_READS_MAX,
+        Read::Files { read, .. } => matches!(read, FileRead::List { .. }),
         Read::Resolve { .. }
         | Read::ResolveParent { .. }
         | Read::Lookup { .. }
@@ -114,6 +117,7 @@ pub(super) fn cost(len: usize, changes: usize) -> usize {
 pub(super) fn changes(op: &Op) -> usize {
     match op {
         Op::List { ops, .. } | Op::Once { ops, .. } => ops.len(),
+        Op::Delegation(DelegationOp::Batch(batch)) => batch.steps.len(),
         Op::Transact(transaction) => transaction.steps.len(),
         _ => 1,
     }

@@ -3,6 +3,7 @@
 //! decision when the command is applied.
 
 use super::Service;
+use super::delegations::{MUTATION_WAIT, snapshot_of};
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
 use quarry_common::fair_queue::ClientId;
@@ -13,11 +14,12 @@ use quarry_common::net::Peer;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{MemberMac, Receipt};
 use quarry_common::wire::data::{DataReply, DataRequest};
+use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::{Caller, Contents, LeaseOp, Op, Publish};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// How long members have to confirm chunks, which they may need to fetch first. Unfinished fetches continue, and the
@@ -48,11 +50,39 @@ pub(super) struct Mutation {
 }
 
 impl Service {
+    /// Proposes a change, and proposes it again once the delegations in its way have been returned.
+    ///
+    /// # Errors
+    /// Those of [`Service::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
+    pub(super) async fn mutate(self: &Arc<Self>, mut mutation: Mutation) -> Result<Reply> {
+        let recalls = &self.invalidations.recalls;
+        if let Some(dir) = snapshot_of(&mutation.op) {
+            self.recall_below(dir).await;
+        }
+        let mut until = None;
+        loop {
+            // Most changes need no copy. If one of them is blocked after all, the client resends it.
+            let may_be_blocked = !matches!(mutation.op, Op::Delegation(DelegationOp::Batch(_)))
+                && recalls.applied().is_some();
+            let copy = may_be_blocked.then(|| mutation.clone());
+            let roots = match self.confirm_and_propose(mutation).await? {
+                Reply::Recall(roots) => roots,
+                reply => return Ok(reply),
+            };
+            let until = *until.get_or_insert_with(|| Instant::now() + MUTATION_WAIT);
+            let are_back = recalls.recall_all(&roots, until).await;
+            match copy.filter(|_| are_back && Instant::now() < until) {
+                Some(copy) => mutation = copy,
+                None => return Err(self.recall_pending(&roots)?),
+            }
+        }
+    }
+
     /// Proposes a change; first has the receipts in it confirmed that are of former members.
     ///
     /// # Errors
     /// The operation's own; `NotYet` while present members do not answer: a new request, later.
-    pub(super) async fn mutate(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
+    async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
         if receipts_of(&mutation.op).next().is_none() {
             let _permit = self.queues.mutation(client, cost).await?;
@@ -325,15 +355,26 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
             contents: Contents::Extents { receipts, .. },
             ..
         })
+        | Op::PublishPath(Publish {
+            contents: Contents::Extents { receipts, .. },
+            ..
+        })
         | Op::CommitExtents { receipts, .. }
         | Op::Lease(LeaseOp::Write { receipts, .. })
         | Op::Append { receipts, .. } => Box::new(receipts.iter()),
+        Op::Delegation(DelegationOp::Batch(batch)) => {
+            Box::new(batch.steps.iter().flat_map(|step| receipts_of(&step.op)))
+        }
         Op::List { ops, .. } => Box::new(ops.iter().flat_map(|op| match op {
             Op::List { .. } => Box::new(std::iter::empty()),
             one => receipts_of(one),
         })),
         Op::Publish(Publish {
-            contents: Contents::Unnamed(_),
+            contents: Contents::Unnamed(_) | Contents::Shared(_),
+            ..
+        })
+        | Op::PublishPath(Publish {
+            contents: Contents::Unnamed(_) | Contents::Shared(_),
             ..
         })
         | Op::Create { .. }
@@ -363,6 +404,7 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::PurgeRemoved { .. }
         | Op::Transact(_)
         | Op::Lease(_)
+        | Op::Delegation(_)
         | Op::Once { .. } => Box::new(std::iter::empty()),
     }
 }

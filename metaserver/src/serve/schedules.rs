@@ -69,6 +69,7 @@ async fn pass(service: &Arc<Service>, backups: &mut Backups) -> Result<()> {
     all.rotate_left(next);
     for (dir, number, schedule) in all {
         if let Some(ran_for) = due(&schedule, now) {
+            service.recall_below(dir).await;
             let run = service.run(dir, number, &schedule.plan, ran_for)?;
             let action = Action::RunSchedule { dir, number, run };
             service.propose(Default::default(), action).await?;

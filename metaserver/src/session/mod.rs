@@ -1,5 +1,5 @@
-//! The leader's soft state about sessions: leases, lock queues, the liveness of lock holders, and what clients have
-//! cached.
+//! The leader's soft state about sessions: leases, lock queues, the liveness of lock holders, what clients have
+//! cached, and recalls of delegations.
 //!
 //! Leases run on the leader's monotonic clock, and an expiry takes effect through a command.
 
@@ -7,9 +7,11 @@ mod client_liveness;
 mod invalidation;
 mod leases;
 mod lock_queues;
+mod recalls;
 
 pub use crate::deprecated::session::*;
 pub use client_liveness::ClientLiveness;
 pub use invalidation::{InvalidationStreamId, InvalidationTable, InvalidationsAcked};
 pub use leases::Leases;
 pub use lock_queues::{LockQueueId, LockQueues, LockRequest};
+pub(crate) use recalls::Recalls;

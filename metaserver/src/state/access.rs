@@ -1,12 +1,12 @@
-//! Permission checks by mode (POSIX) and by access control list (POSIX 1003.1e, as in Linux). They are pure functions
-//! of a caller, an inode record and a list.
+//! Applies the [permission rules](quarry_common::permissions) to inode records, and words the refusals.
 
 pub use crate::deprecated::state_access::*;
 
 use super::records::InodeRecord;
 use super::refusal::{OwnerAction, Refusal, Subject};
-use quarry_common::acl::{Acl, Whose};
+use quarry_common::acl::Acl;
 use quarry_common::ids::Gid;
+use quarry_common::permissions::Ownership;
 use quarry_common::wire::meta::Caller;
 use quarry_common::{Code, Error, Result};
 
@@ -30,56 +30,29 @@ pub fn in_group(caller: &Caller, gid: Gid) -> bool {
     caller.gids.contains(&gid)
 }
 
+/// The attributes of an inode on which the [rules](quarry_common::permissions) depend.
+pub fn ownership(record: &InodeRecord) -> Ownership {
+    Ownership {
+        kind: record.kind,
+        mode: record.mode,
+        uid: record.uid,
+        gid: record.gid,
+    }
+}
+
 /// Whether the caller may act as the owner.
 pub fn owns(caller: &Caller, record: &InodeRecord) -> bool {
-    caller.superuser || caller.uid == record.uid
+    ownership(record).is_owned_by(caller)
 }
 
-/// Whether mode and list allow what is wanted: the bits of the first class that the caller is in
-/// count, even if a later class may do more.
+/// Whether mode and ACL allow the requested access.
 pub fn permits(caller: &Caller, record: &InodeRecord, acl: Option<&Acl>, want: AccessMask) -> bool {
-    if caller.superuser {
-        return true;
-    }
-    let allows = |class: u16| class & want.0 == want.0;
-    if caller.uid == record.uid {
-        return allows(record.mode >> 6);
-    }
-    match acl {
-        // Where the mask allows nothing Linux does not look at the list.
-        Some(acl) if record.mode & 0o070 != 0 => lists(caller, record, acl, want),
-        _ if in_group(caller, record.gid) => allows(record.mode >> 3),
-        _ => allows(record.mode),
-    }
-}
-
-/// Whether a list allows what is wanted to who is not the owner: the entry of a named user counts alone; of all groups that the
-/// caller is in one must allow everything; others are those of whom the list knows nothing.
-fn lists(caller: &Caller, record: &InodeRecord, acl: &Acl, want: AccessMask) -> bool {
-    let acl = acl.with_mode(record.mode);
-    let (mask, mut is_member) = (acl.mask(), false);
-    for entry in acl.entries() {
-        let is_of = match entry.whose {
-            Whose::Owner | Whose::Mask => continue,
-            Whose::User(uid) if uid == caller.uid => {
-                return entry.may & mask & want.0 == want.0;
-            }
-            Whose::User(_) => continue,
-            Whose::Group => in_group(caller, record.gid),
-            Whose::NamedGroup(gid) => in_group(caller, gid),
-            Whose::Other => return !is_member && entry.may & want.0 == want.0,
-        };
-        is_member |= is_of;
-        if is_of && entry.may & want.0 == want.0 {
-            return entry.may & mask & want.0 == want.0;
-        }
-    }
-    false
+    ownership(record).permits(caller, acl, want.0)
 }
 
 /// Whether the sticky bit of `directory` lets the caller remove or rename the name of `victim`.
 pub fn sticky_permits(caller: &Caller, directory: &InodeRecord, victim: &InodeRecord) -> bool {
-    directory.mode & 0o1000 == 0 || owns(caller, directory) || owns(caller, victim)
+    !ownership(directory).is_sticky_for(caller) || owns(caller, victim)
 }
 
 /// Refuses with `AccessDenied` what mode and list do not allow.
@@ -92,7 +65,16 @@ pub fn check(
     if permits(caller, record, acl, want) {
         return Ok(());
     }
-    let refusal = Refusal::Denied {
+    Err(denied(caller, record, acl, want).into())
+}
+
+pub(super) fn denied(
+    caller: &Caller,
+    record: &InodeRecord,
+    acl: Option<&Acl>,
+    want: AccessMask,
+) -> Refusal {
+    Refusal::Denied {
         user: caller.uid,
         want,
         file: Subject::of(record),
@@ -100,8 +82,7 @@ pub fn check(
         has_acl: acl.is_some(),
         owner: record.uid,
         group: record.gid,
-    };
-    Err(refusal.into())
+    }
 }
 
 /// Refuses with `AccessDenied` who may not open a file in any way, and so may not lock it.

@@ -1,7 +1,7 @@
 //! Stores access control lists among an inode's extended attributes. A flag in the inode record marks their presence,
 //! so inodes without one cost nothing extra.
 
-use super::access::{self, AccessMask, in_group, require_owner};
+use super::access::{self, AccessMask, ownership, require_owner};
 use super::keys;
 use super::op_error::{OpError, OpResult};
 use super::ops::xattrs;
@@ -11,13 +11,9 @@ use super::txn::{Actor, Txn, load};
 use crate::kv::{Family, KvRead};
 use quarry_common::acl::{ACCESS, Acl, DEFAULT};
 use quarry_common::ids::InodeId;
+use quarry_common::permissions::ACL_LEN_MAX as LEN_MAX;
 use quarry_common::wire::meta::{FileKind, XattrMode};
 use quarry_common::{Error, Result};
-
-/// The limit on the size of a list. The kernel accepts no longer one from a mount, so the file would be unusable there.
-const LEN_MAX: usize = 4_096;
-
-const SET_GID: u16 = 0o2000;
 
 fn kept(
     state: &dyn KvRead,
@@ -96,10 +92,7 @@ pub fn set(
     }
     check_may_set(actor, record, name)?;
     if let Some(acl) = acl.as_ref().filter(|_| name == ACCESS) {
-        record.mode = record.mode & 0o7000 | acl.mode();
-        if !actor.caller.superuser && !in_group(actor.caller, record.gid) {
-            record.mode &= !SET_GID;
-        }
+        record.mode = ownership(record).mode_with_acl(actor.caller, acl);
     }
     match acl.filter(|acl| name == DEFAULT || !acl.is_a_mode()) {
         Some(_) => xattrs::keep(txn, inode, record, name, value, XattrMode::Set)?,
@@ -126,11 +119,10 @@ pub fn inherit(
     // One that was made without a name has some already.
     xattrs::forget(txn, inode, record, ACCESS)?;
     let inherited = default(txn.state(), parent, parent_record).map_err(OpError::Broken)?;
+    record.mode = ownership(record).masked(inherited.as_ref(), umask);
     let Some(acl) = inherited else {
-        record.mode &= !umask;
         return Ok(());
     };
-    record.mode &= acl.mode() | 0o7000;
     let value = acl.to_bytes();
     if !acl.is_a_mode() {
         xattrs::keep(txn, inode, record, ACCESS, &value, XattrMode::Set)?;

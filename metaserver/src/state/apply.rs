@@ -3,6 +3,7 @@
 pub use crate::deprecated::state_apply::*;
 
 use super::command::{Action, Answer, Command, Reply};
+use super::delegation;
 use super::gc;
 use super::history::Table;
 use super::keys::SystemKey;
@@ -44,6 +45,9 @@ pub struct AppliedCommand {
 pub trait Listener: Send + Sync {
     /// These have run, in this order, and what they changed is in the state.
     fn handle_ran(&self, ran: Vec<AppliedCommand>);
+
+    /// An entry changes the delegations. This is called before the entry is written, and again afterwards.
+    fn handle_delegations(&self, _table: Arc<delegation::Table>, _is_written: bool) {}
 }
 
 /// The state machine. Apart from its listener, it keeps nothing in memory between entries that is not also in the
@@ -54,7 +58,8 @@ pub struct Machine {
     /// The snapshots, as they were read last.
     snapshots: Mutex<Arc<Table>>,
     topology_cache: Arc<map_state::TopologyCache>,
-    /// What the last entry did, until it is written.
+    delegations: Mutex<delegation::Cache>,
+    /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
 }
 
@@ -76,6 +81,11 @@ impl Machine {
         self.ran.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn delegations(&self) -> MutexGuard<'_, delegation::Cache> {
+        let cache = self.delegations.lock();
+        cache.unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn snapshots(&self) -> MutexGuard<'_, Arc<Table>> {
         self.snapshots
             .lock()
@@ -92,6 +102,9 @@ impl Apply for Machine {
         txn.load_level()?;
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
         txn.version_lead = super::time::version_lead(base, last, entry.time_us)?;
+        if txn.level() > FeatureLevel::V1 {
+            txn.delegations = self.delegations().get(base, last)?;
+        }
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
         for bytes in &entry.commands {
@@ -108,20 +121,35 @@ impl Apply for Machine {
         }
         txn.set_number(SystemKey::LastVersion, last.0);
         *self.snapshots() = txn.known_snapshots();
+        if txn.level() > FeatureLevel::V1 {
+            self.delegations().set(Arc::clone(&txn.delegations), last);
+        }
         let batch = txn.into_batch()?;
-        if self.listener.is_some() {
-            *self.ran() = all_ran;
+        if let Some(listener) = &self.listener {
+            self.ran().extend(all_ran);
+            if let Some(table) = self.delegations().changed() {
+                listener.handle_delegations(table, false);
+            }
         }
         Ok((batch, encode_answers(&answers)))
+    }
+
+    fn is_light(&self, entry: &[u8]) -> bool {
+        super::light::is_light(entry)
     }
 
     fn written(&self) {
         if let Some(listener) = &self.listener {
             listener.handle_ran(std::mem::take(&mut *self.ran()));
+            if let Some(table) = self.delegations().take_changed() {
+                listener.handle_delegations(table, true);
+            }
         }
     }
 
-    fn reset(&self) {}
+    fn reset(&self) {
+        *self.delegations() = delegation::Cache::default();
+    }
 
     fn level(&self, base: &dyn KvRead, batch: &Batch) -> Result<FeatureLevel> {
         level::after(base, batch)
@@ -238,7 +266,14 @@ fn mutate(
                 session,
                 confirmed,
             };
-            whole(txn, |txn| Ok(Reply::Op(ops::run(txn, &actor, op)?)))?
+            let applied = delegation::unless_delegated(txn, session, op, |txn| {
+                whole(txn, |txn| Ok(Reply::Op(ops::run(txn, &actor, op)?)))
+            });
+            match applied? {
+                Ok(result) => result,
+                // Not recorded: the request is still to be run, once the delegations are back.
+                Err(roots) => return Ok((encode_answer(&Ok(Reply::Recall(roots))), None)),
+            }
         }
         Err(error) => Err(error.clone()),
     };

@@ -281,4 +281,6 @@ pub enum Reply {
     Forgotten(u32),
     /// To `NoteRead`: whose access time has changed.
     Read(Vec<InodeId>),
+    /// To `Mutate`: it was not run, because it depends on the delegations with these roots.
+    Recall(Vec<InodeId>),
 }

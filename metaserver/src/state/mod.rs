@@ -12,6 +12,7 @@ pub mod certificates;
 pub mod chunks;
 pub mod command;
 pub mod data_records;
+pub mod delegation;
 mod depth;
 pub mod extents;
 pub mod fsck;

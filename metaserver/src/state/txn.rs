@@ -2,6 +2,7 @@
 
 pub use crate::deprecated::state_txn::*;
 
+use super::delegation::{self, Tracked};
 use super::extents::span::{Span, window_start};
 use super::extents::{ScanBudget, TooMany, unchanged_since, visible};
 use super::history::{self, AtSnapshot, CoverId, Holders, Old, Table};
@@ -59,7 +60,11 @@ pub enum Touched {
 
 /// The state under the operations of one entry. Every operation has its version and time.
 pub struct Txn<'a> {
-    state: Overlay<'a>,
+    state: Tracked<Overlay<'a>>,
+    /// The delegations after the changes so far. A rollback does not restore them.
+    pub(super) delegations: Arc<delegation::Table>,
+    /// The time of the current step of a batch, and the id of its new inode until that is taken.
+    pub(super) preset: Option<(Nanos, Option<InodeId>)>,
     /// What the present command changed that others can see: whatever is written with [`Txn::put_inode`], and names.
     touched: Vec<Touched>,
     version: Version,
@@ -128,7 +133,9 @@ impl<'a> Txn<'a> {
     /// A transaction over `base`; [`Txn::begin`] comes before the first operation.
     pub fn new(base: &'a dyn KvRead) -> Txn<'a> {
         Txn {
-            state: Overlay::new(base),
+            state: Tracked::new(Box::new(Overlay::new(base))),
+            delegations: Arc::default(),
+            preset: None,
             touched: Vec::new(),
             version: Version(0),
             time: Nanos(0),
@@ -190,6 +197,7 @@ impl<'a> Txn<'a> {
 
     /// A directory has another one above it, or none any more.
     pub fn handle_moved(&mut self, directory: InodeId) {
+        self.state.handle_moved(directory);
         self.holders.clear();
         let above = self.above_snapshots.as_ref();
         // Else nothing in it has snapshots.
@@ -239,7 +247,7 @@ impl<'a> Txn<'a> {
 
     /// The time of the operation. It goes back only after a clock was far ahead, and only from feature level 2 on.
     pub fn time(&self) -> Nanos {
-        self.time
+        self.preset.map_or(self.time, |(time, _)| time)
     }
 
     /// The feature level that selects the formats to write, as of the last [`Txn::load_level`].
@@ -256,7 +264,7 @@ impl<'a> Txn<'a> {
     /// Remembers the present point.
     pub fn mark(&self) -> TxnMark {
         TxnMark {
-            state: self.state.mark(),
+            state: self.state.inner.mark(),
             touched: self.touched.len(),
             usage: self.usage.mark(),
         }
@@ -264,12 +272,12 @@ impl<'a> Txn<'a> {
 
     /// Records written and removed since `mark`.
     pub fn changes_since(&self, mark: TxnMark) -> usize {
-        self.state.writes_since(mark.state)
+        self.state.inner.writes_since(mark.state)
     }
 
     /// Takes back every change since `mark`.
     pub fn roll_back(&mut self, mark: TxnMark) {
-        self.state.roll_back(mark.state);
+        self.state.inner.roll_back(mark.state);
         self.touched.truncate(mark.touched);
         self.usage.roll_back(mark.usage);
         self.depths.clear();
@@ -316,7 +324,7 @@ impl<'a> Txn<'a> {
     pub fn into_batch(mut self) -> OpResult<Batch> {
         session::settle(&mut self);
         self.settle_usage()?;
-        Ok(self.state.into_batch())
+        Ok(self.state.inner.into_batch())
     }
 
     /// Writes the sums of usage. What was noted can not be taken back afterwards.
@@ -384,6 +392,11 @@ impl<'a> Txn<'a> {
         self.names_seen
     }
 
+    /// The state, in order to track which delegated trees are entered.
+    pub(super) fn tracked(&mut self) -> &mut Tracked<Overlay<'a>> {
+        &mut self.state
+    }
+
     /// Changes of usage that are not settled yet.
     pub fn usage(&mut self) -> &mut UsageChanges {
         &mut self.usage
@@ -403,19 +416,21 @@ impl<'a> Txn<'a> {
     pub fn put<R: Record>(&mut self, family: Family, key: Vec<u8>, record: &R) {
         let key = Bytes::from(key);
         self.touch(family, &key);
-        self.state.put(family, key, record.to_bytes_at(self.level));
+        self.state
+            .inner
+            .put(family, key, record.to_bytes_at(self.level));
     }
 
     /// Writes bytes that are a record already.
     pub fn put_bytes(&mut self, family: Family, key: Vec<u8>, value: Bytes) {
-        self.state.put(family, key, value);
+        self.state.inner.put(family, key, value);
     }
 
     /// Removes a key, which need not exist.
     pub fn delete(&mut self, family: Family, key: Vec<u8>) {
         let key = Bytes::from(key);
         self.touch(family, &key);
-        self.state.delete(family, key);
+        self.state.inner.delete(family, key);
     }
 
     /// Visits records from `from` to before `to` (`None`: the end of the family) in order. An
@@ -532,12 +547,20 @@ impl<'a> Txn<'a> {
         self.put(Family::System, keys::system(key), &NumberRecord(value));
     }
 
-    /// A new inode id of a slot.
+    /// A new inode id of a slot, or the one that the current step of a batch names.
     pub fn new_inode_id(&mut self, slot: Slot) -> OpResult<InodeId> {
+        match self.preset.as_mut().and_then(|(_, inode)| inode.take()) {
+            Some(inode) => Ok(inode),
+            None => self.new_inode_ids(slot, 1),
+        }
+    }
+
+    /// New inode ids of a slot: the first of `count`.
+    pub(super) fn new_inode_ids(&mut self, slot: Slot, count: u32) -> OpResult<InodeId> {
         let key = SystemKey::NextInode(slot);
         let sequence = self.number(key)?.max(FIRST_INODE_SEQUENCE);
-        self.check_sequence(sequence, 1, Refusal::InodeIdsUsedUp)?;
-        self.set_number(key, sequence + 1);
+        self.check_sequence(sequence, u64::from(count), Refusal::InodeIdsUsedUp)?;
+        self.set_number(key, sequence + u64::from(count));
         Ok(InodeId::new(slot, sequence))
     }
 

@@ -144,6 +144,16 @@ impl Cluster {
         }
     }
 
+    /// Another connection of the cluster's user.
+    pub fn other_client(&self) -> Link {
+        let user = PeerName::user(CLUSTER, "ann").unwrap();
+        let endpoint = Endpoint::client(issue(&self.authority, &user, USER_VALID)).unwrap();
+        Link {
+            peers: Peers::new(endpoint),
+            address: self.address,
+        }
+    }
+
     /// A process with the identity of a dataserver, which has said nothing yet.
     pub fn process_of(&self, server: ServerId) -> (Endpoint, Link) {
         let name = PeerName::dataserver(CLUSTER, server);

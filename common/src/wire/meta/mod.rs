@@ -5,6 +5,7 @@ pub mod admin;
 pub mod attr;
 pub mod balance;
 pub mod certificate;
+pub mod delegation;
 pub mod fsck;
 pub mod gateway;
 pub mod join;
@@ -165,6 +166,8 @@ pub enum MetaBody {
         #[serde(deserialize_with = "bounds::at_most::<_, _, ACCESSED_MAX>")]
         Vec<(InodeId, crate::time::Nanos)>,
     ),
+    /// From the holder of delegations: waits for a recall. Reply: `Recalled`.
+    AwaitRecall(delegation::RecallPoll),
 }
 
 impl MetaBody {
@@ -172,6 +175,7 @@ impl MetaBody {
     pub fn revision(&self) -> Revision {
         match self {
             MetaBody::Admin(op) => op.revision(),
+            MetaBody::AwaitRecall(_) => Revision::V2,
             MetaBody::Read(Read::Gateway { .. }) => Revision::V2,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
@@ -276,6 +280,8 @@ pub enum MetaReply {
     },
     /// To `WaitForLock`: whether to try now; else to wait on.
     LockTurn(bool),
+    /// To `AwaitRecall`: the roots of the delegations to return, if any.
+    Recalled(Vec<InodeId>),
 }
 
 #[cfg(test)]

@@ -200,6 +200,8 @@ pub enum Op {
     },
     /// Applies changes to paths atomically if all conditions hold; not in a list. → `Transacted`
     Transact(Transaction),
+    /// Obtains, uses or returns a delegation; not in a list. → `Delegation` or `Nothing`
+    Delegation(super::delegation::DelegationOp),
     /// Acquires, uses or ends a write lease.
     Lease(super::LeaseOp),
     /// Like `List`, unless the caller's call with this key was applied in the last ten minutes, in any session. A single
@@ -220,6 +222,7 @@ impl Op {
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
             | Op::Transact(_)
+            | Op::Delegation(_)
             | Op::Lease(_)
             | Op::Once { .. } => FeatureLevel::V2,
             Op::List { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V1, Ord::max),
@@ -421,4 +424,6 @@ pub enum OpReply {
         attr: Attr,
         lease: Box<super::WriteLease>,
     },
+    /// The reply to an operation on a delegation.
+    Delegation(super::delegation::DelegationReply),
 }

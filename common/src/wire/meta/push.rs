@@ -5,6 +5,8 @@
 //! for it. [`shown_by_read`] and [`shown_by_op`] define what a reply exposes, both for the leader, which
 //! tracks it, and for the client, which caches it.
 
+use super::delegation::{DelegationOp, DelegationReply};
+use super::files::{FileRead, FileReply};
 use super::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
 use crate::error::{Code, Error};
 use crate::ids::InodeId;
@@ -111,6 +113,7 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
         (Read::Lookup { parent, name, .. }, Err(error)) if error.code == Code::NotFound => {
             vec![Shown::Name(*parent, name, None)]
         }
+        (_, Ok(ReadReply::Files(FileReply::File { attr, .. }))) => vec![of_attr(attr)],
         (Read::Stat { .. }, Ok(ReadReply::Attrs(attrs))) => {
             attrs.iter().flatten().map(of_attr).collect()
         }
@@ -120,7 +123,14 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
             vec![Shown::Name(*inode, SEARCH_RIGHT, None), of_attr(attr)]
         }
         // Names alone are read anew each time.
-        (Read::List { dir, .. }, Ok(ReadReply::Page(page))) => page
+        (Read::List { dir, .. }, Ok(ReadReply::Page(page)))
+        | (
+            Read::Files {
+                read: FileRead::List { dir, .. },
+                ..
+            },
+            Ok(ReadReply::Files(FileReply::Page { page, .. })),
+        ) => page
             .entries
             .iter()
             .filter_map(|entry| Some((&entry.name, entry.attr.as_ref()?)))
@@ -157,6 +167,10 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
                 ..
             },
             OpReply::Attr(attr) | OpReply::Made { attr, .. },
+        ) => named(*parent, name, attr).into(),
+        (
+            Op::Delegation(DelegationOp::Mkdir { parent, name, .. }),
+            OpReply::Delegation(DelegationReply::Made { attr, .. }),
         ) => named(*parent, name, attr).into(),
         (Op::Publish(publish), OpReply::Attr(attr)) => {
             named(publish.parent, &publish.name, attr).into()

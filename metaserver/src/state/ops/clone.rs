@@ -1,14 +1,15 @@
 //! Makes a range of one file share the chunks of another (reflink, or a copy of a whole file).
 
 use super::contents::{self, Piece};
-use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
-use crate::state::op_error::OpResult;
+use crate::state::extents::{Edit, sole};
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{ExtentSource, InodeRecord};
 use crate::state::refusal::Refusal;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::{ChunkOffset, InodeId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, FILE_LEN_MAX};
+use quarry_common::wire::meta::files::SharedContents;
 use quarry_common::wire::meta::{CloneRange, OpReply, View};
 
 /// Holes of the file read become holes of the file written.
@@ -42,6 +43,36 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
     edit.finish()?;
     txn.put_inode(range.to, &mut target)?;
     Ok(OpReply::Attr(txn.attr(range.to, &target)?))
+}
+
+/// Makes a new file share all chunks of another one. The caller writes `record`.
+pub fn fill(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    inode: InodeId,
+    record: &mut InodeRecord,
+    from: &SharedContents,
+) -> OpResult<()> {
+    let source = contents::readable(txn, actor, from.view, from.inode)?;
+    if source.data_version != from.data_version {
+        return Err(Refusal::ContentsChanged { inode: from.inode }.into());
+    }
+    let all = Span {
+        start: 0,
+        end: source.size,
+    };
+    let extent = match from.view {
+        View::Live => sole(txn.state(), from.inode, &source).map_err(OpError::Broken)?,
+        View::Snapshot { .. } => None,
+    };
+    let pieces = match extent {
+        Some(extent) => contents::windows(all, Some(extent.source)),
+        None => pieces(txn, (from.view, from.inode), &source, all, all)?,
+    };
+    let mut edit = Edit::new(txn, inode, record);
+    contents::write(&mut edit, pieces)?;
+    edit.extend(source.size)?;
+    edit.finish()
 }
 
 /// What is in `from`, as pieces of `to`. `TooBig` if there are more than one command may have, or look at.

@@ -61,6 +61,10 @@ pub fn list(
         let text = "a list cannot contain a transaction: send it on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
+    if ops.iter().any(|op| matches!(op, Op::Delegation(_))) {
+        let text = "a list cannot contain an operation on a delegation: send it on its own";
+        return Err(Error::new(Code::Invalid, text).into());
+    }
     let stands_alone = |op: &Op| {
         use Op::{AddSchedule, ChangeSnapshot, GrantRange, TakeSnapshot};
         matches!(

@@ -1,19 +1,14 @@
 //! The rules for creating a named inode, shared by files, directories, symbolic links and devices.
 
 use super::names;
-use crate::state::access::in_group;
+use crate::state::access::ownership;
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
 use crate::state::txn::{Actor, Txn};
-use quarry_common::ids::{Gid, InodeId};
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
-
-/// The group of inodes created by a caller without groups: `nogroup`.
-const NO_GROUP: Gid = Gid(65_534);
-
-const SET_GID: u16 = 0o2000;
 
 /// An inode of the caller that is to be in `parent`, not written yet. A directory with the
 /// set-group-id bit gives its group, and a new directory inherits the bit; what its mode and its lists are follows from
@@ -39,25 +34,8 @@ pub fn bare_inode(
     kind: FileKind,
     mode: u16,
 ) -> InodeRecord {
-    let inherits = parent.mode & SET_GID != 0;
-    let gid = match inherits {
-        true => parent.gid,
-        false => actor.caller.gids.first().copied().unwrap_or(NO_GROUP),
-    };
-    let mut mode = mode & 0o7777;
-    if inherits && kind == FileKind::Directory {
-        mode |= SET_GID;
-    }
-    // A program that runs as a group whose member its maker is not.
-    let executable = mode & (SET_GID | 0o010) == SET_GID | 0o010;
-    if kind == FileKind::File
-        && executable
-        && !actor.caller.superuser
-        && !in_group(actor.caller, gid)
-    {
-        mode &= !SET_GID;
-    }
-    InodeRecord::new(kind, mode, actor.caller.uid, gid, txn.version(), txn.time())
+    let new = ownership(parent).child(actor.caller, kind, mode);
+    InodeRecord::new(kind, new.mode, new.uid, new.gid, txn.version(), txn.time())
 }
 
 /// Makes a new inode under a name that must be free; `complete` sets what is special about it.

@@ -95,6 +95,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
         } => xattrs::set_xattr(txn, actor, *inode, name, value, *mode),
         Op::RemoveXattr { inode, name } => xattrs::remove_xattr(txn, actor, *inode, name),
         Op::Publish(publish) => publish::publish(txn, actor, publish),
+        Op::PublishPath(publish) => super::transaction::publish_path(txn, actor, publish),
         Op::CreateUnnamed { parent, mode } => {
             create_unnamed::create_unnamed(txn, actor, *parent, *mode)
         }
@@ -149,6 +150,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
         Op::Transact(transaction) => {
             super::transaction::run(txn, actor, transaction).map(OpReply::Transacted)
         }
+        Op::Delegation(op) => super::delegation::run(txn, actor, op),
         Op::Lease(op) => super::gateway::leases::run(txn, actor, op),
         Op::Once {
             key,

@@ -56,6 +56,13 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
             fill(txn, actor, inode, &mut record, *size, extents, receipts)?;
             (inode, record)
         }
+        Contents::Shared(source) => {
+            let place = (*parent, &parent_record);
+            let (inode, mut record) =
+                make::new_inode(txn, actor, place, FileKind::File, publish.mode)?;
+            super::clone::fill(txn, actor, inode, &mut record, source)?;
+            (inode, record)
+        }
         Contents::Unnamed(inode) => (
             *inode,
             take(txn, actor, *inode, (*parent, &parent_record), publish.mode)?,

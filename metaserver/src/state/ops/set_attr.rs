@@ -2,25 +2,20 @@
 
 use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
-use crate::state::access::{self, AccessMask, in_group, require_owner};
+use crate::state::access::{self, AccessMask, ownership};
 use crate::state::acls;
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::keys;
-use crate::state::op_error::OpResult;
+use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::{AtimeRecord, Flags, InodeRecord};
 use crate::state::refusal::{OwnerAction, Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
-use quarry_common::Result;
-use quarry_common::ids::{Gid, InodeId, Uid};
-use quarry_common::limits::FILE_LEN_MAX;
+use quarry_common::ids::InodeId;
+use quarry_common::permissions::{Ownership, SetAttrFault};
 use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
-use quarry_common::wire::meta::{FileKind, OpReply, SetAttr, SetTime};
-
-const SET_UID: u16 = 0o4000;
-const SET_GID: u16 = 0o2000;
-const GROUP_EXECUTES: u16 = 0o010;
+use quarry_common::wire::meta::{OpReply, SetAttr, SetTime};
 
 /// All that is asked for, or nothing. What asks for nothing changes nothing.
 pub fn set_attr(
@@ -33,16 +28,8 @@ pub fn set_attr(
     if *set == SetAttr::default() {
         return Ok(OpReply::Attr(txn.attr(inode, &record)?));
     }
-    // Every check is about the inode as it was.
-    check_owners(actor, &record, set)?;
-    check_mode(actor, &record, set.mode)?;
-    for time in [set.mtime, set.atime].into_iter().flatten() {
-        check_time(txn, actor, inode, &record, time)?;
-    }
-    if let Some(size) = set.size {
-        check_size(txn, actor, inode, &record, size)?;
-    }
-
+    check(txn, actor, inode, &record, set)?;
+    let before = ownership(&record);
     if let Some(size) = set.size {
         if size != record.size {
             if record.links > 0 {
@@ -54,26 +41,12 @@ pub fn set_attr(
             edit.finish()?;
         }
         record.mtime = txn.time();
-        if !actor.caller.superuser {
-            drop_privileges(actor, &mut record);
-        }
+    }
+    if before.loses_capabilities(set) {
         xattrs::forget(txn, inode, &mut record, CAPABILITIES)?;
     }
-    if set.uid.is_some() || set.gid.is_some() {
-        if !record.is_directory() {
-            // By the group that it had, as Linux does.
-            drop_privileges(actor, &mut record);
-            xattrs::forget(txn, inode, &mut record, CAPABILITIES)?;
-        }
-        record.uid = set.uid.unwrap_or(record.uid);
-        record.gid = set.gid.unwrap_or(record.gid);
-    }
-    if let Some(mode) = set.mode {
-        record.mode = mode & 0o7777;
-        if !actor.caller.superuser && !in_group(actor.caller, record.gid) {
-            record.mode &= !SET_GID;
-        }
-    }
+    let Ownership { mode, uid, gid, .. } = before.after_set_attr(actor.caller, set);
+    (record.mode, record.uid, record.gid) = (mode, uid, gid);
     if set.mode.is_some() || set.uid.is_some() || set.gid.is_some() {
         txn.touch_rights(inode, &record);
     }
@@ -93,89 +66,46 @@ pub fn set_attr(
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
-/// A superuser gives a file to anybody; an owner to another group of its own. What is set to what
-/// it is already needs ownership only.
-fn check_owners(actor: &Actor<'_>, record: &InodeRecord, set: &SetAttr) -> Result<()> {
-    let (uid, gid) = (set.uid, set.gid);
-    if (uid.is_none() && gid.is_none()) || actor.caller.superuser {
-        return Ok(());
-    }
-    require_owner(actor.caller, record, OwnerAction::SetOwner)?;
-    if uid.is_some_and(|uid: Uid| uid != record.uid) {
-        let file = Subject::of(record);
-        return Err(Refusal::ChownNeedsSuperuser { file }.into());
-    }
-    if gid.is_some_and(|gid: Gid| gid != record.gid && !in_group(actor.caller, gid)) {
-        let (user, file) = (actor.caller.uid, Subject::of(record));
-        return Err(Refusal::NotInNewGroup { user, file }.into());
-    }
-    Ok(())
-}
-
-fn check_mode(actor: &Actor<'_>, record: &InodeRecord, mode: Option<u16>) -> Result<()> {
-    if mode.is_none() {
-        return Ok(());
-    }
-    require_owner(actor.caller, record, OwnerAction::SetMode)?;
-    if record.kind == FileKind::Symlink {
-        let file = Subject::of(record);
-        return Err(Refusal::ModeOfSymlink { file }.into());
-    }
-    Ok(())
-}
-
-/// Who may write may say that it is now; any other time is for the owner.
-fn check_time(
+/// Refuses what the caller may not set. Every rule applies to the inode as it was.
+fn check(
     txn: &Txn<'_>,
     actor: &Actor<'_>,
     inode: InodeId,
     record: &InodeRecord,
-    time: SetTime,
+    set: &SetAttr,
 ) -> OpResult<()> {
-    match time {
-        SetTime::Now if access::owns(actor.caller, record) => Ok(()),
-        SetTime::Now => acls::check(txn, actor, inode, record, AccessMask::WRITE),
-        SetTime::To(_) => Ok(require_owner(actor.caller, record, OwnerAction::SetTimes)?),
-    }
+    let caller = actor.caller;
+    let acl = acls::access(txn.state(), inode, record).map_err(OpError::Broken)?;
+    let is_open = caller.has_open(inode, OpenFileToken::WRITE);
+    let Err(fault) = ownership(record).check_set_attr(caller, acl.as_ref(), set, is_open) else {
+        return Ok(());
+    };
+    let (user, owner, file) = (caller.uid, record.uid, Subject::of(record));
+    let not_owner = |action, file| Refusal::NotOwner {
+        owner,
+        action,
+        file,
+    };
+    let refusal = match fault {
+        SetAttrFault::ChownByOther => not_owner(OwnerAction::SetOwner, file),
+        SetAttrFault::ChmodByOther => not_owner(OwnerAction::SetMode, file),
+        SetAttrFault::TimesByOther => not_owner(OwnerAction::SetTimes, file),
+        SetAttrFault::ChownNeedsSuperuser => Refusal::ChownNeedsSuperuser { file },
+        SetAttrFault::NotInNewGroup => Refusal::NotInNewGroup { user, file },
+        SetAttrFault::ModeOfSymlink => Refusal::ModeOfSymlink { file },
+        SetAttrFault::NotWritable => {
+            access::denied(caller, record, acl.as_ref(), AccessMask::WRITE)
+        }
+        SetAttrFault::TruncateDirectory => Refusal::TruncateDirectory { dir: file },
+        SetAttrFault::TruncateSpecialFile => Refusal::TruncateSpecialFile { file },
+        SetAttrFault::SizeTooBig(size) => Refusal::SizeTooBig { file, size },
+    };
+    Err(refusal.into())
 }
 
-/// An owner may, whatever the mode, and so may who has it open: as writing.
-fn check_size(
-    txn: &Txn<'_>,
-    actor: &Actor<'_>,
-    inode: InodeId,
-    record: &InodeRecord,
-    size: u64,
-) -> OpResult<()> {
-    match record.kind {
-        FileKind::File => {}
-        FileKind::Directory => {
-            let dir = Subject::of(record);
-            return Err(Refusal::TruncateDirectory { dir }.into());
-        }
-        _ => {
-            let file = Subject::of(record);
-            return Err(Refusal::TruncateSpecialFile { file }.into());
-        }
-    }
-    if !access::owns(actor.caller, record) && !actor.caller.has_open(inode, OpenFileToken::WRITE) {
-        acls::check(txn, actor, inode, record, AccessMask::WRITE)?;
-    }
-    if size > FILE_LEN_MAX {
-        let file = Subject::of(record);
-        return Err(Refusal::SizeTooBig { file, size }.into());
-    }
-    Ok(())
-}
-
-/// A program that somebody else may have changed no longer runs with its owner's rights. Without
-/// group execution the set-group-id bit is no such right, and stays for members.
+/// Clears the set-id bits of a program that someone may have changed.
 pub fn drop_privileges(actor: &Actor<'_>, record: &mut InodeRecord) {
-    record.mode &= !SET_UID;
-    let may_keep = actor.caller.superuser || in_group(actor.caller, record.gid);
-    if record.mode & GROUP_EXECUTES != 0 || !may_keep {
-        record.mode &= !SET_GID;
-    }
+    record.mode = ownership(record).mode_without_privileges(actor.caller);
 }
 
 fn point(txn: &Txn<'_>, time: SetTime) -> Nanos {
@@ -189,8 +119,9 @@ fn point(txn: &Txn<'_>, time: SetTime) -> Nanos {
 mod tests {
     use super::*;
     use crate::state::testing::{World, inline, on_both, refusal, root, user};
-    use quarry_common::Code;
+    use quarry_common::ids::{Gid, Uid};
     use quarry_common::wire::meta::{Attr, Caller, Op, XattrMode};
+    use quarry_common::{Code, Result};
 
     const ROOT: InodeId = InodeId::ROOT;
 

@@ -16,7 +16,7 @@ use quarry_common::wire::meta::{Caller, FileKind, OpReply, XattrMode};
 use quarry_common::{Error, Result};
 
 /// The attribute that holds a program's file capabilities (capabilities(7)).
-pub const CAPABILITIES: &[u8] = b"security.capability";
+pub const CAPABILITIES: &[u8] = quarry_common::permissions::CAPABILITIES;
 
 /// Sets an attribute of an inode.
 pub fn set_xattr(

@@ -105,7 +105,7 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
     Ok(session)
 }
 
-/// Ends a session, if it is open: its unnamed inodes become orphans, its locks and ranges go. One that was `lost` is remembered with the
+/// Ends a session, if it is open: its unnamed inodes become orphans, its locks, ranges and delegations go. One that was `lost` is remembered with the
 /// answers that it had not taken up: whoever was cut off asks again, and what was done is not done twice.
 pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
     let Some(record) = find(txn.state(), session).map_err(OpError::Broken)? else {
@@ -137,6 +137,7 @@ pub fn end(txn: &mut Txn<'_>, session: SessionId, lost: bool) -> OpResult<()> {
         }
         txn.delete(Family::Sessions, keys::session(session, part));
     }
+    super::delegation::end_all(txn, session);
     if lost {
         remember_lost(txn, session, record.certificate, answers)?;
     }
