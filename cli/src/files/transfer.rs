@@ -29,7 +29,7 @@ pub struct TransferFlags {
     /// Also preserve the owner, group, ACLs and file capabilities (put requires an admin, get requires root)
     #[arg(long)]
     owners: bool,
-    /// Number of files to transfer concurrently
+    /// Number of files to transfer concurrently; in a tree, up to 8 small files count as one
     #[arg(short, long, value_name = "N", default_value_t = 32, value_parser = clap::value_parser!(u16).range(1..=1024))]
     jobs: u16,
     /// Fail instead of overwriting an existing file

@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::client::certificate::Renewal;
 use crate::config::client_file::ClientFile;
 use crate::config::options::Options;
+use crate::context::group_commit::CommitGroups;
 use crate::context::{RequestContext, Shared};
 use crate::data::budget::MemoryBudget;
 use crate::data::disk_cache::DiskCache;
@@ -101,6 +102,7 @@ impl Client {
             data: Arc::new(data),
             budget,
             access_times: AccessTimes::default(),
+            commit_groups: CommitGroups::default(),
             locks: Locks::default(),
             lock_loss_handler: files.clone(),
             invalidation_task: Mutex::default(),

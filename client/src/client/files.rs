@@ -2,11 +2,14 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
+use crate::file::extents::Window;
 use crate::file::progress::Progress;
 use crate::file::{File, OpenOptions, Reader, SequentialReader, SharedFile};
+use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, DirEntry, FileKind, SetAttr};
+use quarry_common::wire::meta::files::{FileRead, FileReply};
+use quarry_common::wire::meta::{Attr, DirEntry, FileKind, Read, ReadReply, SetAttr};
 use std::ops::Range;
 use std::sync::Arc;
 use tokio::io::AsyncWrite;
@@ -92,14 +95,49 @@ impl Client {
         sequence.write_to(writer, progress.as_ref()).await
     }
 
+    /// Sends a read that also locates the contents of small files. Returns `None` if the leader is too old for it.
+    pub(crate) async fn read_files(&self, read: FileRead) -> Result<Option<FileReply>> {
+        let (support, view) = (&self.context.shared.meta.file_reads, self.view());
+        if !support.is_likely() {
+            return Ok(None);
+        }
+        match self.read(Read::Files { view, read }).await {
+            Ok(ReadReply::Files(reply)) => Ok(Some(reply)),
+            Ok(_) => Err(unexpected("attributes and extents")),
+            Err(error) if error.code == Code::NotSupported => {
+                support.handle_refused();
+                Ok(None)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Like [`Client::stat`], and also returns the extents of a small file.
+    async fn stat_with_extents(&self, path: &[u8]) -> Result<(Attr, Option<Window>)> {
+        let (base, rest) = self.begin(path)?;
+        let read = FileRead::Resolve {
+            base,
+            path: rest.to_vec(),
+        };
+        let generation = Window::generation(&self.context);
+        let reply = self.read_files(read).await;
+        match reply.map_err(|error| error.context(shown(path)))? {
+            Some(FileReply::File { attr, extents }) => {
+                Ok((attr, extents.map(|page| Window::whole(page, generation))))
+            }
+            Some(_) => Err(unexpected("a resolved path")),
+            None => Ok((Box::pin(self.stat(path)).await?, None)),
+        }
+    }
+
     /// Opens a reader for the regular file at `path`.
     pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
-        let attr = self.stat(path).await?;
+        let (attr, extents) = self.stat_with_extents(path).await?;
         let name = shown(path).into_owned();
         match attr.kind {
             FileKind::File => {
                 self.note_read_of(&attr);
-                Reader::new(self.clone(), attr.inode, name)
+                Ok(Reader::new(self.clone(), attr.inode, name)?.with_extents(extents))
             }
             FileKind::Directory => {
                 let text = format!("{name}: is a directory");

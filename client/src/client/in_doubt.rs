@@ -1,7 +1,7 @@
 //! In-doubt resolution: after the reply to a publish was lost, checks whether the file at the name is the one that was
 //! published. Publishing again instead could replace a newer file from another client.
 
-use super::publish::PublishOptions;
+use super::publish::{Destination, PublishOptions};
 use crate::client::Client;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
@@ -23,15 +23,14 @@ impl Client {
     ///
     /// # Errors
     /// `UnknownOutcome` if the name does not refer to the published file. The message says what to do.
-    pub(crate) async fn resolve_in_doubt(
+    pub(super) async fn resolve_in_doubt(
         &self,
-        parent: InodeId,
-        name: &[u8],
+        to: Destination<'_>,
         options: &PublishOptions,
         contents: &Contents,
         error: Error,
     ) -> Result<Attr> {
-        let advice = match self.find(parent, name, options, contents).await {
+        let advice = match self.find(to, options, contents).await {
             Ok(Found::Ours(attr)) => return Ok(attr),
             Ok(Found::Another) => {
                 "the name refers to another file, which may be newer: check it before you store this one again"
@@ -51,12 +50,15 @@ impl Client {
 
     async fn find(
         &self,
-        parent: InodeId,
-        name: &[u8],
+        to: Destination<'_>,
         options: &PublishOptions,
         contents: &Contents,
     ) -> Result<Found> {
-        let attr = match self.lookup(parent, name).await {
+        let found = match to {
+            Destination::Name(parent, name) => self.lookup(parent, name).await,
+            Destination::Path(path) => self.stat(path).await,
+        };
+        let attr = match found {
             Err(error) if error.code == Code::NotFound => return Ok(Found::Nothing),
             found => found?,
         };
@@ -65,6 +67,8 @@ impl Client {
         }
         let is_ours = match contents {
             Contents::Unnamed(inode) => attr.inode == *inode,
+            // A copy has no chunks of its own that would identify it.
+            Contents::Shared(_) => false,
             Contents::Extents {
                 size,
                 extents,

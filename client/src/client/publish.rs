@@ -6,22 +6,46 @@ use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written, any_lost};
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, ReaderSource, Source};
+use crate::meta::older_leader::Support;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::limits::EXTENTS_PER_COMMAND_MAX;
+use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
     Attr, Contents, NewMode, Op, OpReply, Publish, SetAttr, XattrMode,
 };
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
 
 /// Extents per mutation. A file with more is assembled in an unnamed inode.
 const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
+
+/// How long to wait for a reader to end before resolving the path. A wrong path must not go unnoticed while a slow
+/// reader is consumed.
+const SHORT_READ_WAIT: Duration = Duration::from_millis(5);
+
+/// Where a file is published.
+#[derive(Clone, Copy)]
+pub(super) enum Destination<'a> {
+    /// A name in a directory.
+    Name(InodeId, &'a [u8]),
+    /// An absolute path, which the metaserver resolves when it publishes. Only for files that need no unnamed inode.
+    Path(&'a [u8]),
+}
+
+impl Destination<'_> {
+    /// The `parent` and `name` of the operation.
+    fn parts(&self) -> (InodeId, &[u8]) {
+        match *self {
+            Destination::Name(parent, name) => (parent, name),
+            Destination::Path(path) => (InodeId::ROOT, path),
+        }
+    }
+}
 
 /// Options for [`Client::publish`].
 #[derive(Clone, Debug)]
@@ -80,11 +104,43 @@ impl Client {
         reader: impl AsyncRead + Send + Unpin,
         options: PublishOptions,
     ) -> Result<Attr> {
-        let place = self.resolve_through(path).await?;
-        let source = ReaderSource::new(reader);
-        self.publish_at(place.parent.inode, &place.name, source, &options)
-            .await
-            .map_err(|error| error.context(shown(path)))
+        let named = |error: Error| error.context(shown(path));
+        let mut source = ReaderSource::new(reader);
+        let is_small = self.can_publish_by_path(path, &options) && {
+            let ends = source.ends_within(SMALL_CHUNK_LEN_MAX as u64);
+            let ends = tokio::time::timeout(SHORT_READ_WAIT, ends).await;
+            ends.unwrap_or(Ok(false)).map_err(named)?
+        };
+        let place;
+        let to = match is_small {
+            true => Destination::Path(path),
+            false => {
+                place = Box::pin(self.resolve_through(path)).await?;
+                Destination::Name(place.parent.inode, &place.name)
+            }
+        };
+        self.publish_to(to, source, &options).await.map_err(named)
+    }
+
+    fn can_publish_by_path(&self, path: &[u8], options: &PublishOptions) -> bool {
+        let mut xattrs = options.xattrs.iter();
+        self.context.snapshot_view.is_none()
+            && self.begin(path).is_ok()
+            && path.starts_with(b"/")
+            && !path.ends_with(b"/")
+            && !xattrs.any(|(name, _)| is_set_early(options, name))
+            && self.file_ops().is_likely()
+    }
+
+    /// Whether the cluster publishes by path, and copies a file in one operation.
+    pub(crate) fn file_ops(&self) -> &Support {
+        &self.context.shared.meta.file_ops
+    }
+
+    /// Like [`Client::mutate`], but may share a request with other mutations that are in progress. The mutation is
+    /// submitted by the call.
+    pub(crate) fn mutate_grouped(&self, op: Op) -> impl Future<Output = Result<OpReply>> + use<> {
+        self.context.mutate_grouped(op)
     }
 
     /// Like [`Client::publish`], but reads from a [`Source`] and publishes to a name in the directory `parent`.
@@ -98,30 +154,49 @@ impl Client {
         source: impl Source,
         options: &PublishOptions,
     ) -> Result<Attr> {
+        let to = Destination::Name(parent, name);
+        self.publish_to(to, source, options).await
+    }
+
+    async fn publish_to(
+        &self,
+        to: Destination<'_>,
+        source: impl Source,
+        options: &PublishOptions,
+    ) -> Result<Attr> {
         let mut unnamed = None;
-        let published = self.upload_and_publish(parent, name, &mut unnamed, source, options);
+        let published = self.upload_and_publish(to, &mut unnamed, source, options);
         let published = published.await;
         if let (Some(inode), Err(error)) = (unnamed, &published)
             && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
         {
             // If this fails too, the file ends with the session.
-            self.release_unnamed(parent, inode).await.ok();
+            let released = Box::pin(self.release_unnamed(to.parts().0, inode));
+            released.await.ok();
         }
         published
     }
 
     async fn upload_and_publish(
         &self,
-        parent: InodeId,
-        name: &[u8],
+        to: Destination<'_>,
         unnamed: &mut Option<InodeId>,
         source: impl Source,
         options: &PublishOptions,
     ) -> Result<Attr> {
-        let (contents, written) = self.upload(parent, unnamed, source, options).await?;
-        let published = self
-            .publish_contents(parent, name, options, &contents)
-            .await;
+        let (contents, written) = self.upload(to.parts().0, unnamed, source, options).await?;
+        let mut published = self.publish_contents(to, options, &contents).await;
+        if let (Destination::Path(path), Err(error)) = (to, &published)
+            && matches!(error.code, Code::NotSupported | Code::NotFound)
+        {
+            if error.code == Code::NotSupported {
+                self.file_ops().handle_refused();
+            }
+            // For `NotFound` this yields the more helpful error, for example about a dangling link.
+            let place = Box::pin(self.resolve_through(path)).await?;
+            let to = Destination::Name(place.parent.inode, &place.name);
+            published = self.publish_contents(to, options, &contents).await;
+        }
         let is_lost = any_lost(&written);
         // The chunks had to stay open until the commit was answered.
         drop(written);
@@ -130,8 +205,7 @@ impl Client {
                 Err(Error::new(Code::SessionLost, error.text))
             }
             Err(error) if error.code == Code::UnknownOutcome => {
-                self.resolve_in_doubt(parent, name, options, &contents, error)
-                    .await
+                Box::pin(self.resolve_in_doubt(to, options, &contents, error)).await
             }
             // Do not check the name: another client may already have replaced the file.
             published => published,
@@ -180,16 +254,13 @@ impl Client {
             }
             if assembler.done_count() >= EXTENTS_AT_ONCE {
                 let written = assembler.take_done();
-                self.commit_unnamed(parent, options, unnamed, written)
-                    .await?;
+                Box::pin(self.commit_unnamed(parent, options, unnamed, written)).await?;
             }
         }
         let rest = assembler.take().await?;
-        let early = options.xattrs.iter();
-        let early: Vec<_> = early
-            .filter(|(name, _)| is_set_early(options, name))
-            .collect();
-        if unnamed.is_none() && rest.len() <= EXTENTS_AT_ONCE && early.is_empty() {
+        let mut xattrs = options.xattrs.iter();
+        let has_early = xattrs.any(|(name, _)| is_set_early(options, name));
+        if unnamed.is_none() && rest.len() <= EXTENTS_AT_ONCE && !has_early {
             let Batch { extents, receipts } = Batch::of(&rest);
             let contents = Contents::Extents {
                 size,
@@ -198,6 +269,23 @@ impl Client {
             };
             return Ok((contents, rest));
         }
+        let finished = self.finish_unnamed(parent, options, unnamed, rest, size);
+        Ok((Contents::Unnamed(Box::pin(finished).await?), Vec::new()))
+    }
+
+    /// Gives the unnamed inode its last ranges, its size and its early attributes, and returns it.
+    async fn finish_unnamed(
+        &self,
+        parent: InodeId,
+        options: &PublishOptions,
+        unnamed: &mut Option<InodeId>,
+        rest: Vec<Written>,
+        size: u64,
+    ) -> Result<InodeId> {
+        let early = options.xattrs.iter();
+        let early: Vec<_> = early
+            .filter(|(name, _)| is_set_early(options, name))
+            .collect();
         self.commit_unnamed(parent, options, unnamed, rest).await?;
         let inode = unnamed.ok_or_else(|| Error::bug("no inode to publish"))?;
         let begun = Instant::now();
@@ -218,19 +306,19 @@ impl Client {
                 .await;
             set.map_err(|error| self.unseen(error, begun))?;
         }
-        Ok((Contents::Unnamed(inode), Vec::new()))
+        Ok(inode)
     }
 
     async fn publish_contents(
         &self,
-        parent: InodeId,
-        name: &[u8],
+        to: Destination<'_>,
         options: &PublishOptions,
         contents: &Contents,
     ) -> Result<Attr> {
         let xattrs = options.xattrs.iter();
         let xattrs = xattrs.filter(|(name, _)| !is_set_early(options, name));
-        let op = Op::Publish(Publish {
+        let (parent, name) = to.parts();
+        let file = Publish {
             parent,
             name: name.to_vec(),
             mode: options.mode,
@@ -238,7 +326,11 @@ impl Client {
             replace: options.replace,
             xattrs: xattrs.cloned().collect(),
             contents: contents.clone(),
-        });
+        };
+        let op = match to {
+            Destination::Name(..) => Op::Publish(file),
+            Destination::Path(_) => Op::PublishPath(file),
+        };
         match self.context.commit(op).await? {
             OpReply::Attr(attr) => Ok(attr),
             _ => Err(unexpected("attributes")),

@@ -6,6 +6,7 @@
 //! the data to write again.
 
 use super::RequestContext;
+use super::group_commit::is_groupable;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::SessionId;
 use quarry_common::retry::Backoff;
@@ -16,7 +17,8 @@ use std::time::{Duration, Instant};
 pub(crate) const RETRIES_MAX: u32 = 3;
 
 impl RequestContext {
-    /// Applies a mutation that carries receipts, retrying while their placement groups are not ready.
+    /// Applies a mutation that carries receipts, retrying while their placement groups are not ready. Small files
+    /// that are published concurrently share a request.
     ///
     /// # Errors
     /// The error of the operation; `OldReceipt` if the members of a group changed after the chunk was written.
@@ -33,7 +35,11 @@ impl RequestContext {
         let deadline = begun + self.shared.options.data_deadline;
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
         loop {
-            match self.mutate_in(only, op.clone()).await {
+            let result = match only.is_none() && is_groupable(&op) {
+                true => self.mutate_grouped(op.clone()).await,
+                false => Box::pin(self.mutate_in(only, op.clone())).await,
+            };
+            match result {
                 Err(error)
                     if matches!(
                         error.code,

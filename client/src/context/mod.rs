@@ -2,6 +2,7 @@
 //! which a request is sent. The file layer issues its requests through this type.
 
 pub mod commit;
+pub mod group_commit;
 mod inodes;
 pub mod locks;
 
@@ -34,6 +35,7 @@ pub(crate) struct Shared {
     pub data: Arc<DataLink>,
     pub budget: Arc<MemoryBudget>,
     pub access_times: AccessTimes,
+    pub commit_groups: group_commit::CommitGroups,
     pub locks: Locks,
     pub lock_loss_handler: Arc<dyn LockLossHandler>,
     /// The task that maintains the invalidation stream, if there is one. It ends with the connection.

@@ -87,16 +87,29 @@ impl Window {
             offset: FileOffset(offset),
             len: to.saturating_sub(offset),
         };
-        let generation = match context.snapshot_view {
-            None => context.shared.meta.cache.generation(),
-            Some(_) => None,
-        };
+        let generation = Window::generation(context);
         match context.read(read).await? {
             ReadReply::Extents(page) => Ok(Window {
                 generation,
                 ..Window::of(page, offset, to)
             }),
             _ => Err(unexpected("extents")),
+        }
+    }
+
+    /// Returns the cache generation for a window. Take it before sending the request.
+    pub(crate) fn generation(context: &RequestContext) -> Option<CacheGeneration> {
+        match context.snapshot_view {
+            None => context.shared.meta.cache.generation(),
+            Some(_) => None,
+        }
+    }
+
+    /// Returns a window for all extents of a file, which have just arrived with its attributes.
+    pub(crate) fn whole(page: ExtentPage, generation: Option<CacheGeneration>) -> Window {
+        Window {
+            generation,
+            ..Window::of(page, 0, u64::MAX)
         }
     }
 

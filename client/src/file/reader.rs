@@ -108,6 +108,16 @@ impl Reader {
         }
     }
 
+    /// Starts with extents that arrived with the file's attributes. They expire like any others.
+    pub(crate) fn with_extents(self, window: Option<Window>) -> Reader {
+        if let Some(window) = window {
+            let mut cache = self.cache();
+            cache.handle_seen(window.data_version);
+            cache.window = Some(Arc::new(window));
+        }
+        self
+    }
+
     /// Reads a whole file with its data version, if it is at most `most` bytes long.
     pub(super) async fn read_small(
         self: &Arc<Self>,
@@ -156,7 +166,7 @@ impl Reader {
         {
             return Ok(window);
         }
-        let fetched = Window::fetch(&self.context, self.inode, offset).await;
+        let fetched = Box::pin(Window::fetch(&self.context, self.inode, offset)).await;
         let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
         let version = fetched.data_version;
         let mut cache = self.cache();
@@ -319,6 +329,8 @@ enum ReadAhead {
     /// A hole or inline data, which needs no dataserver.
     Here(Loaded),
     Loading(AbortOnDropHandle<Result<Loaded>>),
+    /// The only piece that is left, with its offset. Nothing runs beside it, so it needs no task.
+    Last(u64, Segment),
 }
 
 /// Reads a range of a file sequentially, with read-ahead. Dropping it cancels the reads in flight.
@@ -362,9 +374,13 @@ impl SequentialReader {
                 Segment::Chunk(mut range) => {
                     range.len = u64::from(range.len).min(UNIT_LEN) as u32;
                     let len = u64::from(range.len);
-                    let load = self.reader.clone().load(offset, Segment::Chunk(range));
-                    let load = AbortOnDropHandle::new(tokio::spawn(load));
-                    (len, len, ReadAhead::Loading(load))
+                    let segment = Segment::Chunk(range);
+                    if len == left && self.in_flight.is_empty() {
+                        (len, len, ReadAhead::Last(offset, segment))
+                    } else {
+                        let load = tokio::spawn(self.reader.clone().load(offset, segment));
+                        (len, len, ReadAhead::Loading(AbortOnDropHandle::new(load)))
+                    }
                 }
             };
             self.rest.start += len;
@@ -390,6 +406,9 @@ impl SequentialReader {
             };
             let loaded = match in_flight {
                 ReadAhead::Here(loaded) => loaded,
+                ReadAhead::Last(offset, segment) => {
+                    Box::pin(self.reader.clone().load(offset, segment)).await?
+                }
                 ReadAhead::Loading(load) => load
                     .await
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,

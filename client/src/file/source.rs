@@ -10,6 +10,9 @@ use tokio::io::{AsyncRead, AsyncReadExt};
 /// Bytes read at a time.
 const READ_LEN: usize = 1 << 20;
 
+/// The initial size of a source's buffer. Most files are small, and a large allocation costs page faults.
+const FIRST_LEN: usize = 16 << 10;
+
 /// A piece of a file's contents.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Piece {
@@ -65,6 +68,10 @@ fn is_zero(block: &[u8]) -> bool {
 /// A [`Source`] that reads from an `AsyncRead`.
 pub struct ReaderSource<R> {
     reader: R,
+    /// What has been read of the next `READ_LEN` bytes.
+    buffer: BytesMut,
+    /// The number of bytes read so far.
+    len: u64,
     pieces: VecDeque<Piece>,
     ended: bool,
 }
@@ -74,29 +81,45 @@ impl<R: AsyncRead + Send + Unpin> ReaderSource<R> {
     pub fn new(reader: R) -> ReaderSource<R> {
         ReaderSource {
             reader,
+            buffer: BytesMut::new(),
+            len: 0,
             pieces: VecDeque::new(),
             ended: false,
         }
+    }
+
+    /// Reads ahead, and returns whether the whole source has at most `len` bytes. Cancel-safe.
+    pub(crate) async fn ends_within(&mut self, len: u64) -> Result<bool> {
+        self.fill().await?;
+        Ok(self.ended && self.len <= len)
+    }
+
+    /// Reads until there are pieces or the reader ends. Cancel-safe.
+    async fn fill(&mut self) -> Result<()> {
+        while self.pieces.is_empty() && !self.ended {
+            let missing = READ_LEN - self.buffer.len();
+            if self.buffer.len() == self.buffer.capacity() {
+                let wanted = self.len.saturating_mul(7).max(FIRST_LEN as u64);
+                self.buffer.reserve(wanted.min(missing as u64) as usize);
+            }
+            let mut limited = (&mut self.reader).take(missing as u64);
+            let got = limited.read_buf(&mut self.buffer).await.map_err(|error| {
+                Error::new(Code::Io, format!("cannot read the source: {error}"))
+            })?;
+            self.len += got as u64;
+            self.ended = got == 0;
+            // Only whole buffers are cut, so that blocks stay aligned to the file.
+            if self.ended || got == missing {
+                self.pieces = cut_zeros(std::mem::take(&mut self.buffer).freeze());
+            }
+        }
+        Ok(())
     }
 }
 
 impl<R: AsyncRead + Send + Unpin> Source for ReaderSource<R> {
     async fn next(&mut self) -> Result<Option<Piece>> {
-        while self.pieces.is_empty() && !self.ended {
-            let mut buffer = BytesMut::with_capacity(READ_LEN);
-            // Fill the buffer completely, so that blocks stay aligned to the file.
-            while buffer.len() < READ_LEN {
-                let mut room = (&mut self.reader).take((READ_LEN - buffer.len()) as u64);
-                let got = room.read_buf(&mut buffer).await.map_err(|error| {
-                    Error::new(Code::Io, format!("cannot read the source: {error}"))
-                })?;
-                if got == 0 {
-                    self.ended = true;
-                    break;
-                }
-            }
-            self.pieces = cut_zeros(buffer.freeze());
-        }
+        self.fill().await?;
         Ok(self.pieces.pop_front())
     }
 }
@@ -104,6 +127,22 @@ impl<R: AsyncRead + Send + Unpin> Source for ReaderSource<R> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_source_yields_everything_after_it_was_examined() {
+        for len in [0, 1, FIRST_LEN, BLOCK_LEN + 1, READ_LEN, 2 * READ_LEN + 1] {
+            let contents: Vec<u8> = (0..len).map(|at| at as u8 | 1).collect();
+            let mut source = ReaderSource::new(&contents[..]);
+            let is_short = source.ends_within(BLOCK_LEN as u64).await.unwrap();
+            assert_eq!(is_short, len <= BLOCK_LEN);
+            let mut found = Vec::new();
+            while let Some(Piece::Data(bytes)) = source.next().await.unwrap() {
+                assert!(found.len().is_multiple_of(READ_LEN));
+                found.extend_from_slice(&bytes);
+            }
+            assert!(found == contents, "{len}");
+        }
+    }
 
     #[test]
     fn blocks_of_zeros_are_told_apart_from_data() {

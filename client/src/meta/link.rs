@@ -1,6 +1,7 @@
 //! Sends requests to the metaserver leader, following redirects and retrying as [`RetryPolicy`] decides.
 
 use crate::meta::cache::{PendingRequest, SharedCache};
+use crate::meta::older_leader::Support;
 use crate::meta::quorum_probe::Diagnosis;
 use crate::meta::retry_policy::{
     Attempt, Decision, Failure, Reason, RetryPolicy, Step, is_retryable,
@@ -64,6 +65,10 @@ pub struct MetaLink {
     stall_warning: StallWarning,
     /// Caches metadata from replies while the invalidation stream is open.
     pub(crate) cache: SharedCache,
+    /// Whether the leader serves `Read::Files`.
+    pub(crate) file_reads: Support,
+    /// Whether the cluster's feature level allows `Op::PublishPath` and `Contents::Shared`.
+    pub(crate) file_ops: Support,
 }
 
 /// The error for a reply whose type does not match the request.
@@ -77,6 +82,9 @@ pub fn unexpected(what: &str) -> Error {
 fn probe_delay(body: &MetaBody) -> Duration {
     match body {
         MetaBody::WaitForLock(_) => LOCK_WAIT + PROBE_AFTER,
+        MetaBody::AwaitRecall(_) => {
+            quarry_common::wire::meta::delegation::RECALL_POLL_WAIT + PROBE_AFTER
+        }
         _ => PROBE_AFTER,
     }
 }
@@ -95,6 +103,8 @@ impl MetaLink {
             served: std::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
+            file_reads: Support::default(),
+            file_ops: Support::default(),
         }
     }
 
@@ -218,7 +228,7 @@ impl MetaLink {
                 }
                 Step::BackOff => backoff.wait(deadline).await,
                 Step::GiveUp(failure) => {
-                    return Err(self.explain(failure, &policy, &peer, error).await);
+                    return Err(Box::pin(self.explain(failure, &policy, &peer, error)).await);
                 }
             }
         }
@@ -380,18 +390,22 @@ impl MetaLink {
     /// Returns the server to use instead of a slow `peer`, once another request has moved on from it or the
     /// other metaservers report a different leader. Cancel-safe.
     async fn failover(&self, peer: &Peer, probe_delay: Duration) -> Peer {
+        let probing = async {
+            tokio::time::sleep(probe_delay).await;
+            // Boxed, so that the future of every request does not carry its state.
+            Box::pin(self.probe_for_leader(peer)).await
+        };
         tokio::select! {
             () = self.leader_changed(peer) => self.leader(),
-            leader = self.probe_for_leader(peer, probe_delay) => {
+            leader = probing => {
                 self.advance(peer, Some(leader.clone()));
                 leader
             }
         }
     }
 
-    /// After `delay`, polls the other metaservers until one reports a leader other than `peer`.
-    async fn probe_for_leader(&self, peer: &Peer, delay: Duration) -> Peer {
-        tokio::time::sleep(delay).await;
+    /// Polls the other metaservers until one reports a leader other than `peer`.
+    async fn probe_for_leader(&self, peer: &Peer) -> Peer {
         // Requests that wait for this lock learn the result through the tracker.
         let _probing = self.probing.lock().await;
         let mut probes = JoinSet::new();

@@ -7,6 +7,7 @@ pub mod invalidation;
 mod link;
 pub mod locks;
 pub mod map_cache;
+pub mod older_leader;
 pub mod quorum_probe;
 mod retry_policy;
 pub mod session;

@@ -46,6 +46,12 @@ impl Pair {
         self.target.as_ref().is_some_and(Node::is_directory)
     }
 
+    /// The number of bytes that a job for this pair may move.
+    pub fn data_len(&self) -> u64 {
+        let file = self.source.as_ref().filter(|node| !node.is_directory());
+        file.map_or(0, |node| node.attr.size)
+    }
+
     /// The path that names the entry in an error: that of the source if there is one.
     pub fn label(&self) -> &Place {
         self.source.as_ref().map_or(&self.place, |node| &node.place)

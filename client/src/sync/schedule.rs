@@ -13,7 +13,7 @@ use super::{SyncAction, SyncChange, SyncReport, overlap, top};
 use crate::client::namespace::shown;
 use crate::client::walk::{Step, Walk};
 use crate::context::attr_of;
-use crate::tree::{Copied, TreeReport, local, local_error};
+use crate::tree::{Copied, Slot, Slots, TreeReport, local, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{FileKind, Op, OpReply};
@@ -37,6 +37,7 @@ pub async fn run(
     changed: &mut (dyn FnMut(SyncChange<'_>) + Send),
 ) -> SyncReport {
     let mut schedule = Schedule {
+        slots: Slots::new(jobs.transfer.options.jobs),
         jobs: Arc::new(jobs),
         changed,
         report: SyncReport::default(),
@@ -85,6 +86,8 @@ struct Done {
     pair: Pair,
     is_update: bool,
     outcome: Result<Outcome>,
+    /// Held until the outcome is handled, so that no job starts after the transfer should have been given up.
+    _slot: Slot,
 }
 
 struct Schedule<'a> {
@@ -101,6 +104,7 @@ struct Schedule<'a> {
     top: Pair,
     links: Links,
     ready: VecDeque<(u64, Pair, Job)>,
+    slots: Slots,
     running: JoinSet<Done>,
 }
 
@@ -474,13 +478,14 @@ impl Schedule<'_> {
     async fn submit(&mut self, directory: u64, pair: Pair, job: Job) {
         self.hold(directory);
         self.ready.push_back((directory, pair, job));
-        self.settle(self.jobs.transfer.options.jobs.max(1)).await;
+        self.settle(self.slots.count()).await;
     }
 
     /// Runs jobs until at most `limit` are unfinished.
     async fn settle(&mut self, limit: usize) {
         loop {
-            while self.running.len() < self.jobs.transfer.options.jobs.max(1)
+            while let Some((_, next, _)) = self.ready.front()
+                && let Some(slot) = self.slots.try_take(next.data_len())
                 && let Some((directory, pair, job)) = self.ready.pop_front()
             {
                 // A full target still takes the final modes of its directories.
@@ -500,6 +505,7 @@ impl Schedule<'_> {
                         pair,
                         is_update,
                         outcome,
+                        _slot: slot,
                     }
                 });
             }
@@ -534,6 +540,7 @@ impl Schedule<'_> {
             pair,
             is_update,
             outcome,
+            ..
         }: Done,
     ) {
         if is_update {

@@ -7,6 +7,7 @@ pub mod local;
 mod mismatch;
 mod naming;
 mod remove;
+mod slots;
 mod throttle;
 mod transfer;
 mod upload;
@@ -22,6 +23,7 @@ pub(crate) use download::download_entry;
 pub(crate) use local::LocalFile;
 pub(crate) use local::new_file::is_unfinished;
 pub(crate) use naming::{reopen_directory, set_owner, set_xattrs};
+pub(crate) use slots::{Slot, Slots};
 pub(crate) use upload::upload_entry;
 
 use quarry_common::error::{Code, Error};
@@ -33,7 +35,8 @@ use std::path::{Path, PathBuf};
 /// Options for uploading, downloading and copying files and trees.
 #[derive(Clone, Debug)]
 pub struct TreeOptions {
-    /// Number of files transferred concurrently. The default is 32.
+    /// Number of files transferred concurrently. In a tree, up to eight files of at most 64 KiB count as one, and fewer
+    /// if this is below 32. The default is 32.
     pub jobs: usize,
     /// Whether to preserve owners, groups, ACLs and file capabilities, which requires a superuser. The default is false.
     pub owners: bool,

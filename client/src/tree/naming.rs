@@ -20,7 +20,7 @@ impl Transfer {
         (parent, name): (InodeId, &[u8]),
         op: Op,
     ) -> Result<Attr> {
-        let made = match client.mutate(op.clone()).await {
+        let made = match client.mutate_grouped(op.clone()).await {
             Err(error) if error.code == Code::Exists && self.options.replace => {
                 let unlink = Op::Unlink {
                     parent,
@@ -100,9 +100,13 @@ pub(crate) async fn set_owner(
         gid: Some(wanted.1),
         ..SetAttr::default()
     };
-    match client.set_attr_inode(copy.inode, set(Some(wanted.0))).await {
+    let give = Op::SetAttr {
+        inode: copy.inode,
+        set: set(Some(wanted.0)),
+    };
+    match client.mutate_grouped(give).await {
         Err(error) if error.code == Code::NotPermitted => {}
-        given => return Ok((given?, None)),
+        given => return Ok((attr_of(given?)?, None)),
     }
     let mut copy = copy;
     if copy.uid != wanted.0 && copy.gid != wanted.1 {

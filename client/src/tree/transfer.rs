@@ -2,8 +2,10 @@
 //! to give up early.
 
 use super::hard_links::HardLinks;
+use super::local::queue::BlockingQueue;
 use super::local::{Names, is_out_of_space};
 use super::mismatch::{Aspect, Mismatch, refusal};
+use super::slots::SMALL_LEN_MAX;
 use super::throttle::RateLimit;
 use super::upload::FileKey;
 use super::{Copied, CopyRules, TreeOptions, TreeReport, local_error, same_destination};
@@ -69,6 +71,7 @@ pub struct Transfer {
     pub(super) copy_rules: CopyRules,
     pub(super) progress: Arc<Progress>,
     held: Semaphore,
+    small_files: BlockingQueue,
     pub(super) rate_limit: Option<RateLimit>,
     /// Kept only if there are several sources, because it grows with every entry.
     pub(super) destinations: Option<Destinations>,
@@ -109,6 +112,7 @@ impl Transfer {
             options,
             progress,
             held: Semaphore::new((HELD_LEN_MAX / HELD_UNIT) as usize),
+            small_files: BlockingQueue::default(),
             copy_rules: CopyRules::default(),
             rate_limit: None,
             destinations: None,
@@ -179,6 +183,11 @@ impl Transfer {
         let units = len.min(UPLOAD_LEN_MAX).div_ceil(HELD_UNIT).max(1);
         let held = self.held.acquire_many(units as u32).await;
         held.map_err(|error| Error::bug("the upload memory budget is closed").with_source(error))
+    }
+
+    /// Returns the queue that reads or writes a local file of this length, unless it is worth a thread of its own.
+    pub(super) fn queue_for(&self, len: u64) -> Option<&BlockingQueue> {
+        (len <= SMALL_LEN_MAX).then_some(&self.small_files)
     }
 
     /// The copy of a file of several names, as a view shows it, if it was made in this command.

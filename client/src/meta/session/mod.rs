@@ -2,9 +2,11 @@
 //! background, and closed with the client.
 
 pub mod core;
+mod open_inodes;
 pub mod ranges;
 
 use self::core::{Core, Full, Ticket};
+use self::open_inodes::OpenInodes;
 use self::ranges::{LeaderTime, OpenChunk, Ranges};
 use crate::meta::tokens::Credentials;
 use crate::meta::{MetaLink, unexpected};
@@ -14,12 +16,10 @@ use quarry_common::limits::{
     OPEN_INODES_MAX, OPEN_REQUESTS_MAX, SESSION_LEASE, SESSION_RENEW_EVERY,
 };
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::JoinHandle;
-use tokio_util::task::AbortOnDropHandle;
 
 /// Chunk IDs per grant: enough for 256 GiB of large chunks, or a few seconds of small files.
 const GRANT_COUNT: u32 = 4_096;
@@ -49,7 +49,7 @@ struct State {
     ranges: Arc<Mutex<Ranges>>,
     leader_time: Mutex<LeaderTime>,
     granted: Notify,
-    open_inodes: Mutex<BTreeMap<InodeId, u32>>,
+    open_inodes: Mutex<OpenInodes>,
     /// How many sessions were lost.
     lost: watch::Sender<u64>,
     /// The interval between renewals, which follows from the lease that the metaserver granted.
@@ -79,18 +79,11 @@ impl Drop for Open<'_> {
 pub struct OpenInode {
     state: Arc<State>,
     inode: InodeId,
-    _session: AbortOnDropHandle<()>,
 }
 
 impl Drop for OpenInode {
     fn drop(&mut self) {
-        let mut open = self.state.open_inodes();
-        if let Some(count) = open.get_mut(&self.inode) {
-            *count -= 1;
-            if *count == 0 {
-                open.remove(&self.inode);
-            }
-        }
+        self.state.open_inodes().handle_closed(self.inode);
     }
 }
 
@@ -115,7 +108,7 @@ impl State {
         self.ranges.lock().expect("no holder of this lock panics")
     }
 
-    fn open_inodes(&self) -> MutexGuard<'_, BTreeMap<InodeId, u32>> {
+    fn open_inodes(&self) -> MutexGuard<'_, OpenInodes> {
         self.open_inodes
             .lock()
             .expect("no holder of this lock panics")
@@ -133,7 +126,7 @@ impl State {
     /// Renews the lease, and returns whether that succeeded.
     async fn renew(&self, session: SessionId) -> bool {
         let marks = self.ranges().marks();
-        let open = self.open_inodes().keys().copied().collect();
+        let open = self.open_inodes().all();
         let renewal = Renewal {
             session,
             open,
@@ -161,17 +154,30 @@ impl State {
     }
 }
 
-/// Increments an inode's open count. Fails if more than `max` inodes would be open.
-fn announce(open: &mut BTreeMap<InodeId, u32>, inode: InodeId, max: usize) -> Result<()> {
-    if open.len() >= max && !open.contains_key(&inode) {
-        let text = format!(
-            "too many open files: this client has {} files open, which is the limit; close some, or use another client",
-            open.len()
-        );
-        return Err(Error::new(Code::TooManyOpenFiles, text));
+/// Keeps a session open while some inode has been open for [`HELD_LONG`]. Ends when no inode is open. One task serves
+/// all inodes, so that opening a file costs neither a task nor a timer.
+async fn watch_open_inodes(sessions: Weak<Sessions>) {
+    let mut pause = HELD_LONG;
+    loop {
+        tokio::time::sleep(pause).await;
+        let Some(sessions) = sessions.upgrade() else {
+            return;
+        };
+        let Some(since) = sessions.state.open_inodes().oldest_or_unwatch() else {
+            return;
+        };
+        // Short-lived opens must not make this spin.
+        pause = HELD_LONG
+            .saturating_sub(since.elapsed())
+            .max(HELD_LONG / 10);
+        if since.elapsed() >= HELD_LONG {
+            pause = HELD_LONG;
+            // This also replaces a session that was lost.
+            if let Err(error) = sessions.session(Instant::now() + HELD_LONG).await {
+                tracing::debug!(%error, "cannot open a session for a file that is being read");
+            }
+        }
     }
-    *open.entry(inode).or_default() += 1;
-    Ok(())
 }
 
 fn is_lost(error: &Error) -> bool {
@@ -204,21 +210,16 @@ impl Sessions {
     /// # Errors
     /// `TooManyOpenFiles` if too many inodes are open.
     pub fn hold(self: &Arc<Self>, inode: InodeId) -> Result<OpenInode> {
-        announce(&mut self.state.open_inodes(), inode, OPEN_INODES_MAX)?;
-        let sessions = self.clone();
-        let keeping = tokio::spawn(async move {
-            loop {
-                tokio::time::sleep(HELD_LONG).await;
-                // This also replaces a session that was lost.
-                if let Err(error) = sessions.session(Instant::now() + HELD_LONG).await {
-                    tracing::debug!(%error, "cannot open a session for a file that is being read");
-                }
-            }
-        });
+        let mut open = self.state.open_inodes();
+        open.handle_opened(inode, tokio::time::Instant::now(), OPEN_INODES_MAX)?;
+        let needs_watcher = open.begin_watching();
+        drop(open);
+        if needs_watcher {
+            tokio::spawn(watch_open_inodes(Arc::downgrade(self)));
+        }
         Ok(OpenInode {
             state: self.state.clone(),
             inode,
-            _session: AbortOnDropHandle::new(keeping),
         })
     }
 
@@ -506,22 +507,4 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
         }
     });
     Keeper { stop, task }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_more_inodes_are_open_than_can_be_announced() {
-        let mut open = BTreeMap::new();
-        for inode in [1, 2, 1] {
-            announce(&mut open, InodeId(inode), 2).unwrap();
-        }
-        let refused = announce(&mut open, InodeId(3), 2).unwrap_err();
-        assert_eq!(refused.code, Code::TooManyOpenFiles);
-        assert!(refused.text.contains("2 files open"), "{refused}");
-        announce(&mut open, InodeId(2), 2).unwrap();
-        assert_eq!(open, BTreeMap::from([(InodeId(1), 2), (InodeId(2), 2)]));
-    }
 }

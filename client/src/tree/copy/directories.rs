@@ -2,6 +2,7 @@
 
 use super::making::attributes;
 use super::{Context, Entry, Keep, Listed, Listing, Made, owner_of};
+use crate::client::dir::Content;
 use crate::client::namespace::shown;
 use crate::context::attr_of;
 use crate::tree::mismatch::Mismatch;
@@ -102,7 +103,7 @@ impl Context {
         let mut listed = Listed::default();
         let mut below = Vec::new();
         while listed.entries.len() + below.len() < LIST_OPS_MAX {
-            let entry = match listing.dir.next().await {
+            let (entry, content) = match listing.dir.next_detailed().await {
                 Ok(Some(entry)) => entry,
                 Ok(None) => break,
                 Err(error) => {
@@ -140,6 +141,10 @@ impl Context {
                         parent: listing.into,
                         name: entry.name,
                         may_be_there: !listing.is_new,
+                        target: match content {
+                            Some(Content::Target(target)) => Some(target),
+                            _ => None,
+                        },
                     };
                     if entry.attr.kind == FileKind::Directory {
                         below.push(entry);

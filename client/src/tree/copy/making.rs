@@ -27,11 +27,11 @@ const UNNAMED_MODE: u16 = 0o600;
 const TRIES_MAX: u32 = 5;
 
 /// A file that is to be made.
-struct Planned {
-    entry: Entry,
+pub(super) struct Planned {
+    pub entry: Entry,
     mode: NewMode,
     /// The `user.` attributes that are set before publication, because `mode` does not allow the owner to write.
-    early: Xattrs,
+    pub early: Xattrs,
     /// The attributes that are set by publication.
     xattrs: Xattrs,
     /// The attributes that only an admin can set. They come last, because a change of owner removes capabilities.
@@ -138,7 +138,7 @@ impl Context {
         &self,
         entries: Vec<(Entry, Option<InodeId>)>,
     ) -> Vec<(Entry, Result<Option<InodeId>>)> {
-        let mut planned = Vec::new();
+        let (mut planned, mut symlinks) = (Vec::new(), Vec::new());
         let mut done: Vec<(Entry, Result<Option<InodeId>>)> = Vec::with_capacity(entries.len());
         for (entry, first) in entries {
             // One answer that does not come is waited for: minutes.
@@ -147,6 +147,8 @@ impl Context {
             } else if let Some(copy) = first {
                 let linked = self.link(copy, &entry).await;
                 done.push((entry, linked.map(|()| None)));
+            } else if let Some(op) = self.plain_symlink(&entry) {
+                symlinks.push((entry, self.client.mutate_grouped(op)));
             } else if entry.attr.kind != FileKind::File {
                 let made = self.node(&entry).await;
                 done.push((entry, made));
@@ -157,19 +159,38 @@ impl Context {
                 }
             }
         }
-        let copies = match silence_of(&done) {
-            Some(silence) => planned.iter().map(|_| Err(silence.clone())).collect(),
-            None => self.assemble(&mut planned).await,
+        let files = match silence_of(&done) {
+            Some(silence) => (planned.into_iter())
+                .map(|file| (file, Err(silence.clone())))
+                .collect(),
+            None => self.make_files(planned).await,
         };
-        for (file, copy) in planned.into_iter().zip(copies) {
+        let mut made: Vec<_> = (files.into_iter())
+            .map(|(file, copy)| (file.entry, file.late, copy))
+            .collect();
+        for (entry, reply) in symlinks {
+            match reply.await.and_then(attr_of) {
+                // Another source or client has taken the name.
+                Err(error) if error.code == Code::Exists => {
+                    let replaced = self.node(&entry).await;
+                    done.push((entry, replaced));
+                }
+                link => {
+                    let link = link.map_err(|error| error.context(shown(&entry.to)));
+                    made.push((entry, Xattrs::new(), link));
+                }
+            }
+        }
+        self.give_owners(&mut made).await;
+        for (entry, late, copy) in made {
             let copied = match (copy, silence_of(&done)) {
-                (Ok(copy), None) => self
-                    .keep(&copy, &file.entry, file.late)
-                    .await
-                    .map(|()| Some(copy.inode)),
+                (Ok(copy), None) => {
+                    let kept = self.keep(&copy, &entry, late).await;
+                    kept.map(|()| Some(copy.inode))
+                }
                 (Err(error), _) | (Ok(_), Some(error)) => Err(error),
             };
-            done.push((file.entry, copied));
+            done.push((entry, copied));
         }
         for (entry, _) in done.iter().filter(|(_, copied)| copied.is_ok()) {
             let (from, to) = (path_of(&entry.from), path_of(&entry.to));
@@ -271,7 +292,7 @@ impl Context {
     }
 
     /// Assembles copies in files without names, and gives each its name in one step.
-    async fn assemble(&self, files: &mut [Planned]) -> Vec<Result<Attr>> {
+    pub(super) async fn assemble(&self, files: &mut [Planned]) -> Vec<Result<Attr>> {
         if files.is_empty() {
             return Vec::new();
         }
@@ -293,7 +314,7 @@ impl Context {
                 && file.early.is_empty()
             {
                 ops.push(file.share(view, copy.inode, (0, size)));
-                ops.push(self.publish(file, copy.inode));
+                ops.push(self.publish(file, Contents::Unnamed(copy.inode)));
             }
         }
         // What is wrong, and with which of them, is told when each is done by itself.
@@ -359,7 +380,8 @@ impl Context {
         }
         let rejected = set_xattrs(&self.client, copy, file.early.clone()).await?;
         self.transfer.warn(path_of(&file.entry.from), rejected);
-        let published = self.client.mutate(self.publish(file, copy)).await;
+        let publish = self.publish(file, Contents::Unnamed(copy));
+        let published = self.client.mutate(publish).await;
         attr_of(published.map_err(|error| error.context(shown(&file.entry.to)))?)
     }
 
@@ -401,7 +423,7 @@ impl Context {
         Ok(())
     }
 
-    fn publish(&self, file: &Planned, copy: InodeId) -> Op {
+    pub(super) fn publish(&self, file: &Planned, contents: Contents) -> Op {
         Op::Publish(Publish {
             parent: file.entry.parent,
             name: file.entry.name.clone(),
@@ -409,7 +431,7 @@ impl Context {
             mtime: (self.keep == Keep::All).then_some(file.entry.attr.mtime),
             replace: self.transfer.options.replace,
             xattrs: file.xattrs.clone(),
-            contents: Contents::Unnamed(copy),
+            contents,
         })
     }
 

@@ -2,13 +2,14 @@
 
 mod directories;
 mod making;
+mod sharing;
 mod steps;
 
 use super::transfer::is_silence;
 use super::xattrs::Xattrs;
 use super::{Copied, Transfer, TreeReport, path_of};
 use crate::client::Client;
-use crate::client::dir::Dir;
+use crate::client::dir::{Detail, Dir};
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Error, Result};
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::task::JoinSet;
 
-/// Entries of a tree that are copied together: files in two requests.
+/// The number of entries that one job copies together.
 const ENTRIES_AT_ONCE: usize = 16;
 
 /// The most concurrent jobs. Each holds unnamed files, of which a session may have only a limited number.
@@ -84,6 +85,7 @@ pub async fn copy_file(
             parent: place.parent.inode,
             name: place.name,
             may_be_there: true,
+            target: None,
         };
         let context = Context {
             client: present.clone(),
@@ -134,6 +136,7 @@ pub(crate) async fn copy_entry(
         parent,
         name: name.to_vec(),
         may_be_there: true,
+        target: None,
     };
     let copied = context.copy_all(vec![(entry, None)]).await;
     copied.into_iter().try_for_each(|(_, one)| one.map(drop))
@@ -207,6 +210,8 @@ struct Entry {
     name: Vec<u8>,
     /// Whether something may have its name: its directory was not made for it.
     may_be_there: bool,
+    /// The target of a symbolic link, if the listing included it.
+    target: Option<Vec<u8>>,
 }
 
 /// A destination directory that is ready to be filled.
@@ -422,7 +427,11 @@ impl Copy {
         };
         self.unlisted += 1;
         self.listings.push(Listing {
-            dir: self.context.source.list(made.attr.inode, true),
+            dir: Dir::with_detail(
+                self.context.source.clone(),
+                made.attr.inode,
+                Detail::Targets,
+            ),
             from: made.from.clone(),
             to: made.to.clone(),
             into: made.copy.inode,

@@ -1,6 +1,7 @@
 //! Downloads one entry that is not a directory.
 
 use crate::client::Client;
+use crate::client::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::file::reader::{Reader, SequentialReader};
@@ -26,6 +27,7 @@ const LONG_FILE_LEN: u64 = 8 << 20;
 const ATTEMPTS_MAX: u32 = 3;
 
 /// An entry as it was when its directory was listed.
+#[derive(Default)]
 pub(super) struct Entry {
     pub remote: Vec<u8>,
     /// The directory that listed it. `None` if it was found by its path.
@@ -34,6 +36,10 @@ pub(super) struct Entry {
     pub local: PathBuf,
     /// The directory in which the last component of `local` has been claimed, if other sources can compete for it.
     pub names: Option<Arc<Names>>,
+    /// The contents that belong to `attr`, if the listing included them.
+    pub content: Option<Content>,
+    /// Whether this download has created the local directory, so that `local` is unlikely to exist.
+    pub is_in_new_directory: bool,
 }
 
 /// The state that the entries of one download share.
@@ -57,7 +63,9 @@ impl Downloader<'_> {
         }
         let (mut attr, mut attempt, mut unlinked) = (entry.attr.clone(), 1, None);
         let (copied, mut mismatches) = loop {
-            let replace = self.may_replace(entry, attr.kind)?;
+            // If the name exists after all, the attempt fails without replacing it.
+            let is_unused = entry.is_in_new_directory && attempt == 1;
+            let replace = !is_unused && self.may_replace(entry, attr.kind)?;
             let made = match &first {
                 Some(first) => {
                     local::link(first, &entry.local, replace).map(|()| (Copied::Link, Vec::new()))
@@ -72,7 +80,9 @@ impl Downloader<'_> {
                 }
                 Err(error) if attempt >= ATTEMPTS_MAX => return Err(error),
                 // The file was modified or replaced after it was listed.
-                Err(error) if error.code == Code::Stale => attr = self.look_again(entry).await?,
+                Err(error) if error.code == Code::Stale => {
+                    attr = Box::pin(self.look_again(entry)).await?
+                }
                 // The local name appeared meanwhile. The next round finds out whether it may be replaced.
                 Err(error) if error.code == Code::Exists => {}
                 Err(error) => return Err(error),
@@ -119,17 +129,29 @@ impl Downloader<'_> {
         attempt: u32,
     ) -> Result<(Copied, Vec<Mismatch>)> {
         let (name, path) = (shown(&entry.remote).into_owned(), &entry.local);
+        let content = entry.content.clone().filter(|_| attempt == 1);
         let copied = match attr.kind {
             FileKind::File => {
                 let _permit = match self.long_files.filter(|_| attr.size > LONG_FILE_LEN) {
                     Some(long_files) => Some(long_files.acquire().await),
                     None => None,
                 };
+                let extents = match content {
+                    Some(Content::Extents(window)) => Some(window),
+                    _ => None,
+                };
+                let reader = Reader::new(self.client.clone(), attr.inode, name.clone())?;
+                let reader = Arc::new(reader.with_extents(extents));
                 let is_last = attempt >= ATTEMPTS_MAX;
-                return self.fetch(attr, name, path, replace, is_last).await;
+                return self
+                    .fetch((attr, reader), name, path, replace, is_last)
+                    .await;
             }
             FileKind::Symlink => {
-                let target = self.client.read_link_inode(attr.inode).await;
+                let target = match content {
+                    Some(Content::Target(target)) => Ok(target),
+                    _ => Box::pin(self.client.read_link_inode(attr.inode)).await,
+                };
                 let target = target.map_err(|error| error.context(name))?;
                 local::create_symlink(&target, path, replace)?;
                 Copied::Link
@@ -153,7 +175,10 @@ impl Downloader<'_> {
     /// Fetches the metadata that belongs to `attr`.
     pub(super) async fn saved(&self, attr: &Attr) -> Result<Saved> {
         let is_portable = |name: &[u8]| xattrs::is_kept(name, true);
-        let xattrs = self.client.xattrs_inode(attr, is_portable).await?;
+        let xattrs = match attr.has_xattrs {
+            true => Box::pin(self.client.xattrs_inode(attr, is_portable)).await?,
+            false => Vec::new(),
+        };
         Ok(Saved {
             xattrs,
             ..self.saved_without_xattrs(attr)
@@ -177,7 +202,7 @@ impl Downloader<'_> {
     /// instead, and the data that was read is kept.
     async fn fetch(
         &self,
-        attr: &Attr,
+        (attr, reader): (&Attr, Arc<Reader>),
         name: String,
         path: &Path,
         replace: bool,
@@ -185,15 +210,14 @@ impl Downloader<'_> {
     ) -> Result<(Copied, Vec<Mismatch>)> {
         let progress = &self.transfer.progress;
         self.client.note_read_of(attr);
-        let reader = Arc::new(Reader::new(self.client.clone(), attr.inode, name.clone())?);
-        // Even an empty file needs this request, because it may have been listed long ago.
+        // This asks the leader unless the extents were listed a moment ago, also for an empty file.
         let (size, version) = reader.size_and_version().await?;
         // The times must belong to the contents.
         let is_good = || is_last || (version == attr.data_version && reader.is_all_of(version));
         let mut sequence = SequentialReader::new(reader.clone(), 0..size);
         let mut read = 0;
         let written = async {
-            let mut file = NewFile::new(path);
+            let mut file = NewFile::new(path).on(self.transfer.queue_for(size));
             while is_good()
                 && let Some(piece) = sequence.next().await?
             {

@@ -1,24 +1,23 @@
 //! Downloads files and directory trees to the local file system.
 
 mod entry;
+mod schedule;
 
 use super::hard_links::HardLinks;
-use super::local::{self, Names, Onto, local_name, parent_of};
+use super::local::{self, Names, Onto, parent_of};
 use super::transfer::Source;
-use super::{Copied, Transfer, TreeReport, into_itself, join, path_of};
+use super::{Copied, Transfer, TreeReport, into_itself, path_of};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use entry::{Downloader, Entry};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Attr, DirEntry, FileKind, View};
-use std::collections::HashSet;
+use quarry_common::wire::meta::{Attr, FileKind, View};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
 
 /// The number of long files that a tree downloads at a time. Each has its own read-ahead.
 const LONG_FILES_MAX: usize = 4;
@@ -60,10 +59,9 @@ async fn get_one(client: &Client, remote: &[u8], local: &Path, transfer: &Transf
     let (size, downloader) = (attr.size, single(client, transfer));
     let mut entry = Entry {
         remote: remote.to_vec(),
-        parent: None,
         attr,
         local: local.to_path_buf(),
-        names: None,
+        ..Entry::default()
     };
     let len = match local::onto(local)? {
         Onto::Stream(stream) => downloader.stream(&entry, stream).await?,
@@ -121,7 +119,7 @@ pub(crate) async fn download_entry(
         parent: Some(parent),
         attr: attr.clone(),
         local: local.to_path_buf(),
-        names: None,
+        ..Entry::default()
     };
     single(client, transfer).download(&entry).await
 }
@@ -174,10 +172,10 @@ pub async fn get_tree(
             Progress::add(&transfer.progress.files_total, 1);
             let entry = Entry {
                 remote: remote.to_vec(),
-                parent: None,
                 attr,
                 local: local.to_path_buf(),
                 names: claim_operand(transfer, local, false)?,
+                ..Entry::default()
             };
             let copied = single(client, transfer).download(&entry).await?;
             transfer.handle(&mut report, path_of(remote).into(), Ok(copied));
@@ -190,35 +188,32 @@ pub async fn get_tree(
     if let Some(names) = claim_operand(transfer, local, true)? {
         names.existing(local.file_name().unwrap_or_default())?;
     }
+    let is_new = !local.exists();
     let made = local::make_top(local);
     if made.is_err() {
         transfer.note(&made);
     }
     made?;
     let links = transfer.destinations.as_ref();
-    let mut download = Download {
-        context: Arc::new(Context {
-            client: client.clone(),
-            transfer: transfer.clone(),
-            links: links.map(|all| all.downloaded.clone()).unwrap_or_default(),
-            long_files: Semaphore::new(LONG_FILES_MAX),
-        }),
-        report,
-        running: JoinSet::new(),
-        destinations: HashSet::new(),
-        counted: HashSet::new(),
-        directories: Vec::new(),
+    let context = Context {
+        client: client.clone(),
+        transfer: transfer.clone(),
+        links: links.map(|all| all.downloaded.clone()).unwrap_or_default(),
+        long_files: Semaphore::new(LONG_FILES_MAX),
     };
     let mut path = remote.to_vec();
     while path.len() > 1 && path.ends_with(b"/") {
         path.pop();
     }
-    let top = download.enter(path, attr, local.to_path_buf())?;
-    let given_up = download.walk(top).await;
-    let unfinished = download.finish().await;
-    let given_up = given_up.or(unfinished);
-    transfer.end(&mut download.report, path_of(remote), given_up);
-    Ok(download.report)
+    let top = Directory {
+        remote: path,
+        attr,
+        local: local.to_path_buf(),
+        is_new,
+    };
+    let (mut report, given_up) = schedule::run(context, top).await?;
+    transfer.end(&mut report, path_of(remote), given_up);
+    Ok(report)
 }
 
 struct Context {
@@ -252,178 +247,11 @@ impl Context {
     }
 }
 
-#[derive(Clone)]
+/// A directory in the cluster and its local counterpart.
 struct Directory {
     remote: Vec<u8>,
     attr: Attr,
     local: PathBuf,
-}
-
-/// The download of one tree. It walks depth first while files are transferred in the background.
-struct Download {
-    context: Arc<Context>,
-    report: TreeReport,
-    running: JoinSet<(Vec<u8>, Result<Copied>)>,
-    /// The destination directories that lie on a mount of the source's cluster. Walking into them would never end.
-    destinations: HashSet<InodeId>,
-    /// The files with several names whose length is part of the progress total.
-    counted: HashSet<InodeId>,
-    /// Their modes and times are set last, when nothing changes in them any more.
-    directories: Vec<Directory>,
-}
-
-impl Download {
-    /// Returns the reason if it stopped early.
-    async fn walk(&mut self, top: Directory) -> Option<Error> {
-        let context = self.context.clone();
-        let mut stack = vec![top];
-        while let Some(directory) = stack.pop() {
-            let listed = self.list(&directory, &mut stack).await;
-            match listed {
-                Ok(None) => {}
-                Ok(given_up) => return given_up,
-                Err(error) => self.fail(&directory.remote, error),
-            }
-        }
-        let progress = &context.transfer.progress;
-        progress.walk_done.store(true, Ordering::Relaxed);
-        None
-    }
-
-    /// Starts all entries of a directory, and adds its subdirectories to `stack`. Returns the reason if it stopped early.
-    async fn list(
-        &mut self,
-        directory: &Directory,
-        stack: &mut Vec<Directory>,
-    ) -> Result<Option<Error>> {
-        let names = self.context.transfer.names_in(&directory.local)?;
-        let mut entries = self.context.client.list(directory.attr.inode, true);
-        loop {
-            if let Some(given_up) = self.context.transfer.given_up() {
-                return Ok(Some(given_up));
-            }
-            let Some(entry) = entries.next().await? else {
-                return Ok(None);
-            };
-            let path = join(&directory.remote, &entry.name);
-            match self.begin(path.clone(), entry, directory, &names).await {
-                Ok(below) => stack.extend(below),
-                Err(error) => self.fail(&path, error),
-            }
-        }
-    }
-
-    fn fail(&mut self, remote: &[u8], error: Error) {
-        let transfer = &self.context.transfer;
-        transfer.fail(&mut self.report, path_of(remote).into(), error);
-    }
-
-    /// Prepares an existing local directory to be filled.
-    fn enter(&mut self, remote: Vec<u8>, attr: Attr, local: PathBuf) -> Result<Directory> {
-        let Context {
-            client, transfer, ..
-        } = &*self.context;
-        if client.view() == View::Live {
-            self.destinations.extend(client.local_inode(&local));
-        }
-        if self.destinations.contains(&attr.inode) {
-            return Err(into_itself(local.display()));
-        }
-        // If the directory belongs to another user, its entries report the lack of permission.
-        let _ = local::reopen(&local);
-        transfer.copied(path_of(&remote), &local);
-        let directory = Directory {
-            remote,
-            attr,
-            local,
-        };
-        self.directories.push(directory.clone());
-        Ok(directory)
-    }
-
-    /// Starts the download of an entry. Returns it if it is a directory that has to be walked.
-    async fn begin(
-        &mut self,
-        remote: Vec<u8>,
-        entry: DirEntry,
-        parent: &Directory,
-        names: &Arc<Names>,
-    ) -> Result<Option<Directory>> {
-        let name = local_name(&entry.name)?;
-        let local = parent.local.join(name);
-        let attr = match entry.attr {
-            Some(attr) => attr,
-            None => self.context.client.stat_inode(entry.inode).await?,
-        };
-        if attr.kind == FileKind::Directory {
-            if self.destinations.contains(&attr.inode) {
-                return Err(into_itself(local.display()));
-            }
-            names.claim(name, true)?;
-            names.existing(name)?;
-            local::make_directory(&local)?;
-            return self.enter(remote, attr, local).map(Some);
-        }
-        let progress = &self.context.transfer.progress;
-        Progress::add(&progress.files_total, 1);
-        names.claim(name, false)?;
-        let entry = Entry {
-            remote,
-            parent: Some(parent.attr.inode),
-            attr,
-            local,
-            names: Some(names.clone()),
-        };
-        let is_first_name = entry.attr.links <= 1 || self.counted.insert(entry.attr.inode);
-        if entry.attr.kind == FileKind::File && is_first_name {
-            Progress::add(&progress.bytes_total, entry.attr.size);
-        }
-        while self.running.len() >= self.context.transfer.options.jobs.max(1) {
-            self.reap().await;
-        }
-        let context = self.context.clone();
-        self.running.spawn(async move {
-            let outcome = context.downloader().download(&entry).await;
-            (entry.remote, outcome)
-        });
-        Ok(None)
-    }
-
-    /// Waits for one running entry.
-    async fn reap(&mut self) {
-        match self.running.join_next().await {
-            Some(Ok((remote, outcome))) => {
-                let transfer = &self.context.transfer;
-                transfer.handle(&mut self.report, path_of(&remote).into(), outcome);
-            }
-            Some(Err(error)) => {
-                let error = Error::bug("a download task failed").with_source(error);
-                self.fail(&[], error);
-            }
-            None => {}
-        }
-    }
-
-    /// Waits for all entries and sets the metadata of directories. Returns the reason if something was left out.
-    async fn finish(&mut self) -> Option<Error> {
-        while !self.running.is_empty() {
-            self.reap().await;
-        }
-        let given_up = self.context.transfer.given_up();
-        let mut left = false;
-        // Deepest first, because a finished directory may no longer be searchable.
-        for directory in std::mem::take(&mut self.directories).into_iter().rev() {
-            left |= directory.attr.has_xattrs && given_up.is_some();
-            let may_ask = given_up.is_none();
-            let finished = self.context.finish_directory(&directory, may_ask).await;
-            match finished {
-                Ok(()) => {
-                    self.report.directories += 1;
-                    Progress::add(&self.context.transfer.progress.directories, 1);
-                }
-                Err(error) => self.fail(&directory.remote, error),
-            }
-        }
-        given_up.filter(|_| left)
-    }
+    /// Whether this download has created the local directory.
+    is_new: bool,
 }

@@ -5,6 +5,7 @@ mod metadata;
 pub(super) mod names;
 pub(super) mod new_file;
 mod origin;
+pub(super) mod queue;
 mod read;
 mod stream;
 mod strict;

@@ -2,11 +2,12 @@
 
 use super::create::{parent_of, rename_no_replace};
 use super::metadata::{Saved, Selection, apply_to_file};
+use super::queue::{BlockingQueue, run_on};
 use crate::file::source::Piece;
 use crate::tree::local_error;
 use crate::tree::mismatch::Mismatch;
 use bytes::Bytes;
-use quarry_common::error::{Error, Result};
+use quarry_common::error::Result;
 use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use std::fs::File;
 use std::io::{self, IoSlice};
@@ -105,6 +106,7 @@ fn close_twin(file: &File) -> io::Result<()> {
 pub struct NewFile {
     target: PathBuf,
     temporary: PathBuf,
+    /// Open from the first write until the file has its name.
     file: Option<File>,
     gathered: Vec<Bytes>,
     gathered_len: usize,
@@ -114,7 +116,7 @@ pub struct NewFile {
     written: u64,
     /// The caller's thread writes it if it is short.
     by_caller: bool,
-    named: bool,
+    queue: Option<BlockingQueue>,
     mismatches: Vec<Mismatch>,
     /// [`close_twin`], but for tests.
     close_twin: fn(&File) -> io::Result<()>,
@@ -131,7 +133,7 @@ pub struct Committed {
 
 impl Drop for NewFile {
     fn drop(&mut self) {
-        if !self.named && self.file.is_some() {
+        if self.file.is_some() {
             // Nothing more can be done about a file that cannot be removed either.
             let _ = std::fs::remove_file(&self.temporary);
         }
@@ -151,7 +153,7 @@ impl NewFile {
             at: 0,
             written: 0,
             by_caller: false,
-            named: false,
+            queue: None,
             mismatches: Vec::new(),
             close_twin,
         }
@@ -161,6 +163,12 @@ impl NewFile {
     /// connections to keep alive in the meantime.
     pub fn by_caller(mut self) -> NewFile {
         self.by_caller = true;
+        self
+    }
+
+    /// Makes the system calls on `queue`, if there is one.
+    pub(crate) fn on(mut self, queue: Option<&BlockingQueue>) -> NewFile {
+        self.queue = queue.cloned();
         self
     }
 
@@ -227,6 +235,7 @@ impl NewFile {
     ) -> Result<NewFile> {
         let is_short = self.file.is_none() && self.gathered_len <= SHORT_LEN_MAX;
         let by_caller = self.by_caller && is_short;
+        let queue = self.queue.clone();
         let work = move || {
             let mut new = self;
             match work(&mut new) {
@@ -237,9 +246,7 @@ impl NewFile {
         if by_caller {
             return work();
         }
-        let done = tokio::task::spawn_blocking(work);
-        done.await
-            .map_err(|error| Error::bug("a file write task failed").with_source(error))?
+        run_on(queue.as_ref(), work).await?
     }
 
     fn open(&mut self) -> io::Result<&mut File> {
@@ -292,7 +299,8 @@ impl NewFile {
             true => std::fs::rename(&self.temporary, &self.target)?,
             false => rename_no_replace(&self.temporary, &self.target)?,
         }
-        self.named = true;
+        // Closing it here keeps that system call off the runtime's threads.
+        self.file = None;
         Ok(())
     }
 }

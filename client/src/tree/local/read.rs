@@ -1,5 +1,6 @@
 //! Reads local files for upload, skipping holes.
 
+use super::queue::{BlockingQueue, run_on};
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, Source, cut_zeros};
 use crate::tree::local_error;
@@ -25,7 +26,7 @@ const READ_LEN: u64 = 1 << 20;
 pub struct LocalFile {
     path: PathBuf,
     pieces: VecDeque<Piece>,
-    next: Option<JoinHandle<(Cursor, io::Result<Step>)>>,
+    next: Option<JoinHandle<(Rest, io::Result<Step>)>>,
     progress: Option<Arc<Progress>>,
     counted: u64,
     finished: bool,
@@ -67,7 +68,26 @@ enum Step {
     End,
 }
 
+/// What follows a read.
+enum Rest {
+    More(Box<Cursor>),
+    /// The file has been read and closed. `changed` is set if it was written to meanwhile.
+    Ended {
+        changed: bool,
+    },
+}
+
 impl Cursor {
+    /// Closes the file at its end, so that small files that wait for their upload hold no descriptors.
+    fn into_rest(self) -> Rest {
+        match self.ended {
+            true => Rest::Ended {
+                changed: self.changed,
+            },
+            false => Rest::More(Box::new(self)),
+        }
+    }
+
     /// Reads on; at the end looks whether the file is still the one that was opened.
     fn step(&mut self) -> io::Result<Step> {
         let step = self.read()?;
@@ -148,9 +168,19 @@ impl Cursor {
         if self.sparse {
             wanted = wanted.min(self.data_until.max(self.at + 1) - self.at);
         }
-        let mut bytes: Vec<u8> = Vec::with_capacity(wanted as usize);
+        // One byte more than is expected lets the next read find the end. A full-sized buffer would cost a small file
+        // more than reading it.
+        let expected = self.meta.len().saturating_sub(self.at).saturating_add(1);
+        let mut bytes: Vec<u8> = Vec::with_capacity(match expected {
+            // The length of a kernel file says nothing, and some must be read in one call.
+            1 => wanted,
+            expected => expected.min(wanted),
+        } as usize);
         // Whole buffers, so that blocks stay aligned to the file.
         while (bytes.len() as u64) < wanted {
+            if bytes.len() == bytes.capacity() {
+                bytes.reserve_exact(wanted as usize - bytes.len());
+            }
             let at = self.at + bytes.len() as u64;
             let room = rustix::buffer::spare_capacity(&mut bytes);
             match rustix::io::pread(&self.file, room, at) {
@@ -179,6 +209,16 @@ impl LocalFile {
         owners: bool,
         progress: Option<Arc<Progress>>,
     ) -> Result<Opened> {
+        LocalFile::open_on(None, path, owners, progress).await
+    }
+
+    /// Like [`LocalFile::open`], on `queue` if there is one.
+    pub(crate) async fn open_on(
+        queue: Option<&BlockingQueue>,
+        path: &Path,
+        owners: bool,
+        progress: Option<Arc<Progress>>,
+    ) -> Result<Opened> {
         let name = path.to_path_buf();
         let open = move || {
             // A pipe that took the file's place must not block the open.
@@ -188,7 +228,7 @@ impl LocalFile {
                 .custom_flags(rustix::fs::OFlags::NONBLOCK.bits() as i32)
                 .open(name)
         };
-        LocalFile::start(path, open, owners, progress).await
+        LocalFile::start_on(queue, path, open, owners, progress).await
     }
 
     /// Like [`LocalFile::open`] for a file that `open` returns. `path` is used in messages.
@@ -201,8 +241,18 @@ impl LocalFile {
         owners: bool,
         progress: Option<Arc<Progress>>,
     ) -> Result<Opened> {
+        LocalFile::start_on(None, path, open, owners, progress).await
+    }
+
+    async fn start_on(
+        queue: Option<&BlockingQueue>,
+        path: &Path,
+        open: impl FnOnce() -> io::Result<File> + Send + 'static,
+        owners: bool,
+        progress: Option<Arc<Progress>>,
+    ) -> Result<Opened> {
         let path = path.to_path_buf();
-        let opened = tokio::task::spawn_blocking(move || {
+        let opened = run_on(queue, move || {
             let file = open()?;
             let meta = file.metadata()?;
             if !meta.is_file() {
@@ -220,11 +270,10 @@ impl LocalFile {
                 changed: false,
             };
             let first = cursor.step()?;
-            Ok((cursor, first, meta, xattrs))
+            Ok((cursor.into_rest(), first, meta, xattrs))
         });
-        let (cursor, first, meta, (xattrs, left_out)) = opened
-            .await
-            .map_err(|error| Error::bug("a file read task failed").with_source(error))?
+        let (rest, first, meta, (xattrs, left_out)) = opened
+            .await?
             .map_err(|error| local_error(&path, "read", error))?;
         let mut file = LocalFile {
             path,
@@ -235,8 +284,7 @@ impl LocalFile {
             finished: false,
             changed: false,
         };
-        // A short first block is nearly always all there is; only a read can tell.
-        file.handle(cursor, first);
+        file.handle(rest, first);
         Ok(Opened {
             file,
             meta,
@@ -245,19 +293,22 @@ impl LocalFile {
         })
     }
 
-    fn handle(&mut self, mut cursor: Cursor, step: Step) {
+    fn handle(&mut self, rest: Rest, step: Step) {
         match step {
             Step::End => {}
             Step::Zeros(len) => self.pieces.push_back(Piece::Zeros(len)),
             Step::Data(bytes) => self.pieces = cut_zeros(bytes),
         }
-        if cursor.ended {
-            self.changed = cursor.changed;
-            return;
-        }
+        let mut cursor = match rest {
+            Rest::More(cursor) => cursor,
+            Rest::Ended { changed } => {
+                self.changed = changed;
+                return;
+            }
+        };
         self.next = Some(tokio::task::spawn_blocking(move || {
             let step = cursor.step();
-            (cursor, step)
+            (cursor.into_rest(), step)
         }));
     }
 
@@ -303,11 +354,11 @@ impl Source for &mut LocalFile {
             let Some(next) = self.next.take() else {
                 return Ok(None);
             };
-            let (cursor, step) = next
+            let (rest, step) = next
                 .await
                 .map_err(|error| Error::bug("a file read task failed").with_source(error))?;
             let step = step.map_err(|error| local_error(&self.path, "read", error))?;
-            self.handle(cursor, step);
+            self.handle(rest, step);
         }
     }
 }

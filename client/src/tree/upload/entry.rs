@@ -79,7 +79,7 @@ impl Uploader<'_> {
             match links.turn(key_of(meta)).await {
                 Turn::Copy(guard) => slot = Some(guard),
                 Turn::Link(inode) => {
-                    transfer.link(client, inode, place).await?;
+                    Box::pin(transfer.link(client, inode, place)).await?;
                     transfer.copied(&entry.path, to);
                     return Ok(Stored::Linked(inode));
                 }
@@ -87,7 +87,7 @@ impl Uploader<'_> {
         }
         let made = match meta.is_file() {
             true => Some(self.file(entry).await?),
-            false => self.node(entry).await?,
+            false => Box::pin(self.node(entry)).await?,
         };
         let Some((attr, key, mismatches)) = made else {
             let why = "only a superuser can upload a device";
@@ -108,7 +108,7 @@ impl Uploader<'_> {
         } = *self;
         let options = &transfer.options;
         let _held = transfer.hold(entry.meta.len()).await?;
-        let mut retries = 0;
+        let (queue, mut retries) = (transfer.queue_for(entry.meta.len()), 0);
         loop {
             let progress = Some(transfer.progress.clone());
             let Opened {
@@ -116,7 +116,7 @@ impl Uploader<'_> {
                 meta,
                 xattrs,
                 left_out,
-            } = LocalFile::open(&entry.path, options.owners, progress).await?;
+            } = LocalFile::open_on(queue, &entry.path, options.owners, progress).await?;
             let (mut first, late): (Vec<_>, Vec<_>) =
                 xattrs.into_iter().partition(|(name, _)| is_user(name));
             // Without its ACL, the mode would give the owning group the rights of the mask.

@@ -3,6 +3,7 @@
 mod attributes;
 mod directories;
 mod entry;
+mod schedule;
 
 pub(super) use entry::FileKey;
 
@@ -10,9 +11,8 @@ use super::hard_links::HardLinks;
 use super::local::Mismatch;
 use super::naming::OWNER_ALL;
 use super::throttle::Throttled;
-use super::transfer::is_silence;
 use super::xattrs::Xattrs;
-use super::{Copied, Transfer, TreeReport, into_itself, join, local_error, path_of};
+use super::{Copied, Transfer, TreeReport, into_itself, local_error, path_of};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::client::publish::PublishOptions;
@@ -22,16 +22,13 @@ use attributes::mode_of;
 use entry::{Entry, Stored, Uploader};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode};
-use std::collections::HashSet;
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tokio::task::JoinSet;
 
 /// Uploads the regular file `local` to `remote`, with its mode, times and `user.` extended attributes. A symbolic link
 /// at `remote` is followed. For pipes and devices, see [`put_stream`].
@@ -188,8 +185,8 @@ pub async fn put_tree(
             ..TreeReport::default()
         });
     }
-    let mut report = TreeReport::default();
     if !meta.is_dir() {
+        let mut report = TreeReport::default();
         let place = client.resolve_parent(remote).await?;
         Progress::add(&transfer.progress.files_total, 1);
         let entry = Entry {
@@ -210,16 +207,10 @@ pub async fn put_tree(
         tokio::task::spawn_blocking(move || count(&local, &progress))
     };
     let links = transfer.destinations.as_ref();
-    let mut upload = Upload {
-        context: Arc::new(Context {
-            client: client.clone(),
-            transfer: transfer.clone(),
-            links: links.map(|all| all.uploaded.clone()).unwrap_or_default(),
-        }),
-        report,
-        running: JoinSet::new(),
-        destinations: HashSet::from([attr.inode]),
-        directories: Vec::new(),
+    let context = Context {
+        client: client.clone(),
+        transfer: transfer.clone(),
+        links: links.map(|all| all.uploaded.clone()).unwrap_or_default(),
     };
     let top = Directory {
         path: local.to_path_buf(),
@@ -230,13 +221,12 @@ pub async fn put_tree(
         xattrs: Xattrs::new(),
         mismatches: Vec::new(),
     };
-    let given_up = upload.walk(top).await;
-    let unfinished = upload.finish().await;
-    transfer.end(&mut upload.report, local, given_up.or(unfinished));
+    let (mut report, given_up) = schedule::run(context, top).await;
+    transfer.end(&mut report, local, given_up);
     if let Err(error) = counting.await {
         tracing::warn!(%error, "cannot compute the size of the tree");
     }
-    Ok(upload.report)
+    Ok(report)
 }
 
 /// Creates or finds the directory at `remote`, and returns whether it is new.
@@ -306,160 +296,6 @@ struct Directory {
     /// The extended attributes that are set last.
     xattrs: Xattrs,
     mismatches: Vec<Mismatch>,
-}
-
-/// The upload of one tree. It walks depth first while files are transferred in the background.
-struct Upload {
-    context: Arc<Context>,
-    report: TreeReport,
-    running: JoinSet<(PathBuf, Result<Copied>)>,
-    /// The directories that receive the tree. Walking into them through a mount would never end.
-    destinations: HashSet<InodeId>,
-    /// Their attributes are set last, when nothing changes in them any more.
-    directories: Vec<Directory>,
-}
-
-impl Upload {
-    /// Returns the reason if it stopped early.
-    async fn walk(&mut self, top: Directory) -> Option<Error> {
-        let transfer = self.context.transfer.clone();
-        let mut stack = vec![top];
-        while let Some(mut directory) = stack.pop() {
-            if let Some(given_up) = transfer.given_up() {
-                return Some(given_up);
-            }
-            let entered = self.context.enter(&mut directory).await;
-            let listed = match entered {
-                Ok(listed) => listed,
-                Err(error) => {
-                    self.fail(directory.path, error);
-                    continue;
-                }
-            };
-            for (path, error) in listed.failed {
-                self.fail(path, error);
-            }
-            let (parent, remote) = (directory.attr.inode, directory.remote.clone());
-            // The root of the cluster is shared, and keeps its attributes.
-            if parent != InodeId::ROOT {
-                self.directories.push(directory);
-            }
-            let cluster = self.context.client.file().cluster;
-            let mut below = Vec::new();
-            for (path, meta, origin) in listed.directories {
-                let ours = origin.filter(|(of, _)| *of == cluster);
-                match ours.is_some_and(|(_, inode)| self.destinations.contains(&inode)) {
-                    true => {
-                        let error = into_itself(shown(&join(&remote, &name_of(&path))));
-                        self.fail(path, error);
-                    }
-                    false => below.push((path, meta)),
-                }
-            }
-            let made = self.context.make_directories(parent, &below).await;
-            for ((path, meta), made) in below.into_iter().zip(made) {
-                match made {
-                    Ok((attr, is_new)) => {
-                        self.destinations.insert(attr.inode);
-                        stack.push(Directory {
-                            remote: join(&remote, &name_of(&path)),
-                            path,
-                            meta,
-                            attr,
-                            is_new,
-                            xattrs: Xattrs::new(),
-                            mismatches: Vec::new(),
-                        });
-                    }
-                    Err(error) => self.fail(path, error),
-                }
-            }
-            for (path, meta) in listed.others {
-                if let Some(given_up) = transfer.given_up() {
-                    return Some(given_up);
-                }
-                let name = name_of(&path);
-                let entry = Entry {
-                    remote: join(&remote, &name),
-                    path,
-                    meta,
-                    parent,
-                    name,
-                };
-                self.begin(entry).await;
-            }
-        }
-        None
-    }
-
-    fn fail(&mut self, path: PathBuf, error: Error) {
-        let transfer = &self.context.transfer;
-        transfer.fail(&mut self.report, path, error);
-    }
-
-    async fn begin(&mut self, entry: Entry) {
-        while self.running.len() >= self.context.transfer.options.jobs.max(1) {
-            self.reap().await;
-        }
-        let context = self.context.clone();
-        self.running.spawn(async move {
-            let uploader = Uploader {
-                client: &context.client,
-                transfer: &context.transfer,
-                links: Some(&context.links),
-            };
-            let stored = uploader.upload(&entry).await;
-            let outcome = stored.map(|stored| stored.copied(&entry));
-            (entry.path, outcome)
-        });
-    }
-
-    /// Waits for one running entry.
-    async fn reap(&mut self) {
-        match self.running.join_next().await {
-            Some(Ok((path, outcome))) => {
-                let transfer = &self.context.transfer;
-                transfer.handle(&mut self.report, path, outcome);
-            }
-            Some(Err(error)) => {
-                let error = Error::bug("an upload task failed").with_source(error);
-                self.fail(PathBuf::new(), error);
-            }
-            None => {}
-        }
-    }
-
-    /// Waits for all entries and sets the attributes of directories. Returns the reason if it stopped early.
-    async fn finish(&mut self) -> Option<Error> {
-        while !self.running.is_empty() {
-            self.reap().await;
-        }
-        let context = self.context.clone();
-        let directories = std::mem::take(&mut self.directories);
-        for some in directories.rchunks(LIST_OPS_MAX) {
-            // A full cluster still accepts attributes.
-            let given_up = context.transfer.given_up();
-            if let Some(silence) = given_up.filter(|error| is_silence(error.code)) {
-                return Some(silence);
-            }
-            let finished = context.finish_directories(some).await;
-            for (directory, finished) in some.iter().zip(finished) {
-                let reported = finished.and_then(|mut mismatches| {
-                    mismatches.extend(directory.mismatches.iter().cloned());
-                    let path = path_of(&directory.remote);
-                    context.transfer.report_mismatches(path, mismatches)
-                });
-                match reported {
-                    Ok(()) => {
-                        self.report.directories += 1;
-                        Progress::add(&context.transfer.progress.directories, 1);
-                    }
-                    Err(error) => self.fail(directory.path.clone(), error),
-                }
-            }
-        }
-        None
-    }
 }
 
 fn name_of(path: &Path) -> Vec<u8> {

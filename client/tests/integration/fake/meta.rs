@@ -35,6 +35,7 @@ pub struct Meta {
     pub suspects: Vec<ServerId>,
 }
 
+#[derive(Clone)]
 struct Node {
     attr: Attr,
     children: BTreeMap<Vec<u8>, InodeId>,
@@ -97,6 +98,14 @@ fn no(code: Code, text: &str) -> Error {
     Error::new(code, text)
 }
 
+fn saves_a_request(op: &Op) -> bool {
+    match op {
+        Op::Publish(publish) => matches!(publish.contents, Contents::Shared(_)),
+        Op::List { ops, .. } => ops.iter().any(saves_a_request),
+        op => matches!(op, Op::PublishPath(_)),
+    }
+}
+
 fn receipts_of(op: &Op) -> &[Receipt] {
     match op {
         Op::Publish(Publish {
@@ -119,6 +128,11 @@ impl State {
     pub fn answer(&mut self, request: MetaRequest) -> Result<MetaAnswer> {
         let mut lose = false;
         let result = match request.body {
+            // Like release 0.1.0, so that clients use the requests that the faults below apply to.
+            MetaBody::Read(Read::Files { .. }) => Err(no(Code::NotSupported, "too old")),
+            MetaBody::Mutate { op, .. } if saves_a_request(&op) => {
+                Err(no(Code::NotSupported, "too old"))
+            }
             MetaBody::OpenSession => {
                 self.meta.sessions += 1;
                 self.faults.sessions_lost = false;
@@ -472,6 +486,7 @@ impl Meta {
             Op::Publish(publish) => {
                 let inode = match publish.contents {
                     Contents::Unnamed(inode) => inode,
+                    Contents::Shared(_) => return Err(no(Code::NotSupported, "too old")),
                     Contents::Extents {
                         size,
                         extents,
@@ -562,8 +577,10 @@ impl Meta {
                         return Err(no(Code::Changed, "it has changed"));
                     }
                 }
+                let before = self.nodes.clone();
                 let replies = ops.into_iter().map(|op| self.mutate(op));
-                OpReply::List(replies.collect::<Result<_>>()?)
+                let replies: Result<_> = replies.collect();
+                OpReply::List(replies.inspect_err(|_| self.nodes = before)?)
             }
             other => return Err(Error::bug(format!("the fake does not know {other:?}"))),
         })

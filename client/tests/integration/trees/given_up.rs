@@ -96,7 +96,14 @@ async fn files_that_nobody_would_answer_for_are_not_begun_with() {
     for number in 0..50 {
         std::fs::write(folder.path().join(format!("{number}")), "x").unwrap();
     }
-    let is_silent = |op: &Op| matches!(op, Op::Publish(_)).then_some(Code::Unreachable);
+    let publishes = |op: &Op| matches!(op, Op::Publish(_));
+    let is_silent = move |op: &Op| {
+        let any = match op {
+            Op::List { ops, .. } => ops.iter().any(publishes),
+            op => publishes(op),
+        };
+        any.then_some(Code::Unreachable)
+    };
     fake.state().faults.refuses = Some(Box::new(is_silent));
     let report = put_tree(&client, folder.path(), b"/tree", &transfer).await;
     let report = report.unwrap();

@@ -6,6 +6,7 @@ pub mod attr;
 pub mod balance;
 pub mod certificate;
 pub mod delegation;
+pub mod files;
 pub mod fsck;
 pub mod gateway;
 pub mod join;
@@ -176,7 +177,7 @@ impl MetaBody {
         match self {
             MetaBody::Admin(op) => op.revision(),
             MetaBody::AwaitRecall(_) => Revision::V2,
-            MetaBody::Read(Read::Gateway { .. }) => Revision::V2,
+            MetaBody::Read(Read::Gateway { .. } | Read::Files { .. }) => Revision::V2,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }

@@ -213,6 +213,8 @@ pub enum Op {
         #[serde(deserialize_with = "bounds::flat::<_, _, LIST_NAMES_MAX>")]
         ops: Vec<Op>,
     },
+    /// Like `Publish`, but `parent` is the root and `name` an absolute path. A final symbolic link is followed. → `Attr`
+    PublishPath(Publish),
 }
 
 impl Op {
@@ -221,6 +223,11 @@ impl Op {
         match self {
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
+            | Op::PublishPath(_)
+            | Op::Publish(Publish {
+                contents: Contents::Shared(_),
+                ..
+            })
             | Op::Transact(_)
             | Op::Delegation(_)
             | Op::Lease(_)
@@ -307,6 +314,8 @@ pub enum Contents {
     },
     /// What the session assembled in an unnamed inode.
     Unnamed(InodeId),
+    /// What another file contains. `TooBig` if that has more extents than one command may.
+    Shared(super::files::SharedContents),
 }
 
 /// A range of a file to be written. It crosses no multiple of 64 MiB, and ranges do not overlap.

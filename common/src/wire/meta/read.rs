@@ -135,6 +135,11 @@ pub enum Read {
         view: View,
         read: super::GatewayRead,
     },
+    /// A read that also locates the contents of small files. → `Files`
+    Files {
+        view: View,
+        read: super::files::FileRead,
+    },
 }
 
 impl Read {
@@ -154,6 +159,7 @@ impl Read {
             | Read::Paths { view, .. }
             | Read::Blocker { view, .. }
             | Read::Gateway { view, .. }
+            | Read::Files { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -226,6 +232,8 @@ pub enum ReadReply {
     Settled(Vec<Settled>),
     /// The answer to a read for a gateway.
     Gateway(super::GatewayAnswer),
+    /// Entries or a file, with the contents of small ones.
+    Files(super::files::FileReply),
 }
 
 /// The result of resolving a path.

@@ -128,6 +128,24 @@ pub fn visible(
     Ok(enough.then_some((found, more)).ok_or(TooMany))
 }
 
+/// The extent that holds all of a file, if there is one. Most small files have one, and a point read finds it at a
+/// fraction of the cost of a scan.
+pub fn sole(
+    state: &dyn KvRead,
+    inode: InodeId,
+    file: &InodeRecord,
+) -> Result<Option<ExtentRecord>> {
+    if file.extents != 1 {
+        return Ok(None);
+    }
+    let first = state.get(Family::Extents, &keys::extent(inode, FileOffset(0)))?;
+    let first = first
+        .map(|value| ExtentRecord::from_bytes(&value))
+        .transpose()?;
+    Ok(first
+        .filter(|extent| extent.len == file.size && !is_dead(&file.trims, 0, extent.modified_at)))
+}
+
 /// Whether what readers see of `span` is certainly what it was at `version`: no extent is newer, and
 /// nothing in the file has become a hole since.
 pub fn unchanged_since(

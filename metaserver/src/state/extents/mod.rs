@@ -17,7 +17,7 @@ pub use crate::deprecated::state_extents::*;
 pub use edit::{Edit, OVERWRITTEN_MAX};
 pub(crate) use fragments::QUIET;
 pub use fragments::{Found, Job, LISTED_EVERY, find};
-pub use list::{ScanBudget, TooMany, unchanged_since, visible};
+pub use list::{ScanBudget, TooMany, sole, unchanged_since, visible};
 pub use trim::{PURGED_AT_ONCE, TRIMS_MAX};
 
 use super::records::{ExtentRecord, ExtentSource, InodeRecord, Trim};

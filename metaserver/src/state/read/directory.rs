@@ -4,7 +4,7 @@ use super::Reader;
 use crate::kv::{Family, after_prefix, try_scan};
 use crate::state::access::AccessMask;
 use crate::state::keys;
-use crate::state::records::{DentryRecord, Record};
+use crate::state::records::{DentryRecord, InodeRecord, Record};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
@@ -13,13 +13,15 @@ use quarry_common::wire::meta::{DirEntry, Page};
 use std::ops::ControlFlow;
 
 impl Reader<'_> {
-    /// Entries after a name. Who may read a directory but not search it gets no attributes.
+    /// Entries after a name. A caller who may read the directory but not search it gets no attributes. `visit` receives
+    /// the record of each entry that has attributes, in order.
     pub(super) fn list(
         &self,
         dir: InodeId,
         after: Option<&[u8]>,
         limit: u32,
         with_attrs: bool,
+        mut visit: impl FnMut(InodeId, InodeRecord) -> Result<()>,
     ) -> Result<Page> {
         let record = self.directory(dir)?;
         if !self.caller.has_open(dir, OpenFileToken::READ) {
@@ -54,6 +56,7 @@ impl Reader<'_> {
             for entry in &mut page.entries {
                 let record = self.found(entry.inode)?;
                 entry.attr = Some(self.attr(entry.inode, &record)?);
+                visit(entry.inode, record)?;
             }
         }
         Ok(page)

@@ -4,10 +4,10 @@ use super::Reader;
 use crate::kv::Family;
 use crate::state::access::AccessMask;
 use crate::state::extents::span::Span;
-use crate::state::extents::{ScanBudget, visible};
+use crate::state::extents::{ScanBudget, sole, visible};
 use crate::state::keys;
 use crate::state::ops::contents::check_file;
-use crate::state::records::{self, ChunkRecord};
+use crate::state::records::{self, ChunkRecord, InodeRecord};
 use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId};
 use quarry_common::token::{Capability, OpenFileToken};
@@ -36,8 +36,24 @@ impl Reader<'_> {
             start: offset.0,
             end: offset.0.saturating_add(len),
         };
-        let mut looks = ScanBudget::ANY;
-        let (found, more) = visible(self.state, inode, &file, span, EXTENTS_PER_PAGE, &mut looks)??;
+        self.page(inode, &file, (span, EXTENTS_PER_PAGE), capability)
+    }
+
+    /// Up to `limit` extents that touch `span`. The caller has checked the permission to read the file.
+    pub(super) fn page(
+        &self,
+        inode: InodeId,
+        file: &InodeRecord,
+        (span, limit): (Span, usize),
+        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
+    ) -> Result<ExtentPage> {
+        let touches_contents = span.start < span.end.min(file.size);
+        let (found, more) = match sole(self.state, inode, file)? {
+            Some(extent) if touches_contents => (vec![(0, extent)], false),
+            _ => visible(self.state, inode, file, span, limit, &mut {
+                ScanBudget::ANY
+            })??,
+        };
         let mut chunks = BTreeMap::new();
         let mut extents = Vec::with_capacity(found.len());
         for (offset, extent) in found {

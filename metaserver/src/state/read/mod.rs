@@ -2,6 +2,7 @@
 
 mod directory;
 pub mod extents;
+mod files;
 mod gateway;
 mod open;
 mod path;
@@ -138,7 +139,7 @@ impl Reader<'_> {
                 with_attrs,
                 ..
             } => self
-                .list(*dir, after.as_deref(), *limit, *with_attrs)
+                .list(*dir, after.as_deref(), *limit, *with_attrs, |_, _| Ok(()))
                 .map(ReadReply::Page),
             Read::ReadLink { inode, .. } => self.read_link(*inode).map(ReadReply::Bytes),
             Read::GetXattr { inode, name, .. } => {
@@ -178,6 +179,7 @@ impl Reader<'_> {
             Read::Policy { dir } => self.policy(*dir),
             Read::Schedules { dir } => self.schedules(*dir),
             Read::Gateway { read, .. } => self.gateway(read).map(ReadReply::Gateway),
+            Read::Files { read, .. } => self.files(read, capability).map(ReadReply::Files),
             Read::Settled { dir } => self.settled(*dir),
         }
     }

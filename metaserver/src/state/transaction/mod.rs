@@ -6,10 +6,13 @@
 mod conditions;
 mod counter;
 mod paths;
+mod publish_path;
 mod remove;
 mod steps;
 #[cfg(test)]
 mod tests;
+
+pub use publish_path::publish_path;
 
 use super::op_error::{OpError, OpResult};
 use super::refusal::stored_text;
@@ -44,12 +47,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, transaction: &Transaction) -> O
         return Err(Error::new(Code::TooBig, text).into());
     }
     let mark = txn.mark();
-    let mut run = Run {
-        txn: &mut *txn,
-        actor,
-        counters: Vec::new(),
-        entries_left: TRANSACTION_ENTRIES_MAX,
-    };
+    let mut run = Run::new(txn, actor);
     let applied = run.apply(transaction);
     let counters = run.counters;
     if applied.is_err() || transaction.dry_run {
@@ -70,7 +68,16 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, transaction: &Transaction) -> O
     }
 }
 
-impl Run<'_, '_> {
+impl<'r, 't> Run<'r, 't> {
+    fn new(txn: &'r mut Txn<'t>, actor: &'r Actor<'r>) -> Run<'r, 't> {
+        Run {
+            txn,
+            actor,
+            counters: Vec::new(),
+            entries_left: TRANSACTION_ENTRIES_MAX,
+        }
+    }
+
     fn apply(&mut self, transaction: &Transaction) -> Result<(), (Position, OpError)> {
         for (at, condition) in (0..).zip(&transaction.conditions) {
             let checked = self.check(condition);

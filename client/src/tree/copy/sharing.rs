@@ -1,0 +1,97 @@
+//! Copies the common entries with one operation each, and submits those of a job together. Whatever that cannot handle
+//! takes the longer way in `making`.
+
+use super::making::Planned;
+use super::steps::STEP_LEN;
+use super::{Context, Entry, Keep, owner_of};
+use crate::client::namespace::shown;
+use crate::context::attr_of;
+use crate::tree::xattrs::Xattrs;
+use quarry_common::error::{Code, Result};
+use quarry_common::wire::meta::files::SharedContents;
+use quarry_common::wire::meta::{Attr, Contents, FileKind, Op, SetAttr};
+
+impl Context {
+    /// Returns the operation that copies an entry, if it is a symbolic link that needs no further request.
+    pub(super) fn plain_symlink(&self, entry: &Entry) -> Option<Op> {
+        let attr = &entry.attr;
+        // After following a link, `attr` describes what it leads to.
+        let is_plain = attr.kind == FileKind::Symlink && !attr.has_xattrs && !entry.may_be_there;
+        Some(Op::Symlink {
+            target: entry.target.clone().filter(|_| is_plain)?,
+            parent: entry.parent,
+            name: entry.name.clone(),
+            mtime: (self.keep == Keep::All).then_some(attr.mtime),
+        })
+    }
+
+    /// Creates regular files that share the chunks of their sources.
+    pub(super) async fn make_files(&self, files: Vec<Planned>) -> Vec<(Planned, Result<Attr>)> {
+        let support = self.client.file_ops();
+        let is_supported = support.is_likely();
+        let (simple, mut rest): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| {
+            is_supported && file.entry.attr.size <= STEP_LEN && file.early.is_empty()
+        });
+        let submit = |file: &Planned| {
+            let contents = Contents::Shared(SharedContents {
+                view: self.source.view(),
+                inode: file.entry.attr.inode,
+                data_version: file.entry.attr.data_version,
+            });
+            self.client.mutate_grouped(self.publish(file, contents))
+        };
+        let replies: Vec<_> = simple.iter().map(submit).collect();
+        let mut made = Vec::with_capacity(simple.len() + rest.len());
+        for (file, reply) in simple.into_iter().zip(replies) {
+            match reply.await.and_then(attr_of) {
+                Err(error) if error.code == Code::NotSupported => {
+                    support.handle_refused();
+                    rest.push(file);
+                }
+                // The source has changed or has many extents. The other two errors may concern either side, which the
+                // separate steps tell apart.
+                Err(error)
+                    if matches!(
+                        error.code,
+                        Code::Changed | Code::TooBig | Code::Stale | Code::AccessDenied
+                    ) =>
+                {
+                    rest.push(file);
+                }
+                copy => {
+                    let copy = copy.map_err(|error| error.context(shown(&file.entry.to)));
+                    made.push((file, copy));
+                }
+            }
+        }
+        let assembled = Box::pin(self.assemble(&mut rest)).await;
+        made.extend(rest.into_iter().zip(assembled));
+        made
+    }
+
+    /// Gives new copies the owners of their sources, and updates their attributes. A copy for which that fails stays
+    /// as it is, and is handled when its other attributes are set.
+    pub(super) async fn give_owners(&self, made: &mut [(Entry, Xattrs, Result<Attr>)]) {
+        let mut pending = Vec::new();
+        for (entry, _, copy) in made.iter_mut().filter(|_| self.keep == Keep::All) {
+            // An inherited ACL is removed while the copy still belongs to the caller.
+            if let Ok(copy) = copy
+                && !copy.has_acl
+                && owner_of(copy) != owner_of(&entry.attr)
+            {
+                let set = SetAttr {
+                    uid: Some(entry.attr.uid),
+                    gid: Some(entry.attr.gid),
+                    ..SetAttr::default()
+                };
+                let inode = copy.inode;
+                pending.push((copy, self.client.mutate_grouped(Op::SetAttr { inode, set })));
+            }
+        }
+        for (copy, reply) in pending {
+            if let Ok(given) = reply.await.and_then(attr_of) {
+                *copy = given;
+            }
+        }
+    }
+}

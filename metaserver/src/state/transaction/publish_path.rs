@@ -1,0 +1,24 @@
+//! Publishes a file at a path, which saves the client a request to resolve it.
+
+use super::Run;
+use crate::state::op_error::OpResult;
+use crate::state::ops::publish::publish;
+use crate::state::txn::{Actor, Txn};
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::{OpReply, Publish};
+use quarry_common::{Code, Error};
+
+/// Resolves the name of `file` as a transaction resolves the destination of a write, and publishes it there.
+pub fn publish_path(txn: &mut Txn<'_>, actor: &Actor<'_>, file: &Publish) -> OpResult<OpReply> {
+    if file.parent != InodeId::ROOT {
+        let text = "the parent of a file that is published by path must be the root directory";
+        return Err(Error::new(Code::Invalid, text).into());
+    }
+    let entry = Run::new(txn, actor).written_entry(&file.name)?;
+    let resolved = Publish {
+        parent: entry.parent.inode,
+        name: entry.name,
+        ..file.clone()
+    };
+    publish(txn, actor, &resolved)
+}
