@@ -12,6 +12,9 @@ const UNIT_LEN: u64 = 64 << 10;
 const READS_LEAST: u64 = 4 << 20;
 
 /// A cooperative memory limit: three quarters for writes, one quarter for reads.
+///
+/// Sequential readers may use another eighth to read further ahead. Nobody waits for that part, so an idle reader that
+/// holds it blocks no one.
 #[derive(Debug)]
 pub struct MemoryBudget {
     written_max: u64,
@@ -20,6 +23,7 @@ pub struct MemoryBudget {
     fewer: Notify,
     reads: Arc<Semaphore>,
     reads_max: u32,
+    read_ahead: Arc<Semaphore>,
 }
 
 /// A reservation of read memory, released on drop. See
@@ -42,6 +46,7 @@ impl MemoryBudget {
             fewer: Notify::new(),
             reads: Arc::new(Semaphore::new(reads_max as usize)),
             reads_max,
+            read_ahead: Arc::new(Semaphore::new(reads_max as usize / 2)),
         }
     }
 
@@ -78,6 +83,15 @@ impl MemoryBudget {
             // The semaphore is never closed.
             _units: units.ok(),
         }
+    }
+
+    /// Reserves `len` bytes of additional read-ahead, if they are free.
+    pub fn try_read_ahead(&self, len: u64) -> Option<MemoryPermit> {
+        let units = u32::try_from(len.div_ceil(UNIT_LEN)).ok()?;
+        let units = self.read_ahead.clone().try_acquire_many_owned(units).ok()?;
+        Some(MemoryPermit {
+            _units: Some(units),
+        })
     }
 }
 

@@ -107,7 +107,7 @@ impl LinkProfile {
     }
 }
 
-/// What one end of a connection knows about its path before the handshake.
+/// A connection's path, as far as one end knows it before the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Link {
     profile: LinkProfile,
@@ -207,7 +207,7 @@ mod tests {
         assert_eq!(profile("127.0.0.1:1"), LinkProfile::Loopback);
         assert_eq!(profile("[::1]:1"), LinkProfile::Loopback);
         assert_eq!(profile("[::ffff:127.0.0.1]:1"), LinkProfile::Loopback);
-        // RFC 5737: documentation, nobody's.
+        // Reserved for documentation (RFC 5737), so never local.
         assert_eq!(profile("192.0.2.1:1"), LinkProfile::Ethernet);
 
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();

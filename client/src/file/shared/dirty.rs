@@ -11,6 +11,9 @@ use std::ops::Range;
 /// Consecutive small writes are coalesced up to this length.
 pub const GATHER_LEN: usize = 1 << 20;
 
+/// A write of this length is kept as it is, because copying it would cost more than tracking it.
+const KEPT_LEN_MIN: usize = if cfg!(test) { 30 } else { 64 << 10 };
+
 /// The uncommitted data of one file.
 #[derive(Debug, Default)]
 pub struct Dirty {
@@ -60,7 +63,7 @@ impl Dirty {
         if !follows || self.gathered.len() + bytes.len() > GATHER_LEN {
             self.flush_gathered();
         }
-        if bytes.len() >= GATHER_LEN / 2 {
+        if bytes.len() >= KEPT_LEN_MIN {
             self.flush_gathered();
             self.fresh.put(offset, bytes);
             return;

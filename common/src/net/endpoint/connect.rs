@@ -115,8 +115,8 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// Whether this is a client that has measured a long round trip to some server.
-    fn is_distant_client(&self) -> bool {
+    /// Whether this is a client with an open connection whose round trip is too long for the usual windows.
+    pub fn is_distant_client(&self) -> bool {
         self.inner.listening.is_none() && self.inner.gate.any_open(distance::is_distant)
     }
 }

@@ -16,7 +16,7 @@ pub(in crate::net) const TRANSMIT_SEGMENTS: usize = 7;
 /// The kernel's limit on the datagrams of one send.
 const SEGMENTS_MAX: usize = 64;
 
-/// What all datagrams of a send have in common.
+/// The properties that all datagrams of a send share.
 #[derive(Clone, Copy)]
 struct Envelope {
     destination: SocketAddr,

@@ -126,7 +126,7 @@ fn unbound(address: SocketAddr) -> io::Result<Socket> {
 fn grow_buffers(socket: &Socket) -> io::Result<()> {
     socket.set_recv_buffer_size(BUFFER_LEN)?;
     socket.set_send_buffer_size(BUFFER_LEN)?;
-    // The kernel doubles what was asked for and shows the double.
+    // The kernel reports twice the requested size.
     let received = || socket.recv_buffer_size().map(|len| len / 2);
     let sent = || socket.send_buffer_size().map(|len| len / 2);
     // Only a privileged process may exceed the system's limits. A refusal shows in the sizes below.

@@ -25,7 +25,7 @@ thread_local! {
     static TURN: RefCell<Turn> = RefCell::default();
 }
 
-/// What the task that runs on this thread has sent since it was scheduled.
+/// The sends of the running task since it was scheduled.
 #[derive(Default)]
 struct Turn {
     /// Whether a [`Driver`] is running, which will flush the batch.
