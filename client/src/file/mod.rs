@@ -4,6 +4,7 @@ pub mod extents;
 pub mod handle;
 mod prefetch;
 pub mod progress;
+mod read_window;
 pub mod reader;
 mod shared;
 pub mod source;

@@ -2,6 +2,7 @@
 
 use super::extents::{Segment, TTL, Window};
 use super::prefetch::Prefetcher;
+use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::source::Piece;
 use crate::context::RequestContext;
 use crate::data::refusals::Refusals;
@@ -10,7 +11,6 @@ use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
-use quarry_common::net::BUFFER_LEN;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -20,11 +20,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The unit of read-ahead. Each unit is read from one replica.
 const UNIT_LEN: u64 = 1 << 20;
-
-/// The read-ahead window. It matches the socket buffer, into which several servers send at once, and is small enough
-/// for buffers to stay in the CPU cache. (Measured on two cores: 1.2 GB/s at 1.4 CPU-s/GB, against 0.8 GB/s at 1.9
-/// CPU-s/GB with 4 MiB units in a 32 MiB window.)
-const WINDOW_LEN: u64 = BUFFER_LEN as u64;
 
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
@@ -340,6 +335,7 @@ pub struct SequentialReader {
     rest: Range<u64>,
     in_flight: VecDeque<(u64, ReadAhead)>,
     in_flight_len: u64,
+    window: ReadWindow,
     here: VecDeque<Bytes>,
 }
 
@@ -351,12 +347,13 @@ impl SequentialReader {
             rest: range,
             in_flight: VecDeque::new(),
             in_flight_len: 0,
+            window: ReadWindow::new(Instant::now()),
             here: VecDeque::new(),
         }
     }
 
     async fn read_ahead(&mut self) -> Result<()> {
-        while !self.rest.is_empty() && self.in_flight_len < WINDOW_LEN {
+        while !self.rest.is_empty() && self.in_flight_len < self.window.limit() {
             let offset = self.rest.start;
             let left = self.rest.end - offset;
             let Some(segment) = self.reader.segment(offset, left).await? else {
@@ -414,6 +411,11 @@ impl SequentialReader {
                     .map_err(|error| Error::bug("a read-ahead task failed").with_source(error))??,
             };
             self.in_flight_len -= cost;
+            let shared = &self.reader.context.shared;
+            self.window.handle_consumed(cost, Instant::now(), |len| {
+                let is_distant = shared.data.transport.endpoint()?.is_distant_client();
+                is_distant.then(|| shared.budget.try_read_ahead(len))?
+            });
             match loaded {
                 Loaded::Zeros(len) => return Ok(Some(Piece::Zeros(len))),
                 Loaded::Data(pieces) => self.here = pieces.into(),

@@ -3,6 +3,7 @@
 mod attributes;
 mod fetched;
 mod given_up;
+mod grouped;
 mod meanwhile;
 mod stored;
 mod unanswered;
