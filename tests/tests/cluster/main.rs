@@ -32,6 +32,7 @@ mod power_cut;
 mod retirement;
 mod same_host;
 mod scrub;
+mod small_files;
 mod snapshot_figures;
 mod snapshots;
 mod splitting;
