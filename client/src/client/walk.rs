@@ -1,7 +1,7 @@
 //! Depth-first traversal of a tree, with memory proportional to its depth.
 
 use crate::client::Client;
-use crate::client::dir::Dir;
+use crate::client::dir::{Content, Detail, Dir};
 use crate::client::namespace::shown;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
@@ -119,9 +119,13 @@ pub struct WalkDir {
 impl WalkDir {
     /// Prepares the listing of `directory`.
     pub fn new(client: &Client, directory: WalkEntry) -> WalkDir {
+        WalkDir::with_detail(client, directory, Detail::Attrs)
+    }
+
+    pub(crate) fn with_detail(client: &Client, directory: WalkEntry, detail: Detail) -> WalkDir {
         WalkDir {
             client: client.clone(),
-            entries: client.list(directory.attr.inode, true),
+            entries: Dir::with_detail(client.clone(), directory.attr.inode, detail),
             directory,
         }
     }
@@ -130,18 +134,16 @@ impl WalkDir {
     pub fn directory(&self) -> &WalkEntry {
         &self.directory
     }
-}
 
-impl Listing for WalkDir {
-    /// An entry whose attributes cannot be read is an error that does not end the listing.
-    type Entry = Result<WalkEntry>;
-
-    async fn next(&mut self) -> Result<Option<Result<WalkEntry>>> {
+    /// Like [`Listing::next`], with the entry's contents if the listing included them.
+    pub(crate) async fn next_detailed(
+        &mut self,
+    ) -> Result<Option<Result<(WalkEntry, Option<Content>)>>> {
         let parent = self.directory.attr.inode;
         loop {
-            let entry = self.entries.next().await;
+            let entry = self.entries.next_detailed().await;
             let entry = entry.map_err(|error| error.context(shown(&self.directory.path)))?;
-            let Some(entry) = entry else {
+            let Some((entry, content)) = entry else {
                 return Ok(None);
             };
             let path = join(&self.directory.path, &entry.name);
@@ -155,13 +157,24 @@ impl Listing for WalkDir {
                     }
                 },
             };
-            return Ok(Some(Ok(WalkEntry {
+            let entry = WalkEntry {
                 path,
                 name: entry.name,
                 parent: Some(parent),
                 attr,
-            })));
+            };
+            return Ok(Some(Ok((entry, content))));
         }
+    }
+}
+
+impl Listing for WalkDir {
+    /// An entry whose attributes cannot be read is an error that does not end the listing.
+    type Entry = Result<WalkEntry>;
+
+    async fn next(&mut self) -> Result<Option<Result<WalkEntry>>> {
+        let next = self.next_detailed().await?;
+        Ok(next.map(|found| found.map(|(entry, _)| entry)))
     }
 }
 

@@ -5,6 +5,7 @@ use super::pairs::{Pair, Trees};
 use super::plan::{self, Plan, Rules};
 use super::side::{Node, Place, Side};
 use super::{SyncAction, SyncOptions};
+use crate::client::dir::Detail;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::tree::{
@@ -175,7 +176,7 @@ impl Jobs {
                     client,
                     &from.path,
                     from.parent,
-                    attr,
+                    (attr, source.content.as_deref()),
                     place.local(),
                     transfer,
                 ))
@@ -351,7 +352,8 @@ impl Jobs {
 
     /// Fails unless the directory that a file is to replace is empty.
     pub async fn require_empty(&self, directory: &Node) -> Result<()> {
-        if self.trees.target.list(directory).await?.is_empty() {
+        let entries = self.trees.target.list(directory, Detail::Attrs).await?;
+        if entries.is_empty() {
             return Ok(());
         }
         let text = format!(

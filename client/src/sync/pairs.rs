@@ -3,11 +3,16 @@
 use super::side::{Node, Place, Side};
 use super::{Exclude, Location};
 use crate::client::Client;
+use crate::client::dir::Detail;
 use crate::client::walk::{Listing, join};
 use crate::tree::is_unfinished;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::View;
 use std::os::unix::ffi::OsStrExt;
+
+/// The most entries of a directory that is listed with extents. A sync lists a whole directory before it copies, so in
+/// a larger one most of them would expire first.
+const LISTED_WITH_EXTENTS_MAX: u64 = 4_096;
 
 /// The two trees.
 pub struct Trees {
@@ -127,9 +132,20 @@ impl Trees {
     /// Lists both sides of `directory`. A side that is missing or is not a directory counts as empty.
     pub async fn list(&self, directory: &Pair) -> Result<Listed> {
         let target = directory.target.as_ref();
+        let source = directory.source.as_ref();
+        let is_short = source.is_some_and(|node| node.attr.size <= LISTED_WITH_EXTENTS_MAX);
+        // Only in a new directory is every file certain to be downloaded.
+        let detail = match directory.is_new && is_short && self.target.is_local() {
+            true => Detail::Extents,
+            false => Detail::Attrs,
+        };
         let (sources, targets) = tokio::try_join!(
-            list(&self.source, directory.source.as_ref()),
-            list(&self.target, target.filter(|_| !directory.is_new)),
+            list(&self.source, source, detail),
+            list(
+                &self.target,
+                target.filter(|_| !directory.is_new),
+                Detail::Attrs
+            ),
         )?;
         let parent = target.map(|node| node.attr.inode).unwrap_or_default();
         let (mut sources, mut targets) = (
@@ -172,9 +188,9 @@ impl Trees {
     }
 }
 
-async fn list(side: &Side, node: Option<&Node>) -> Result<Vec<Node>> {
+async fn list(side: &Side, node: Option<&Node>, detail: Detail) -> Result<Vec<Node>> {
     match node {
-        Some(node) if node.is_directory() => side.list(node).await,
+        Some(node) if node.is_directory() => side.list(node, detail).await,
         _ => Ok(Vec::new()),
     }
 }

@@ -1,8 +1,9 @@
 //! The operations that a sync needs from a tree, for the local file system and for the cluster.
 
 use crate::client::Client;
+use crate::client::dir::{Content, Detail};
 use crate::client::namespace::shown;
-use crate::client::walk::{Listing, WalkDir, WalkEntry, join};
+use crate::client::walk::{WalkDir, WalkEntry, join};
 use crate::tree::local::{self, Xattrs};
 use crate::tree::{Transfer, local_error};
 use quarry_common::error::{Code, Error, Result};
@@ -54,6 +55,8 @@ pub struct Node {
     pub attr: Attr,
     /// The device number of a local file system, or 0 in the cluster.
     pub file_system: u64,
+    /// The contents that belong to `attr`, if the listing included them.
+    pub(super) content: Option<Box<Content>>,
 }
 
 /// Identifies a file within one side.
@@ -66,6 +69,7 @@ impl Node {
             place,
             attr,
             file_system: 0,
+            content: None,
         }
     }
 
@@ -92,6 +96,7 @@ impl Node {
             place,
             attr,
             file_system: meta.dev(),
+            content: None,
         }
     }
 
@@ -140,7 +145,7 @@ impl Side {
 
     /// Lists a directory in byte order of the names. It fails unless it has read every entry, because a missing entry
     /// would be taken for a deleted one.
-    pub async fn list(&self, directory: &Node) -> Result<Vec<Node>> {
+    pub(super) async fn list(&self, directory: &Node, detail: Detail) -> Result<Vec<Node>> {
         let Side::Cluster(client) = self else {
             let place = directory.place.clone();
             let listed = tokio::task::spawn_blocking(move || list_local(&place)).await;
@@ -149,16 +154,19 @@ impl Side {
             })?;
         };
         let top = WalkEntry::top(&directory.place.path, directory.attr.clone());
-        let (mut entries, mut nodes) = (WalkDir::new(client, top), Vec::new());
-        while let Some(entry) = entries.next().await? {
-            let entry = entry?;
+        let (mut entries, mut nodes) = (WalkDir::with_detail(client, top, detail), Vec::new());
+        while let Some(entry) = entries.next_detailed().await? {
+            let (entry, content) = entry?;
             local::local_name(&entry.name)?;
             let place = Place {
                 path: entry.path,
                 parent: directory.attr.inode,
                 name: entry.name,
             };
-            nodes.push(Node::in_cluster(place, entry.attr));
+            nodes.push(Node {
+                content: content.map(Box::new),
+                ..Node::in_cluster(place, entry.attr)
+            });
         }
         Ok(nodes)
     }

@@ -8,6 +8,7 @@ use super::local::{self, Names, Onto, parent_of};
 use super::transfer::Source;
 use super::{Copied, Transfer, TreeReport, into_itself, path_of};
 use crate::client::Client;
+use crate::client::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use entry::{Downloader, Entry};
@@ -105,12 +106,12 @@ fn claim_operand(
     Ok(Some(names))
 }
 
-/// Downloads one entry that is not a directory, whose attributes `attr` come from a listing of `parent`.
+/// Downloads one entry that is not a directory, whose attributes and `content` come from a listing of `parent`.
 pub(crate) async fn download_entry(
     client: &Client,
     remote: &[u8],
     parent: InodeId,
-    attr: &Attr,
+    (attr, content): (&Attr, Option<&Content>),
     local: &Path,
     transfer: &Arc<Transfer>,
 ) -> Result<Copied> {
@@ -118,6 +119,7 @@ pub(crate) async fn download_entry(
         remote: remote.to_vec(),
         parent: Some(parent),
         attr: attr.clone(),
+        content: content.cloned(),
         local: local.to_path_buf(),
         ..Entry::default()
     };

@@ -169,7 +169,9 @@ mod tests {
 
             let then = snapshot(world, dir);
             write(world, plain, 0..1);
-            assert_eq!(list(world, &ann, then, dir), expected);
+            let in_snapshot = Some(ListedContents::Extents(world.extents_of(then, plain)));
+            assert_eq!(list(world, &ann, then, dir)[0], in_snapshot);
+            assert_ne!(list(world, &ann, View::Live, dir)[0], in_snapshot);
             set(world, dir, Some(0o744), None);
             assert_eq!(list(world, &ann, View::Live, dir), vec![None; 5]);
         });
@@ -210,7 +212,10 @@ mod tests {
                 let expected = world.extents(inode);
                 check(world, View::Live, &source, &expected);
             }
-            check(world, then, &first, &original);
+            // A snapshot splits an extent where it was later cut.
+            let in_snapshot = world.extents_of(then, inode);
+            assert_eq!(in_snapshot.size, original.size);
+            check(world, then, &first, &in_snapshot);
             let outdated = world.op(&ann, copy(View::Live, &first));
             assert_eq!(refusal(outdated), Code::Changed);
             let private = set(world, inode, Some(0o600), None);
