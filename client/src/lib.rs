@@ -99,6 +99,7 @@ pub use client::space::Space;
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::usage::Usage;
 pub use client::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
+pub use client::writeback::{WritebackCache, WritebackProgress};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;
 pub use data::budget::MemoryPermit;

@@ -7,6 +7,7 @@
 //! - `idle` gives up those caches, and stops all periodic messages, while the mount is unused.
 //! - `permissions` decides who checks permissions, and as which user.
 //! - `state` holds what requests share, such as open handles and listings.
+//! - `writeback` answers for new directory trees without waiting, with `-o writeback`.
 //! - `fuse` converts attributes, errors and interrupts.
 //! - `lifecycle` mounts and unmounts, as configured by `options`.
 
@@ -19,10 +20,12 @@ mod options;
 mod permissions;
 mod snapshots;
 mod state;
+mod writeback;
 
 pub use lifecycle::mountpoint::check_mountpoint;
-pub use lifecycle::serve::{Mounted, mount, remount};
+pub use lifecycle::serve::{Mounted, mount, mount_with, remount};
 pub use lifecycle::umount::{Unmount, unmount};
+pub use options::settings::MountSettings;
 pub use options::source::Source;
 pub use options::{CacheDir, MountOptions, parse_memory};
 pub use quarry_client::local::origin;

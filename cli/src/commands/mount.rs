@@ -8,7 +8,9 @@ use crate::error::UsageError;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
 use quarry_client::ClientFile;
-use quarry_mount::{CacheDir, MountOptions, Source, check_mountpoint, mount, remount};
+use quarry_mount::{
+    CacheDir, MountOptions, MountSettings, Source, check_mountpoint, mount_with, remount,
+};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -22,7 +24,8 @@ const MOUNT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Mount the cluster, or one of its directories, on this machine
 ///
 /// When close(2) or fsync(2) returns, the written data is on stable storage on
-/// every replica and is visible to later reads on any machine.
+/// every replica and is visible to later reads on any machine. '-o writeback' gives
+/// that up for close(2) in new directories, to create small files much faster.
 ///
 /// Unchanged data is cached as on a local disk. A change on another machine
 /// invalidates the cache before the call that made it returns. '-o strict' turns
@@ -87,6 +90,9 @@ pub struct Mount {
     /// strict              do not cache
     /// ttl=SECONDS         cache names and attributes for this long,
     ///                     even if other clients change them
+    /// writeback[=SECONDS] commit changes in new directories in batches,
+    ///                     after 0.1 s or SECONDS; a crash can lose
+    ///                     closed files there that were not synced
     /// log=FILE            log to FILE instead of the system log
     /// containers          allow_other, with permissions checked only on
     ///                     this machine: for user namespaces, id-mapped
@@ -118,6 +124,7 @@ fn memory(text: &str) -> Result<u64, String> {
 struct Plan {
     found: (PathBuf, ClientFile),
     options: MountOptions,
+    writeback: Option<Duration>,
     source: OsString,
 }
 
@@ -157,10 +164,11 @@ impl Mount {
     }
 
     fn plan(&self, context: &Context) -> Result<Plan> {
-        let mut options = MountOptions::default();
+        let mut settings = MountSettings::default();
         for list in &self.options {
-            options.add(list).map_err(UsageError::new)?;
+            settings.add(list).map_err(UsageError::new)?;
         }
+        let (mut options, writeback) = (settings.options, settings.writeback);
         if self.read_only {
             options.read_only = Some(true);
         }
@@ -194,6 +202,7 @@ impl Mount {
         Ok(Plan {
             found,
             options,
+            writeback,
             source,
         })
     }
@@ -247,7 +256,9 @@ impl Mount {
     ) -> Result<()> {
         let (path, file) = plan.found;
         let source = plan.source.to_string_lossy();
-        let mounting = mount(file.clone(), &source, place, &plan.options);
+        let mut settings = MountSettings::from(plan.options);
+        settings.writeback = plan.writeback;
+        let mounting = mount_with(file.clone(), &source, place, &settings);
         let mounting = async {
             match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {
                 Ok(mounted) => Ok::<_, anyhow::Error>(mounted?),

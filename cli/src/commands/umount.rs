@@ -8,7 +8,7 @@ use std::path::PathBuf;
 /// Unmount a cluster, even if it is unreachable
 ///
 /// Unlike umount(8), which also works, this command waits until the mount has shut
-/// down.
+/// down. It fails if a mount with '-o writeback' has lost changes.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Umount {
@@ -27,7 +27,7 @@ impl Umount {
     /// Runs the command.
     ///
     /// # Errors
-    /// The path is not a Quarry mount, or the mount is busy.
+    /// The path is not a Quarry mount, the mount is busy, or it has lost changes.
     pub fn run(self, _context: &Context) -> Result<()> {
         let how = Unmount {
             lazy: self.lazy,

@@ -37,6 +37,7 @@ mod upgrade;
 pub mod usage;
 pub mod walk;
 mod workers;
+pub mod writeback;
 
 use self::connect::learn;
 use crate::config::client_file::ClientFile;

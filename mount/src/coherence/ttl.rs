@@ -93,6 +93,14 @@ impl MountState {
         {
             ttl.names = LEASED;
         }
+        if let Some(cache) = &self.writeback {
+            ttl.attributes = cache.ttl(attr.inode).unwrap_or(ttl.attributes);
+            ttl.names = match named.and_then(|named| cache.ttl(named.parent)) {
+                // Each lookup checks the search permission.
+                Some(_) if !self.permissions.is_admin() => Duration::ZERO,
+                lent => lent.unwrap_or(ttl.names),
+            };
+        }
         ttl
     }
 
@@ -104,6 +112,7 @@ impl MountState {
     ) -> bool {
         self.caches_dentries_in(cached, parent)
             && cached.name(parent, name, Instant::now()) == Some(None)
+            && !self.is_delegated(parent)
     }
 
     /// Records at `FUSE_INIT` whether the kernel can expire dentries.

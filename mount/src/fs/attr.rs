@@ -73,6 +73,9 @@ impl MountState {
             return Ok(Attr { inode, ..attr });
         }
         self.wait_for_stale_dentries(inode).await;
+        if let Some(attr) = self.predicted(inode, 0).await? {
+            return Ok(attr);
+        }
         Ok(match self.client.shared_if_open(inode) {
             Some(file) => {
                 let attr = file.attr().await?;
@@ -92,6 +95,14 @@ impl MountState {
     ) -> FsResult<Attr> {
         let _busy = self.mark_busy(number, None);
         let inode = self.live_inode(number)?;
+        let set = self.permissions.to_cluster_ids(change.attributes());
+        let with_size = SetAttr {
+            size: change.size,
+            ..set.clone()
+        };
+        if let Some(attr) = self.setattr_delegated(requester, inode, with_size).await? {
+            return Ok(attr);
+        }
         let mut client = self.permissions.client(&self.client, requester);
         if self.permissions.only_kernel_checks() && change.is_an_owners() {
             let owner = self.as_owner(requester, inode).await?;
@@ -103,7 +114,6 @@ impl MountState {
         if let Some(size) = change.size {
             attr = Some(self.set_size(requester, inode, handle, size).await?);
         }
-        let set = self.permissions.to_cluster_ids(change.attributes());
         match attr {
             Some(attr) if set == SetAttr::default() => Ok(attr),
             _ => {
@@ -242,6 +252,11 @@ impl MountState {
         }
         let client = self.permissions.client(&self.client, requester);
         let inode = self.inodes.inode(number);
+        if let Some(cache) = &self.writeback
+            && cache.attr(&client, inode, want).await?.is_some()
+        {
+            return Ok(());
+        }
         self.flush_deferred(inode).await?;
         client.check_access(inode, want).await?;
         Ok(())

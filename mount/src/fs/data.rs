@@ -27,6 +27,7 @@ pub type BytesRead = (Vec<Bytes>, MemoryPermit);
 
 impl MountState {
     pub async fn read(&self, open: Arc<OpenFile>, offset: u64, len: u32) -> FsResult<BytesRead> {
+        self.hand_over_open(&open, false).await?;
         if !open.in_snapshot && self.is_direct.load(Ordering::Relaxed) {
             // The kernel does not revalidate before a direct read, and cached extents could be
             // stale.
@@ -62,6 +63,15 @@ impl MountState {
         let appends = open_flags & libc::O_APPEND != 0;
         // Pages of a mapping keep their offset, whichever handle the kernel writes them through.
         let is_page = flags.contains(WriteFlags::FUSE_WRITE_CACHE);
+        if let Some(cache) = &self.writeback {
+            open.file.check()?;
+            // The cache takes only data at the end of a file that has no set-id bits and was never
+            // read, so no cached page goes stale.
+            let at = (!appends || is_page).then_some(offset);
+            if cache.write(open.file.inode(), at, &bytes).await? {
+                return Ok(len);
+            }
+        }
         // Clear set-id bits first, so that a caller killed in between has changed no data. Through
         // an overlay, the kernel decides by the credentials of the overlay's mounter.
         requester.loses_set_id = flags.contains(WriteFlags::FUSE_WRITE_KILL_SUIDGID);
@@ -106,6 +116,7 @@ impl MountState {
         mode: i32,
     ) -> FsResult<()> {
         let end = offset.checked_add(len).ok_or(Errno::EFBIG)?;
+        self.hand_over_open(&open, true).await?;
         self.clear_set_id_for_write(requester, open.file.inode())
             .await?;
         let keeps_size = mode & libc::FALLOC_FL_KEEP_SIZE != 0;
@@ -135,6 +146,7 @@ impl MountState {
     /// Seeks with `SEEK_DATA` or `SEEK_HOLE`. The kernel handles all other modes.
     pub async fn lseek(&self, open: Arc<OpenFile>, offset: i64, whence: i32) -> FsResult<i64> {
         let from = u64::try_from(offset).map_err(|_| Errno::ENXIO)?;
+        self.hand_over_open(&open, false).await?;
         let found = match whence {
             libc::SEEK_DATA => self.next_data(&open, from).await?,
             libc::SEEK_HOLE => self.next_hole(&open, from).await?,
@@ -152,6 +164,8 @@ impl MountState {
         len: u64,
     ) -> FsResult<u32> {
         let len = len.min(COPY_MAX);
+        self.hand_over_open(&from, false).await?;
+        self.hand_over_open(&to, true).await?;
         self.clear_set_id_for_write(requester, to.file.inode())
             .await?;
         let copied = to

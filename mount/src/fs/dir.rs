@@ -6,7 +6,7 @@ use crate::coherence::ttl::{LEASED, SNAPSHOT_TTL};
 use crate::fuse::attributes::{file_type, no_attr};
 use crate::fuse::errno::FsResult;
 use crate::permissions::access::AccessMask;
-use crate::state::listing::{Entries, Listing, PAGE_ENTRIES};
+use crate::state::listing::{Entries, Listing, PAGE_ENTRIES, page_len};
 use crate::state::{Dentry, MountState};
 use fuser::{
     Errno, FileAttr, FileType, FopenFlags, Generation, INodeNo, ReplyDirectory, ReplyDirectoryPlus,
@@ -47,7 +47,7 @@ pub struct Listed {
     entries: Option<Arc<Entries>>,
     /// The entries were just fetched. Otherwise they are valid only if known to be unchanged.
     are_new: bool,
-    /// Attributes of files that are open on this mount, including uncommitted writes.
+    /// Attributes of open files and delegated directories, including uncommitted changes.
     written: HashMap<InodeId, Attr>,
 }
 
@@ -191,10 +191,13 @@ fn stamp(cached: &MetadataCache, opened: &Attr) -> Option<DirVersion> {
 impl MountState {
     pub async fn opendir(&self, number: INodeNo) -> FsResult<OpenDir> {
         let inode = self.inodes.inode(number);
-        let (client, dir) = match self.permissions.is_admin() {
+        let predicted = self.predicted(inode, AccessMask::READ.bits()).await?;
+        let is_delegated = predicted.is_some();
+        let (client, dir) = match (predicted, self.permissions.is_admin()) {
+            (Some(dir), _) => (self.client.clone(), dir),
             // The kernel has checked other callers, and an admin keeps access after a mode change.
-            true => (self.client.clone(), self.client.stat_inode(inode).await?),
-            false => {
+            (None, true) => (self.client.clone(), self.client.stat_inode(inode).await?),
+            (None, false) => {
                 self.client
                     .with_open_file(inode, AccessMask::READ.bits())
                     .await?
@@ -218,7 +221,7 @@ impl MountState {
             // The pages belong to another handle.
             flags: FopenFlags::FOPEN_KEEP_CACHE,
         };
-        if (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size) {
+        if !is_delegated && (1..=u64::from(PAGE_ENTRIES.1)).contains(&open.dir.size) {
             self.claim_pages(&mut open);
         }
         Ok(open)
@@ -262,19 +265,36 @@ impl MountState {
         }
     }
 
+    /// Starts a listing of a delegated directory. Returns false for any other directory.
+    async fn list_delegated(&self, open: &OpenDir, position: u64) -> FsResult<bool> {
+        let Some(cache) = &self.writeback else {
+            return Ok(false);
+        };
+        if position > 0 && !open.listing.is_new().await {
+            return Ok(false);
+        }
+        let limit = page_len(PAGE_ENTRIES.0) as usize;
+        let Some(entries) = cache.list(open.dir.inode, limit).await? else {
+            return Ok(false);
+        };
+        open.listing.restart_with(entries).await;
+        Ok(true)
+    }
+
     pub async fn readdir(
         &self,
         open: Arc<OpenDir>,
         position: u64,
         with_attrs: bool,
     ) -> FsResult<Listed> {
-        if position == 0 {
+        let is_delegated = self.list_delegated(&open, position).await?;
+        if position == 0 && !is_delegated {
             self.fetch_search_permission(open.dir.inode).await?;
             self.revalidate_listing(&open, Claim::handle_begun).await;
             open.listing.rewind().await;
-            if self.atimes.directories {
-                self.client.note_read(&open.reading, None);
-            }
+        }
+        if position == 0 && self.atimes.directories {
+            self.client.note_read(&open.reading, None);
         }
         let number = position.saturating_sub(DOTS);
         let found = open.listing.entries(&open.client, number).await?;
@@ -287,7 +307,12 @@ impl MountState {
         let mut written = HashMap::new();
         if let (Some(entries), true) = (&entries, with_attrs) {
             for (_, entry) in entries.from(number).take(WITH_ATTRS_MAX) {
-                if let Some(file) = self.client.shared_if_open(entry.inode) {
+                if entry.attr.is_none() {
+                    continue;
+                }
+                if self.is_delegated(entry.inode) {
+                    written.insert(entry.inode, self.current_attr(entry.inode).await?);
+                } else if let Some(file) = self.client.shared_if_open(entry.inode) {
                     let attr = file.attr().await?;
                     self.revalidate_pages(&attr).await;
                     written.insert(entry.inode, attr);

@@ -119,6 +119,7 @@ impl MountState {
                 _ => Ok(()),
             };
         }
+        self.hand_over_open(&open, false).await?;
         let Some(lock) = wanted.lock()? else {
             let range = wanted.start..wanted.end;
             return Ok(open.file.unlock(wanted.kind, wanted.owner, range).await?);
@@ -199,6 +200,7 @@ impl MountState {
         wanted: LockRequest,
     ) -> FsResult<LockInfo> {
         let lock = wanted.lock()?.ok_or(Errno::EINVAL)?;
+        self.hand_over_open(&open, false).await?;
         let conflicting_lock = match open.in_snapshot {
             true => None,
             false => open.file.conflicting_lock(lock).await?,

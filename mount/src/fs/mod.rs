@@ -334,7 +334,7 @@ fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
 fn attributes_set(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note_owners(&attr);
     state.inodes.note(&attr);
-    let ttl = match state.uses_invalidations {
+    let ttl = match state.uses_invalidations || state.is_delegated(attr.inode) {
         true => Duration::ZERO,
         false => state.ttl.attributes,
     };
@@ -355,7 +355,10 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     let cached = state.client.metadata_cache();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
-        !state.caches_dentries_in(&cached, dir) || cached.name(dir, name, now).is_none()
+        let is_covered =
+            state.caches_dentries_in(&cached, dir) && cached.name(dir, name, now).is_some();
+        // A dentry in a delegated tree expires before the delegation ends.
+        !is_covered && !state.is_delegated(dir)
     };
     let unknown: Vec<_> = places.into_iter().filter(is_unknown).collect();
     if let Some(invalidator) = state.invalidator.get() {

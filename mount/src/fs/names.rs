@@ -38,11 +38,17 @@ impl MountState {
 
     async fn find(&self, parent: INodeNo, name: &[u8]) -> FsResult<Attr> {
         let parent = self.inodes.inode(parent);
+        if let Some(attr) = self.lookup_delegated(parent, name).await? {
+            return Ok(attr);
+        }
         self.fetch_search_permission(parent).await?;
         let attr = match self.cached_attr(parent, name)? {
             Some(attr) => attr,
             None => self.fetch_attr(parent, name).await?,
         };
+        if self.is_delegated(attr.inode) {
+            return Ok(self.current_attr(attr.inode).await?);
+        }
         if attr.kind == FileKind::Directory {
             self.recheck_search_permission(attr.inode).await;
         }
@@ -104,7 +110,14 @@ impl MountState {
             return Ok(client.read_link_inode(inode).await?);
         }
         let inode = self.inodes.inode(number);
-        let target = self.client.read_link_inode(inode).await?;
+        let predicted = match &self.writeback {
+            Some(cache) => cache.read_link(inode).await?,
+            None => None,
+        };
+        let target = match predicted {
+            Some(target) => target,
+            None => self.client.read_link_inode(inode).await?,
+        };
         if self.atimes.files {
             self.client.note_read_inode(inode);
         }
@@ -121,7 +134,25 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        Ok(match node_kind(mode, device) {
+        let kind = node_kind(mode, device);
+        let op = || match kind {
+            Some(kind) => Op::MakeNode {
+                parent,
+                name: name.to_vec(),
+                mode: bits,
+                kind,
+            },
+            None => Op::Create {
+                parent,
+                name: name.to_vec(),
+                mode: bits,
+                exclusive: true,
+            },
+        };
+        if let Some(attr) = self.queue(&client, op).await? {
+            return Ok(attr);
+        }
+        Ok(match kind {
             Some(kind) => client.make_node_in(parent, name, bits, kind).await?,
             None => client.create_in(parent, name, bits, true).await?,
         })
@@ -136,7 +167,10 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        Ok(client.mkdir_in(parent, name, mode).await?)
+        Ok(match &self.writeback {
+            Some(cache) => Box::pin(cache.mkdir(&client, (parent, name), mode)).await?,
+            None => client.mkdir_in(parent, name, mode).await?,
+        })
     }
 
     pub async fn symlink(
@@ -148,6 +182,15 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
+        let op = || Op::Symlink {
+            parent,
+            name: name.to_vec(),
+            target: target.to_vec(),
+            mtime: None,
+        };
+        if let Some(attr) = self.queue(&client, op).await? {
+            return Ok(attr);
+        }
         Ok(client.symlink_in(target, parent, name).await?)
     }
 
@@ -162,6 +205,14 @@ impl MountState {
         let parent = self.live_dir(parent, name)?;
         // `EXDEV`, as if snapshots were separate file systems, makes programs fall back to copying.
         let inode = self.live_inode(number).map_err(|_| Errno::EXDEV)?;
+        let op = || Op::Link {
+            inode,
+            parent,
+            name: name.to_vec(),
+        };
+        if self.queue(&client, op).await?.is_some() {
+            return Ok(self.current_attr(inode).await?);
+        }
         let attr = client.link_in(inode, parent, name).await?;
         self.temporary.handle_linked(inode);
         Ok(self.with_pending_writes(attr).await?)
@@ -176,9 +227,20 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
         self.flush_deferred_by_name(requester, parent, name).await?;
+        if let Some(inode) = self.temporary.find_new(parent, name) {
+            self.hand_over(inode, false).await?;
+        }
         let temporary = self.temporary.find_unwritten(parent, name).await;
-        client.unlink_in(parent, name).await?;
+        let op = || Op::Unlink {
+            parent,
+            name: name.to_vec(),
+        };
+        if self.queue(&client, op).await?.is_none() {
+            client.unlink_in(parent, name).await?;
+        }
         if let Some(inode) = temporary {
+            // Only a committed removal can be purged.
+            self.hand_over(inode, false).await?;
             self.temporary.purge(parent, name, inode);
         }
         Ok(())
@@ -212,7 +274,14 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        Ok(client.rmdir_in(parent, name).await?)
+        let op = || Op::Rmdir {
+            parent,
+            name: name.to_vec(),
+        };
+        if self.queue(&client, op).await?.is_none() {
+            client.rmdir_in(parent, name).await?;
+        }
+        Ok(())
     }
 
     pub async fn rename(
@@ -236,31 +305,30 @@ impl MountState {
             RenameFlags::RENAME_EXCHANGE if !leaves_whiteout => RenameMode::Exchange,
             _ => return Err(Errno::EINVAL.into()),
         };
-        if !leaves_whiteout {
-            return Ok(client
-                .rename_in((from, from_name), (to, to_name), mode)
-                .await?);
-        }
-        requester.check_mapped()?;
-        // An overlayfs whiteout is a character device 0:0, created atomically at the old name.
-        let rename = Op::Rename {
+        let mut op = Op::Rename {
             from,
             from_name: from_name.to_vec(),
             to,
             to_name: to_name.to_vec(),
             mode,
         };
-        let whiteout = Op::MakeNode {
-            parent: from,
-            name: from_name.to_vec(),
-            mode: 0.into(),
-            kind: NodeKind::CharDevice(0),
-        };
-        let both = Op::List {
-            expectations: Vec::new(),
-            ops: vec![rename, whiteout],
-        };
-        client.mutate(both).await?;
+        if leaves_whiteout {
+            requester.check_mapped()?;
+            // An overlayfs whiteout is a character device 0:0, created atomically at the old name.
+            let whiteout = Op::MakeNode {
+                parent: from,
+                name: from_name.to_vec(),
+                mode: 0.into(),
+                kind: NodeKind::CharDevice(0),
+            };
+            op = Op::List {
+                expectations: Vec::new(),
+                ops: vec![op, whiteout],
+            };
+        }
+        if self.queue(&client, || op.clone()).await?.is_none() {
+            client.mutate(op).await?;
+        }
         Ok(())
     }
 }

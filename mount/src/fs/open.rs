@@ -7,6 +7,7 @@ use crate::permissions::access::AccessMask;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
 use crate::state::temporary::{NewFile, UnnamedFile};
+use crate::writeback::QueuedFile;
 use fuser::{Errno, FopenFlags, INodeNo};
 use quarry_client::{ReadTimes, SharedFile};
 use quarry_common::error::Code;
@@ -43,6 +44,8 @@ pub struct OpenFile {
     _mappable: Option<Mappable>,
     /// Set if this open created the file as mkstemp(3) does.
     _new: Option<NewFile>,
+    /// Set if this open created the file in a delegated tree.
+    _queued: Option<QueuedFile>,
 }
 
 impl OpenFile {
@@ -65,6 +68,7 @@ impl OpenFile {
             lockers: Mutex::default(),
             _mappable: None,
             _new: None,
+            _queued: None,
         }
     }
 
@@ -119,6 +123,8 @@ impl MountState {
             });
         }
         let inode = self.inodes.inode(number);
+        let is_for_change = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        self.hand_over(inode, is_for_change).await?;
         let opened = match self.permissions.is_admin() {
             // The kernel has checked other callers, and an admin keeps access after a mode change.
             true => self.client.open_shared(inode).await,
@@ -155,10 +161,16 @@ impl MountState {
         let _busy = self.mark_busy(parent, None);
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_dir(parent, name)?;
-        let made = self
-            .client
-            .make_shared_as(&client, parent, Some(name), mode);
-        let (file, attr) = match made.await {
+        let (made, _queued) = match self.create_delegated(&client, (parent, name), mode).await? {
+            Some((file, attr, queued)) => (Ok((file, attr)), Some(queued)),
+            None => {
+                let made = self
+                    .client
+                    .make_shared_as(&client, parent, Some(name), mode);
+                (made.await, None)
+            }
+        };
+        let (file, attr) = match made {
             Err(error) if error.code == Code::Exists && flags & libc::O_EXCL == 0 => {
                 // Another client created the file after the kernel's lookup.
                 let attr = self.client.lookup(parent, name).await?;
@@ -196,6 +208,7 @@ impl MountState {
         let like_mkstemp = flags & (libc::O_EXCL | libc::O_ACCMODE) == libc::O_EXCL | libc::O_RDWR;
         let open = OpenFile {
             _new: like_mkstemp.then(|| self.temporary.handle_created(parent, name, attr.inode)),
+            _queued,
             ..OpenFile::new(file, flags, version, false)
         };
         let open = self.with_options(open, &attr, flags);
@@ -212,6 +225,7 @@ impl MountState {
         let client = self.permissions.client(&self.client, requester);
         let parent = self.live_inode(parent)?;
         requester.check_mapped()?;
+        self.hand_over(parent, true).await?;
         let slot = self.temporary.reserve().await?;
         let (file, attr) = self
             .client
@@ -229,6 +243,23 @@ impl MountState {
         // A read-only handle must not consume a writer's error.
         if open.is_written {
             open.file.check_appended(&open.reported_losses)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`MountState::sync`], but also waits for the changes that `-o writeback` has queued.
+    pub async fn fsync(&self, open: Arc<OpenFile>) -> FsResult<()> {
+        let queued = match open.in_snapshot {
+            true => Ok(()),
+            false => self.sync_delegated(open.file.inode()).await,
+        };
+        self.sync(open).await.and(queued)
+    }
+
+    /// Prepares an open file for an operation that `-o writeback` does not queue.
+    pub async fn hand_over_open(&self, open: &OpenFile, is_for_change: bool) -> FsResult<()> {
+        if !open.in_snapshot {
+            self.hand_over(open.file.inode(), is_for_change).await?;
         }
         Ok(())
     }

@@ -24,8 +24,7 @@ impl MountState {
     pub async fn as_owner(&self, requester: Requester, inode: InodeId) -> FsResult<Client> {
         let (users, groups) = requester.acts_as();
         let (told_user, told_group) = self.inodes.owners(inode).unzip();
-        let attr = self.client.stat_inode(inode).await?;
-        let attr = self.with_pending_writes(attr).await?;
+        let attr = self.current_attr(inode).await?;
         let is_owner = told_user == Some(attr.uid) || users.contains(attr.uid.0);
         if !is_owner && self.permissions.only_kernel_checks() {
             return Err(Errno::ESTALE.into());

@@ -415,7 +415,7 @@ impl Filesystem for FileSystem {
             // The kernel syncs buffered `O_DSYNC` writes itself, but not asynchronous direct writes
             // (libaio, io_uring) or appends.
             if open.bypasses_page_cache(open_flags) && open_flags & libc::O_DSYNC != 0 {
-                state.sync(open).await?;
+                state.fsync(open).await?;
             }
             Ok(written)
         };
@@ -534,7 +534,7 @@ impl Filesystem for FileSystem {
     ) {
         let work = move |state: Arc<MountState>| async move {
             let open = state.files.get(handle)?;
-            state.sync(open).await
+            state.fsync(open).await
         };
         self.answer(request, "fsync", reply, work, nothing);
     }
@@ -590,16 +590,17 @@ impl Filesystem for FileSystem {
         reply.ok();
     }
 
-    /// Directory changes are durable before they are acknowledged.
+    /// Without `-o writeback`, directory changes are durable before they are acknowledged.
     fn fsyncdir(
         &self,
-        _request: &Request,
-        _number: INodeNo,
+        request: &Request,
+        number: INodeNo,
         _handle: FileHandle,
         _data_alone: bool,
         reply: ReplyEmpty,
     ) {
-        reply.ok();
+        let work = move |state: Arc<MountState>| async move { state.fsyncdir(number).await };
+        self.answer(request, Operation::uncached("fsync"), reply, work, nothing);
     }
 
     fn statfs(&self, request: &Request, _number: INodeNo, reply: ReplyStatfs) {

@@ -5,12 +5,13 @@ use crate::coherence::inodes::HasXattrs;
 use crate::fuse::errno::FsResult;
 use crate::permissions::requester::Requester;
 use crate::state::MountState;
+use crate::writeback::PROGRESS;
 use fuser::{Errno, INodeNo, ReplyXattr};
 use quarry_client::Client;
 use quarry_common::acl;
 use quarry_common::error::Code;
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::XattrMode;
+use quarry_common::wire::meta::{Op, XattrMode};
 use rustix::thread::CapabilitySet;
 use std::time::Instant;
 
@@ -71,7 +72,7 @@ impl MountState {
     pub fn lacks_xattr(&self, number: INodeNo, name: &[u8]) -> bool {
         let inode = self.inodes.inode(number);
         let is_asked = KINDS.iter().any(|kind| name.starts_with(kind)) && name != LABEL;
-        if !is_asked && !is_acl(name) {
+        if !is_asked && !is_acl(name) || self.is_delegated(inode) {
             return false;
         }
         let (snap, now) = (self.snapshots.inodes.get(number), Instant::now());
@@ -105,13 +106,32 @@ impl MountState {
         Ok(attr.has_acl)
     }
 
+    async fn getxattr_delegated(&self, number: INodeNo, name: &[u8]) -> FsResult<Option<Vec<u8>>> {
+        let (Some(cache), Ok(inode)) = (&self.writeback, self.live_inode(number)) else {
+            return Ok(None);
+        };
+        match cache.get_xattr(inode, name).await {
+            Ok(Some(acl)) if is_acl(name) => Ok(Some(self.permissions.acl(&acl)?)),
+            Err(error) if name == LABEL && error.code == Code::NoAttribute => {
+                Err(Errno::EOPNOTSUPP.into())
+            }
+            value => Ok(value?),
+        }
+    }
+
     pub async fn getxattr(&self, number: INodeNo, name: &[u8]) -> FsResult<Vec<u8>> {
         if name == PROCESS && number == INodeNo::ROOT {
             return Ok(std::process::id().to_string().into_bytes());
         }
+        if name == PROGRESS && number == INodeNo::ROOT {
+            return Ok(self.writeback_progress().ok_or(Errno::EOPNOTSUPP)?);
+        }
         if name == ORIGIN {
             let (cluster, inode) = (self.client.file().cluster, self.live_inode(number)?);
             return Ok(format!("{cluster} {}", inode.0).into_bytes());
+        }
+        if let Some(value) = self.getxattr_delegated(number, name).await? {
+            return Ok(value);
         }
         let (client, inode) = self.seen(number);
         if is_acl(name) {
@@ -137,11 +157,18 @@ impl MountState {
     }
 
     pub async fn listxattr(&self, requester: Requester, number: INodeNo) -> FsResult<Vec<u8>> {
-        if self.lacks_xattrs(number) {
-            return Ok(Vec::new());
-        }
-        let (client, inode) = self.seen(number);
-        let names = client.list_xattr_inode(inode).await?;
+        let predicted = match (&self.writeback, self.live_inode(number)) {
+            (Some(cache), Ok(inode)) => cache.list_xattrs(inode).await?,
+            _ => None,
+        };
+        let names = match predicted {
+            Some(names) => names,
+            None if self.lacks_xattrs(number) => return Ok(Vec::new()),
+            None => {
+                let (client, inode) = self.seen(number);
+                client.list_xattr_inode(inode).await?
+            }
+        };
         let seen = names.iter().filter(|name| {
             !name.starts_with(TRUSTED)
                 || requester.is_root()
@@ -152,8 +179,11 @@ impl MountState {
 
     /// The client that sets or removes an attribute on behalf of a caller.
     async fn setting(&self, requester: Requester, inode: InodeId, name: &[u8]) -> FsResult<Client> {
-        let is_alone = self.permissions.only_kernel_checks();
-        if is_acl(name) && (is_alone || requester.is_root() && requester.loses_set_id) {
+        // Nobody else can have changed the owner of a predicted inode.
+        let is_alone =
+            self.permissions.only_kernel_checks() && self.predicted(inode, 0).await?.is_none();
+        let loses_set_id = self.permissions.is_trusted(requester) && requester.loses_set_id;
+        if is_acl(name) && (is_alone || loses_set_id) {
             return self.as_owner(requester, inode).await;
         }
         if name == CAPABILITIES && is_alone {
@@ -184,8 +214,16 @@ impl MountState {
             false => None,
         };
         let value = acl.as_deref().unwrap_or(value);
-        self.flush_deferred(inode).await?;
-        client.set_xattr_inode(inode, name, value, mode).await?;
+        let op = || Op::SetXattr {
+            inode,
+            name: name.to_vec(),
+            value: value.to_vec(),
+            mode,
+        };
+        if self.queue(&client, op).await?.is_none() {
+            self.flush_deferred(inode).await?;
+            client.set_xattr_inode(inode, name, value, mode).await?;
+        }
         self.recheck_search_permission(inode).await;
         self.inodes.expire_reported(inode);
         Ok(())
@@ -200,8 +238,18 @@ impl MountState {
         let _busy = self.mark_busy(number, None);
         let inode = self.live_inode(number)?;
         let client = self.setting(requester, inode, name).await?;
-        self.flush_deferred(inode).await?;
-        match client.remove_xattr_inode(inode, name).await {
+        let op = || Op::RemoveXattr {
+            inode,
+            name: name.to_vec(),
+        };
+        let removed = match self.queue(&client, op).await {
+            Ok(None) => {
+                self.flush_deferred(inode).await?;
+                client.remove_xattr_inode(inode, name).await
+            }
+            queued => queued.map(drop),
+        };
+        match removed {
             // The kernel removes capabilities as the user who writes, truncates or chowns the file,
             // and continues only after this reply (`cap_inode_killpriv`). The cluster clears them
             // as part of that change.

@@ -61,9 +61,10 @@ async fn until_idle(state: &MountState) -> u64 {
         // Count first: an open that ends after this point has either been in flight or is a new request.
         let counts = state.activity.counts();
         let has_readers = || state.files.any(|open| open.is_read && !open.in_snapshot);
+        let has_delegations = (state.writeback.as_ref()).is_some_and(|cache| !cache.is_empty());
         let sample = Sample {
             requests: counts.requests,
-            is_busy: counts.in_flight > 0 || has_readers(),
+            is_busy: counts.in_flight > 0 || has_delegations || has_readers(),
             cached_inodes: state.client.metadata_cache().inode_count(),
         };
         if timer.is_idle(sample, Instant::now()) {

@@ -12,6 +12,7 @@ use crate::idle::suspend_when_idle;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
 use crate::lifecycle::syncfs::{self, SyncGuard};
 use crate::options::MountOptions;
+use crate::options::settings::MountSettings;
 use crate::permissions::PermissionMode;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
@@ -19,7 +20,7 @@ use crate::state::space::SpaceCache;
 use crate::state::temporary::TemporaryFiles;
 use crate::state::{Atimes, MountState};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
-use quarry_client::{Client, ClientFile, Options};
+use quarry_client::{Client, ClientFile, Options, WritebackCache};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;
 use rustix::io::Errno;
@@ -94,6 +95,20 @@ pub async fn mount(
     place: &Path,
     options: &MountOptions,
 ) -> Result<Mounted> {
+    mount_with(file, source, place, &options.clone().into()).await
+}
+
+/// Like [`mount`], with all settings.
+///
+/// # Errors
+/// Same as [`mount`].
+pub async fn mount_with(
+    file: ClientFile,
+    source: &str,
+    place: &Path,
+    settings: &MountSettings,
+) -> Result<Mounted> {
+    let options = &settings.options;
     let client = connect(file, options).await?;
     let local = (
         rustix::process::geteuid().as_raw(),
@@ -124,7 +139,12 @@ pub async fn mount(
     let inodes = Arc::new(InodeTable::new(root.inode));
     // The kernel has the root inode without a lookup.
     inodes.add_lookup(&root);
+    let writeback = match settings.writeback {
+        Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
+        None => None,
+    };
     let state = Arc::new(MountState {
+        writeback,
         temporary: TemporaryFiles::new(client.clone(), root.inode),
         client,
         permissions,
@@ -194,8 +214,9 @@ pub async fn mount(
 /// Makes sync(2) wait for this mount, if the system supports it.
 async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<SyncGuard> {
     let (client, stall_timeout) = (state.client.clone(), options.timeout.unwrap_or(FOR_EVER));
+    let writeback = state.writeback.clone();
     let listening =
-        tokio::task::spawn_blocking(move || syncfs::listen(client, stall_timeout)).await;
+        tokio::task::spawn_blocking(move || syncfs::listen(client, writeback, stall_timeout)).await;
     let listening = listening.unwrap_or_else(|error| Err(error.into()));
     if let Err(error) = &listening {
         tracing::info!(
@@ -250,7 +271,7 @@ impl Mounted {
     /// soon as it is no longer in use.
     ///
     /// # Errors
-    /// The connection to the kernel failed.
+    /// The connection to the kernel failed, or `-o writeback` has lost changes.
     pub async fn serve(self, stop: impl Future<Output = ()>) -> Result<()> {
         let Mounted {
             state,
@@ -270,8 +291,9 @@ impl Mounted {
                 answering.await
             }
         };
-        write_out(&state).await;
+        let written = write_out(&state).await;
         state.client.close().await?;
+        written.map_err(|error| error.context(place.display()))?;
         let ended =
             ended.map_err(|error| Error::bug("the FUSE session task failed").with_source(error))?;
         ended.map_err(|error| {
@@ -352,9 +374,17 @@ fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io:
     }
 }
 
-/// Flushes files that are still open or being closed. No caller is left to receive errors.
-async fn write_out(state: &MountState) {
+/// Flushes the queue of `-o writeback`, and the files that are still open or being closed.
+///
+/// # Errors
+/// The queue has lost changes, now or earlier.
+async fn write_out(state: &MountState) -> Result<()> {
+    let queued = match &state.writeback {
+        Some(cache) => cache.close(LAST_SYNC).await,
+        None => Ok(()),
+    };
     for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
         tracing::error!("inode {inode}: the most recent writes were lost: {error}");
     }
+    queued
 }

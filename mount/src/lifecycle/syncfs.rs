@@ -13,7 +13,7 @@ use fuser::{
 use linux_raw_sys::loop_device::{
     LO_FLAGS_AUTOCLEAR, LOOP_CONFIGURE, LOOP_CTL_GET_FREE, loop_config,
 };
-use quarry_client::Client;
+use quarry_client::{Client, WritebackCache};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, fsconfig_create, fsconfig_set_flag,
@@ -46,6 +46,7 @@ pub struct SyncGuard {
 
 struct Listener {
     client: Client,
+    writeback: Option<Arc<WritebackCache>>,
     stall_timeout: Duration,
     ending: CancellationToken,
     runtime: Handle,
@@ -67,10 +68,18 @@ impl Filesystem for Listener {
     fn syncfs(&self, request: &Request, reply: ReplyEmpty) {
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
         let (client, stall_timeout) = (self.client.clone(), self.stall_timeout);
-        let ending = self.ending.clone();
+        let (writeback, ending) = (self.writeback.clone(), self.ending.clone());
         self.runtime.spawn(async move {
+            let syncing = async {
+                if let Some(cache) = writeback
+                    && let Err(error) = cache.flush().await
+                {
+                    tracing::warn!("sync: {error}");
+                }
+                client.sync_shared(stall_timeout).await
+            };
             tokio::select! {
-                failed = client.sync_shared(stall_timeout) => {
+                failed = syncing => {
                     // sync(2) cannot fail. The error goes to the processes that have the files
                     // open.
                     for (inode, error) in failed {
@@ -85,18 +94,23 @@ impl Filesystem for Listener {
     }
 }
 
-/// Makes sync(2) wait for the client's open files, for at most `stall_timeout`. Blocks, and must be
-/// called within a runtime.
+/// Makes sync(2) wait for the client's open files and queued changes, for at most `stall_timeout`
+/// each. Blocks, and must be called within a runtime.
 ///
 /// # Errors
 /// The process is not root or has no loop devices, or the kernel is too old.
-pub fn listen(client: Client, stall_timeout: Duration) -> io::Result<SyncGuard> {
+pub fn listen(
+    client: Client,
+    writeback: Option<Arc<WritebackCache>>,
+    stall_timeout: Duration,
+) -> io::Result<SyncGuard> {
     let requests = open("/dev/fuse")?;
     let mount = mount(&requests)?;
     let ending = CancellationToken::new();
     let listener = Listener {
         ending: ending.clone(),
         client,
+        writeback,
         stall_timeout,
         runtime: Handle::current(),
         interrupts: Arc::default(),

@@ -2,6 +2,7 @@
 
 use crate::fs::PROCESS;
 use crate::lifecycle::mountpoint::{HELPER, MountEntry, mounted_at, resolved};
+use crate::writeback::PROGRESS;
 use quarry_common::error::{Code, Error, Result};
 use rustix::mount::UnmountFlags;
 use std::os::unix::ffi::OsStrExt;
@@ -33,7 +34,8 @@ pub struct Unmount {
 /// Unmounts a Quarry mount. Returns the pid of its process if that is still exiting.
 ///
 /// # Errors
-/// There is no Quarry mount at the path, or it is in use.
+/// There is no Quarry mount at the path, or it is in use. After the unmount: `-o writeback` has lost
+/// changes, or could not commit them yet.
 pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
     let shown = place.display();
     let failed = |text: String| Error::new(Code::Configuration, text);
@@ -50,7 +52,7 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         }
         None => return Err(failed(format!("{shown}: nothing is mounted there"))),
     };
-    let asked = process_of(&at);
+    let asked = query(&at, PROCESS);
     // The query hangs in the mount, like any other call that waits for the cluster. Unmount lazily
     // so that they do not keep it busy.
     let asked_in_vain = asked.is_err();
@@ -58,7 +60,11 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         lazy: how.lazy || how.force || asked_in_vain,
         ..how
     };
-    let process = asked.unwrap_or_default();
+    let process = asked.ok().flatten().and_then(|text| text.parse().ok());
+    let committed = match asked_in_vain {
+        true => Ok(()),
+        false => commit_queue(&at, !how.lazy),
+    };
     let mut flags = UnmountFlags::empty();
     flags.set(UnmountFlags::DETACH, how.lazy);
     flags.set(UnmountFlags::FORCE, how.force);
@@ -86,29 +92,67 @@ pub fn unmount(place: &Path, how: Unmount) -> Result<Option<u32>> {
         );
     }
     // After a lazy unmount, the process lives as long as any file is open.
-    Ok(process.filter(|process| !how.lazy && !ends(*process)))
+    let is_stuck = matches!(&committed, Err(error) if error.code == Code::Unreachable);
+    let left = process.filter(|process| !how.lazy && !is_stuck && !ends(*process));
+    committed.map_err(|error| error.context(format!("{shown} was unmounted")))?;
+    Ok(left)
+}
+
+/// Checks that a mount with `-o writeback` has lost no changes. With `waits`, first waits for those
+/// that it has queued so far.
+fn commit_queue(place: &Path, waits: bool) -> Result<()> {
+    let (mut goal, mut reached) = (None, (0, Instant::now()));
+    loop {
+        let text = match query(place, PROGRESS) {
+            Ok(text) => text.unwrap_or_default(),
+            Err(Unresponsive) if goal.is_some() && reached.1.elapsed() < EXIT_TIMEOUT => continue,
+            Err(Unresponsive) => String::new(),
+        };
+        let numbers: Vec<u64> = text.split(' ').flat_map(str::parse::<u64>).collect();
+        let [queued, settled, losses] = numbers[..] else {
+            return Ok(());
+        };
+        if settled > reached.0 {
+            reached = (settled, Instant::now());
+        }
+        let is_done = settled >= *goal.get_or_insert(queued) || !waits;
+        let (code, text) = match is_done {
+            true if losses == 0 => return Ok(()),
+            true => (
+                Code::Io,
+                "some changes in new directories were not committed: the mount's log lists their paths",
+            ),
+            false if reached.1.elapsed() > EXIT_TIMEOUT => (
+                Code::Unreachable,
+                "the cluster has not confirmed the latest changes in new directories: the mount keeps trying for one minute, and then logs their paths",
+            ),
+            false => {
+                std::thread::sleep(POLL_INTERVAL);
+                continue;
+            }
+        };
+        return Err(Error::new(code, text));
+    }
 }
 
 /// The mount or its cluster is not responding.
 struct Unresponsive;
 
-/// The pid of the process that serves a mount, if available.
-fn process_of(place: &Path) -> std::result::Result<Option<u32>, Unresponsive> {
+/// The value of one of the attributes that a mount answers without the cluster, if available.
+fn query(place: &Path, name: &'static [u8]) -> std::result::Result<Option<String>, Unresponsive> {
     let (send, answer) = std::sync::mpsc::channel();
     let place = place.to_owned();
     std::thread::spawn(move || {
-        let name = std::ffi::OsStr::from_bytes(PROCESS);
+        let name = std::ffi::OsStr::from_bytes(name);
         // The receiver may have timed out.
         send.send(xattr::get(place, name)).ok();
     });
     let answer = answer
         .recv_timeout(QUERY_TIMEOUT)
         .map_err(|_| Unresponsive)?;
-    // A dead mount has no pid.
-    let value = answer.ok().flatten().unwrap_or_default();
-    Ok(String::from_utf8(value)
-        .ok()
-        .and_then(|text| text.parse().ok()))
+    // A dead mount has no attributes.
+    let value = answer.ok().flatten();
+    Ok(value.and_then(|value| String::from_utf8(value).ok()))
 }
 
 /// Waits for a process to exit. Returns false on timeout.

@@ -1,5 +1,6 @@
 //! Mount options, from command-line flags and from the `-o` list that mount(8) passes on.
 
+pub mod settings;
 pub mod source;
 
 use crate::coherence::ttl::Ttl;
@@ -149,7 +150,7 @@ const OF_MOUNT: [&str; 22] = [
 ];
 
 /// The valid `-o` options, for error messages.
-const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, cache=SIZE, \
+const KNOWN: &str = "ro, allow_other, containers, subdir=DIR, cluster=FILE, timeout=SECONDS, strict, ttl=SECONDS, writeback[=SECONDS], cache=SIZE, \
      cache_dir=DIR[:SIZE], log=FILE, suid, nodev, \
      noexec, noatime, nodiratime, sync, and the generic options of mount(8)";
 
@@ -237,6 +238,11 @@ impl MountOptions {
             ("cache", Some(size)) => self.cache = Some(parse_memory(size)?),
             ("cache_dir", Some(dir)) => {
                 self.cache_dir = Some(CacheDir::try_parse(OsStr::new(dir))?)
+            }
+            ("writeback" | "nowriteback", _) if value.is_none() || name == "writeback" => {
+                return Err(format!(
+                    "mount option '{option}' is part of MountSettings, not of MountOptions"
+                ));
             }
             ("strict", None) => self.ttl = Some(Ttl::NONE),
             ("ttl", Some(text)) => self.ttl = Some(Ttl::of(seconds(option, text)?)),

@@ -169,7 +169,9 @@ impl MountState {
     ) -> FsResult<(SnapshotInode, Attr)> {
         let (client, attr) = match self.snapshots.inodes.get(parent) {
             None => {
-                let attr = check(&self.client, self.inodes.inode(parent), 0).await?;
+                let dir = self.inodes.inode(parent);
+                self.hand_over(dir, false).await?;
+                let attr = check(&self.client, dir, 0).await?;
                 (self.client.clone(), attr)
             }
             Some(folder) if folder.client.view() == View::Live => {

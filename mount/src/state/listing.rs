@@ -205,6 +205,19 @@ impl Listing {
         *self.state.lock().await = State::new();
     }
 
+    /// Restarts the listing with these entries, which are all that the directory has.
+    pub async fn restart_with(&self, entries: Vec<DirEntry>) {
+        let (mut state, more) = (State::new(), false);
+        state.places.take(Page { entries, more });
+        *self.state.lock().await = state;
+    }
+
+    /// Whether nothing was fetched yet.
+    pub async fn is_new(&self) -> bool {
+        let places = &self.state.lock().await.places;
+        places.more && places.pages.is_empty()
+    }
+
     /// The complete listing from the metadata cache, if it is there and fits in one page.
     fn known(&self, client: &Client, limit: u32) -> Option<Page> {
         let known = client.metadata_cache();

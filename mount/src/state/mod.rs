@@ -23,7 +23,7 @@ use crate::state::handles::Handles;
 use crate::state::space::SpaceCache;
 use crate::state::temporary::TemporaryFiles;
 use fuser::{FileAttr, Notifier};
-use quarry_client::Client;
+use quarry_client::{Client, WritebackCache};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::sync::atomic::AtomicBool;
@@ -42,6 +42,8 @@ pub struct Atimes {
 pub struct MountState {
     /// The client, acting as the user of the client file.
     pub client: Client,
+    /// Answers for new directory trees, with `-o writeback`.
+    pub writeback: Option<Arc<WritebackCache>>,
     /// Who checks permissions, and as which user.
     pub permissions: PermissionMode,
     /// The inodes that the kernel has cached.

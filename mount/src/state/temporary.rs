@@ -142,6 +142,11 @@ impl TemporaryFiles {
         NewFile { all, name, inode }
     }
 
+    /// The inode of a name, if it is still open from its exclusive creation.
+    pub fn find_new(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
+        lock(&self.new).get(&(parent, name.to_vec())).copied()
+    }
+
     /// The inode of a name that is about to be unlinked, if it is a new file that is open and empty.
     pub async fn find_unwritten(&self, parent: InodeId, name: &[u8]) -> Option<InodeId> {
         let inode = lock(&self.new).remove(&(parent, name.to_vec()))?;

@@ -22,6 +22,7 @@ mod suites;
 mod sync;
 mod temporary;
 mod unflushed;
+mod writeback;
 
 use anyhow::{Context, Result, ensure};
 use large::large_directories;

@@ -14,6 +14,11 @@ use std::path::Path;
 const WITNESS: &str = "mount 2";
 
 fn check(kind: Kind, mounts: usize, few: u64) -> Result<()> {
+    check_with(kind, mounts, few, "defaults")
+}
+
+/// `options` go to every mount but the witness.
+fn check_with(kind: Kind, mounts: usize, few: u64, options: &str) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     // Other users call as well.
     fs::set_permissions(scratch.path(), Permissions::from_mode(0o755))?;
@@ -27,9 +32,10 @@ fn check(kind: Kind, mounts: usize, few: u64) -> Result<()> {
     {
         let mount = |place: &Path| {
             let mut command = dev.quarry(["mount", "--allow-other"]);
-            if place.ends_with(WITNESS) {
-                command.args(["-o", "strict"]);
-            }
+            command.arg("-o").arg(match place.ends_with(WITNESS) {
+                true => "strict",
+                false => options,
+            });
             Mount::new(command, place)
         };
         Arena::new(&local, &places, &mount)?.check(kind, seeds(few)?)?;
@@ -56,4 +62,23 @@ fn two_mounts_that_race_keep_nothing_old() -> Result<()> {
 #[test]
 fn a_killed_mount_loses_nothing_that_was_synced() -> Result<()> {
     check(Kind::Killed, 1, 8)
+}
+
+#[test]
+fn a_writeback_mount_does_what_a_local_disk_does() -> Result<()> {
+    check_with(Kind::One, 1, 4, "writeback")
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn two_writeback_mounts_are_one_file_system() -> Result<()> {
+        check_with(Kind::Two, 2, 8, "writeback")
+    }
+
+    #[test]
+    fn two_writeback_mounts_that_race_keep_nothing_old() -> Result<()> {
+        check_with(Kind::Racing, 3, 8, "writeback")
+    }
 }

@@ -1,0 +1,201 @@
+//! One delegation as its holder sees it: the tree, the inode ids, the clock and the way to its end. This module performs
+//! no IO and reads no clock.
+
+use super::queue::Origin;
+use super::tree::Tree;
+use quarry_common::error::{Error, Result};
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::delegation::{DELEGATED_INODES_MAX, Grant, InodeRange};
+use quarry_common::wire::meta::{Attr, Caller};
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// The ids that come with a delegation. Most new directories stay small.
+pub const FIRST_INODES: u32 = 1_024;
+
+/// Each further range is this many times as large as the one before.
+const GROWTH: u32 = 4;
+
+/// How long a cache above the client may keep a predicted answer. No invalidation covers it, so the delegation is
+/// returned only after the answer has expired.
+const TTL: Duration = Duration::from_millis(20);
+
+/// The kernel rounds a TTL up to its tick, and starts it only when the caller runs again.
+const TTL_MARGIN: Duration = Duration::from_millis(30);
+
+/// Answers get a TTL from this many changes on, so that a short-lived directory is returned without a wait.
+const CHANGES_FOR_TTL: u64 = 64;
+
+/// The life of a delegation, in order.
+#[derive(Debug)]
+pub enum Phase {
+    /// The client answers for the tree.
+    Active,
+    /// The queued changes cannot be committed. Callers wait until they are discarded.
+    Failed(Error),
+    /// Callers wait until the queued changes are committed and the delegation is returned.
+    Returning,
+}
+
+/// Which directory was delegated, and the ids of everything in it.
+#[derive(Clone, Debug)]
+pub struct Scope {
+    /// The root.
+    pub root: InodeId,
+    /// The directory above the root.
+    pub parent: InodeId,
+    /// The root's name there.
+    pub name: Vec<u8>,
+    ranges: Vec<InodeRange>,
+}
+
+impl Scope {
+    /// Whether an inode is in the tree, if it exists.
+    pub fn contains(&self, inode: InodeId) -> bool {
+        inode == self.root || self.ranges.iter().any(|range| range.contains(inode))
+    }
+
+    /// Whether the root has this name.
+    pub fn is_at(&self, parent: InodeId, name: &[u8]) -> bool {
+        self.parent == parent && self.name == name
+    }
+}
+
+/// A delegation that this client holds.
+#[derive(Debug)]
+pub struct Delegation {
+    /// What it covers.
+    pub scope: Scope,
+    /// The session that holds it.
+    pub session: SessionId,
+    /// Its names and inodes.
+    pub tree: Tree,
+    /// Whether it is in use.
+    pub phase: Phase,
+    /// When the tree was last changed.
+    pub changed_at: Instant,
+    /// Until when a cache above the client may have predicted answers.
+    pub cached_until: Instant,
+    /// Who made the last change.
+    act_as: Option<Arc<Caller>>,
+    changes: u64,
+    /// The metaserver's time at the grant, and when the grant arrived.
+    granted: (Nanos, Instant),
+    unused: VecDeque<InodeRange>,
+}
+
+impl Delegation {
+    /// Takes over the directory `root`, which was just created under `name`.
+    ///
+    /// # Errors
+    /// The grant is invalid.
+    pub fn new(
+        session: SessionId,
+        (root, name): (&Attr, &[u8]),
+        grant: &Grant,
+        now: Instant,
+    ) -> Result<Delegation> {
+        Ok(Delegation {
+            scope: Scope {
+                root: root.inode,
+                parent: root.parent,
+                name: name.to_vec(),
+                ranges: vec![grant.inodes],
+            },
+            session,
+            tree: Tree::new(root, grant)?,
+            phase: Phase::Active,
+            changed_at: now,
+            cached_until: now,
+            act_as: None,
+            changes: 0,
+            granted: (root.btime, now),
+            unused: VecDeque::from([grant.inodes]),
+        })
+    }
+
+    /// Whether the client answers for the tree.
+    pub fn is_active(&self) -> bool {
+        matches!(self.phase, Phase::Active)
+    }
+
+    /// Stops answering for the tree, unless that has happened.
+    pub fn begin_return(&mut self) {
+        if self.is_active() {
+            self.phase = Phase::Returning;
+        }
+    }
+
+    /// The metaserver's time, slightly behind, so that the metaserver accepts it whatever this machine's clock says.
+    pub fn time(&self, now: Instant) -> Nanos {
+        let (time, at) = self.granted;
+        let elapsed = i64::try_from(now.saturating_duration_since(at).as_nanos());
+        Nanos(time.0.saturating_add(elapsed.unwrap_or(i64::MAX)))
+    }
+
+    /// The origin for a change by `act_as`. It is that of the last change if the difference has no effect, because each
+    /// new origin ends a batch.
+    pub fn origin(&self, act_as: &Option<Arc<Caller>>, creates: bool) -> Origin {
+        let is_superuser =
+            |of: &Option<Arc<Caller>>| of.as_ref().is_some_and(|caller| caller.superuser);
+        match !creates && is_superuser(act_as) && is_superuser(&self.act_as) {
+            true => self.last_origin(),
+            false => Origin {
+                root: self.scope.root,
+                act_as: act_as.clone(),
+            },
+        }
+    }
+
+    /// The origin of the last change.
+    pub fn last_origin(&self) -> Origin {
+        Origin {
+            root: self.scope.root,
+            act_as: self.act_as.clone(),
+        }
+    }
+
+    /// Records a change.
+    pub fn handle_changed(&mut self, origin: &Origin, now: Instant) {
+        self.act_as.clone_from(&origin.act_as);
+        (self.changed_at, self.changes) = (now, self.changes + 1);
+    }
+
+    /// The TTL for an answer that is about to be given.
+    pub fn lend(&mut self, now: Instant) -> Duration {
+        if !self.is_active() || self.changes < CHANGES_FOR_TTL {
+            return Duration::ZERO;
+        }
+        self.cached_until = now + TTL + TTL_MARGIN;
+        TTL
+    }
+
+    /// The id for the next inode, unless all are used.
+    pub fn next_id(&self) -> Option<InodeId> {
+        self.unused.front().map(|range| range.first)
+    }
+
+    /// Marks [`Delegation::next_id`] as used.
+    pub fn take_id(&mut self) {
+        if let Some(range) = self.unused.front_mut() {
+            (range.first.0, range.count) = (range.first.0 + 1, range.count - 1);
+        }
+        self.unused.retain(|range| range.count > 0);
+    }
+
+    /// The size of the range to request, once half of the last one is used.
+    pub fn wanted_ids(&self) -> Option<u32> {
+        let last = self.scope.ranges.last()?.count;
+        let unused: u32 = self.unused.iter().map(|range| range.count).sum();
+        let size = (last * GROWTH).min(DELEGATED_INODES_MAX);
+        (self.is_active() && unused <= last / 2).then_some(size)
+    }
+
+    /// Adds a range of ids.
+    pub fn handle_reserved(&mut self, range: InodeRange) {
+        self.scope.ranges.push(range);
+        self.unused.push_back(range);
+    }
+}

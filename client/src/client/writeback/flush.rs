@@ -1,0 +1,307 @@
+//! The flusher: the task that commits batches, one at a time, and returns delegations.
+
+use super::Shared;
+use super::jobs::{Commit, Damage, Job};
+use super::queue::Step;
+use crate::client::escape::escaped;
+use crate::context::commit::RETRIES_MAX;
+use crate::data::DataLink;
+use crate::data::assembler::{Assembler, Batch as Extents, Written};
+use crate::meta::unexpected;
+use bytes::Bytes;
+use quarry_common::error::{Code, Error, Kind, Result};
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
+use quarry_common::retry::Backoff;
+use quarry_common::token::OpenFileToken;
+use quarry_common::wire::meta::delegation::{Batch, BatchStep, DelegationOp, DelegationReply};
+use quarry_common::wire::meta::{Caller, Op, OpReply, Read, ReadReply, View};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// The changes were answered already, so no timeout of the client applies to their commit.
+const NO_DEADLINE: Duration = Duration::from_secs(10 * 365 * 86_400);
+
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// Small chunks in flight: enough to fill the requests to each disk.
+const UPLOADS_MAX: u32 = 256;
+
+/// A chunk with a stream of its own counts as this many small ones.
+const STREAM_WEIGHT: u32 = 16;
+
+/// The longest wait for something that only improves the report of a loss.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Open files whose attributes one request fetches.
+const STAT_BATCH: usize = 1_000;
+
+const READ_WRITE: u8 = OpenFileToken::READ | OpenFileToken::WRITE;
+
+/// A step on its way to the metaserver.
+struct Outgoing {
+    step: BatchStep,
+    /// The offset and the data of a write.
+    data: Option<(u64, Bytes)>,
+    /// Keeps the chunks open until the commit is answered.
+    written: Vec<Written>,
+}
+
+impl Outgoing {
+    fn new(step: Step) -> Outgoing {
+        let (step, data) = match step {
+            Step::Op(step) => (step, None),
+            Step::Write {
+                time,
+                inode,
+                offset,
+                data,
+            } => {
+                let op = Op::CommitExtents {
+                    inode,
+                    extents: Vec::new(),
+                    receipts: Vec::new(),
+                    size: None,
+                    mtime: None,
+                };
+                let step = BatchStep {
+                    time,
+                    new_inode: None,
+                    op,
+                };
+                (step, Some((offset, data.into())))
+            }
+        };
+        let written = Vec::new();
+        Outgoing {
+            step,
+            data,
+            written,
+        }
+    }
+
+    fn handle_written(&mut self, written: Vec<Written>) {
+        if let Op::CommitExtents {
+            extents, receipts, ..
+        } = &mut self.step.op
+        {
+            let new = Extents::of(&written);
+            (*extents, *receipts) = (new.extents, new.receipts);
+        }
+        self.written = written;
+    }
+}
+
+/// Runs the flusher. It never ends.
+pub async fn run(shared: Arc<Shared>) {
+    loop {
+        match shared.update(|state, now| state.next_job(now.instant)) {
+            Job::Sleep(until) => {
+                let until = until.unwrap_or_else(|| Instant::now() + NO_DEADLINE);
+                let _elapsed = tokio::time::timeout_at(until.into(), shared.work.notified()).await;
+                continue;
+            }
+            Job::Commit(commit) => {
+                let root = commit.origin.root;
+                let result = shared.commit(commit).await;
+                shared.update(|state, _| state.handle_committed(root, result));
+            }
+            Job::Reserve(session, root, inodes) => {
+                let reply = shared.send(session, None, DelegationOp::Reserve { root, inodes });
+                let range = match reply.await {
+                    Ok(OpReply::Delegation(DelegationReply::Reserved(range))) => Some(range),
+                    _ => None,
+                };
+                shared.update(|state, _| state.handle_reserved(root, range));
+            }
+            Job::Return(session, roots) => shared.give_back(session, roots).await,
+            Job::Discard(damage) => {
+                shared.report(&damage).await;
+                shared.update(|state, _| state.handle_discarded(damage.scope, damage.error));
+            }
+        }
+        shared.changed.notify_waiters();
+    }
+}
+
+/// Whether an attempt changed nothing, and a later one may succeed.
+fn is_transient(error: &Error) -> bool {
+    matches!(error.kind(), Kind::Retry | Kind::Unavailable)
+}
+
+async fn upload(link: Arc<DataLink>, offset: u64, data: Bytes) -> Result<Vec<Written>> {
+    let mut assembler = Assembler::new(link);
+    assembler.write(offset, data).await?;
+    assembler.take().await
+}
+
+impl Shared {
+    fn check_session(&self, session: SessionId) -> Result<()> {
+        if self.sessions().current() == Some(session) {
+            return Ok(());
+        }
+        let text = "the session expired while this client was disconnected";
+        Err(Error::new(Code::SessionLost, text))
+    }
+
+    /// Applies an operation exactly once, and never in another session: other clients may own the names by then.
+    async fn send(
+        &self,
+        session: SessionId,
+        act_as: Option<&Caller>,
+        op: DelegationOp,
+    ) -> Result<OpReply> {
+        self.check_session(session)?;
+        let (op, deadline) = (Op::Delegation(op), Instant::now() + NO_DEADLINE);
+        let done = (self.sessions()).mutate_in(Some(session), act_as, op, deadline);
+        Ok(done.await?.1)
+    }
+
+    async fn give_back(&self, session: SessionId, roots: Vec<InodeId>) {
+        // The leader sends invalidations only for inodes that it has shown, and the pages of open files need them.
+        for open in self
+            .update(|state, _| state.open_files(&roots))
+            .chunks(STAT_BATCH)
+        {
+            if let Err(error) = self.client.stat_inodes(open).await {
+                tracing::debug!(%error, "cannot register open files for invalidations");
+            }
+        }
+        let op = DelegationOp::Return {
+            roots: roots.clone(),
+        };
+        let returned = self.send(session, None, op).await;
+        self.update(|state, _| {
+            state.handle_returned(&roots);
+            if let Err(error) = returned
+                && self.check_session(session).is_ok()
+            {
+                tracing::debug!(%error, "cannot return a delegation");
+                // If the session still holds it, a recall starts the next attempt.
+                state.in_doubt = Some(session);
+            }
+        });
+        self.polling.notify_one();
+    }
+
+    /// Makes the data of `steps` durable, in new chunks.
+    async fn upload_all(&self, steps: &mut [Outgoing]) -> Result<()> {
+        let slots = Arc::new(Semaphore::new(UPLOADS_MAX as usize));
+        let mut uploads = JoinSet::new();
+        for (at, step) in steps.iter().enumerate() {
+            let Some((offset, data)) = step.data.clone() else {
+                continue;
+            };
+            let weight = match data.len() <= SMALL_CHUNK_LEN_MAX {
+                true => 1,
+                false => STREAM_WEIGHT,
+            };
+            let slot = slots.clone().acquire_many_owned(weight).await;
+            let link = self.client.context.shared.data.clone();
+            uploads.spawn(async move {
+                let _slot = slot;
+                (at, upload(link, offset, data).await)
+            });
+        }
+        while let Some(done) = uploads.join_next().await {
+            let (at, written) =
+                done.map_err(|error| Error::bug("an upload task failed").with_source(error))?;
+            steps[at].handle_written(written?);
+        }
+        Ok(())
+    }
+
+    /// Uploads until that succeeds, fails for good, or the session has ended.
+    async fn upload_patiently(&self, session: SessionId, steps: &mut [Outgoing]) -> Result<()> {
+        let mut backoff = BACKOFF;
+        loop {
+            self.check_session(session)?;
+            match self.upload_all(steps).await {
+                Err(error) if is_transient(&error) => {
+                    tracing::warn!(%error, "cannot write the data of queued files yet");
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
+                uploaded => return uploaded,
+            }
+        }
+    }
+
+    async fn commit(&self, commit: Commit) -> Result<()> {
+        let (session, origin) = (commit.session, commit.origin);
+        let mut rest: Vec<Outgoing> = commit.steps.into_iter().map(Outgoing::new).collect();
+        self.upload_patiently(session, &mut rest).await?;
+        let (mut count, mut rewrites, mut backoff) = (rest.len(), 0, BACKOFF);
+        while !rest.is_empty() {
+            count = count.min(rest.len());
+            let steps: Vec<_> = rest[..count].iter().map(|one| one.step.clone()).collect();
+            let created = steps.iter().filter_map(|step| step.new_inode);
+            let open = created.filter(|inode| commit.open.contains(inode));
+            let batch = Batch {
+                root: origin.root,
+                open: open.map(|inode| (inode, READ_WRITE)).collect(),
+                steps,
+                is_last: false,
+            };
+            let sent = self.send(
+                session,
+                origin.act_as.as_deref(),
+                DelegationOp::Batch(batch),
+            );
+            match sent.await {
+                Ok(OpReply::Delegation(DelegationReply::Applied { openings })) => {
+                    for token in openings {
+                        if let Some(file) = self.client.shared_if_open(token.inode) {
+                            file.handle_granted(READ_WRITE, Some(token));
+                        }
+                    }
+                    rest.drain(..count);
+                }
+                Ok(_) => return Err(unexpected("the result of a batch")),
+                Err(error) if error.code == Code::TooBig && count > 1 => count /= 2,
+                Err(error) if is_transient(&error) => {
+                    tracing::debug!(%error, "commit delayed, retrying");
+                    tokio::time::sleep(backoff.next_delay()).await;
+                }
+                // The members of a placement group have changed.
+                Err(error)
+                    if matches!(error.code, Code::OldReceipt | Code::BadReceipt)
+                        && rewrites < RETRIES_MAX =>
+                {
+                    rewrites += 1;
+                    self.upload_patiently(session, &mut rest).await?;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails the open files of a tree that loses changes, and logs the paths.
+    pub(super) async fn report(&self, damage: &Damage) {
+        let open = damage.inodes.iter();
+        for file in open.filter_map(|inode| self.client.shared_if_open(*inode)) {
+            // The file is unusable at once. Only a commit of its own can make this wait.
+            let _elapsed = timeout(REPORT_TIMEOUT, file.give_up(damage.error.clone())).await;
+        }
+        let read = self.client.read(Read::Paths {
+            view: View::Live,
+            base: InodeId::ROOT,
+            inodes: vec![damage.scope.root],
+        });
+        let found = match timeout(REPORT_TIMEOUT, read).await {
+            Ok(Ok(ReadReply::Paths(mut paths))) => paths.pop().and_then(Result::ok),
+            _ => None,
+        };
+        let root = match found {
+            Some(path) => format!("/{}", escaped(&path)),
+            None => format!(".../{}", escaped(&damage.scope.name)),
+        };
+        tracing::error!("{}", damage.error);
+        for path in &damage.paths {
+            tracing::error!("not committed: {root}{}", escaped(path));
+        }
+    }
+}

@@ -1,0 +1,499 @@
+//! [`WritebackCache`]: answers for the directory trees that this client has just created, and commits their changes
+//! later, in ordered batches.
+//!
+//! | Module | Job |
+//! | --- | --- |
+//! | `tree` | The predicted names and inodes of one tree |
+//! | `queue` | The uncommitted changes, and the choice of a batch |
+//! | `delegation` | One tree with its inode ids and its phase |
+//! | `state`, `jobs` | Every decision, for callers and for the background tasks |
+//! | `flush`, `recall` | The two background tasks, which do all IO |
+
+mod delegation;
+mod flush;
+mod jobs;
+mod queue;
+mod recall;
+mod state;
+#[cfg(test)]
+mod tests;
+mod tree;
+
+use self::delegation::{Delegation, FIRST_INODES};
+use self::queue::{Position, Queue};
+use self::state::{Answer, Now, Reporter, Request, State};
+use self::tree::Tree;
+use crate::client::Client;
+use crate::meta::session::Sessions;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
+use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, User};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
+use tokio::sync::Notify;
+use tokio_util::task::AbortOnDropHandle;
+
+/// The queue holds a quarter of the client's memory for data, up to this limit.
+const QUEUE_LEN_MAX: u64 = 32 << 20;
+
+/// A delegation is returned when its last change is this much older than the delay of a batch.
+const IDLE_AFTER: Duration = Duration::from_secs(3);
+
+/// How long a cluster that cannot delegate is not asked again. Its upgrade may be finalized meanwhile.
+const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(600);
+
+/// A cache that answers for new directory trees without waiting for the cluster, as `quarry mount -o writeback` does.
+///
+/// [`WritebackCache::mkdir`] obtains a delegation for a new directory. **Changes in it are not durable until
+/// [`WritebackCache::flush`]**, and the cluster does not know its latest state. So ask the cache first in every
+/// operation. Where it answers `None` or false, use the [`Client`]: the cluster then has all that the operation needs.
+/// Before an operation for which the cache has no method, call [`WritebackCache::hand_over`].
+///
+/// Methods that wait fail with `Unreachable` after [`Options::meta_deadline`](crate::Options::meta_deadline). Dropping
+/// the cache discards its queue, so call [`WritebackCache::close`] first.
+pub struct WritebackCache {
+    shared: Arc<Shared>,
+    _tasks: [AbortOnDropHandle<()>; 2],
+}
+
+/// How far a [`WritebackCache`] has got with its queue.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WritebackProgress {
+    /// The number of entries queued so far.
+    pub queued: u64,
+    /// The number of those, from the first on, that are committed or lost.
+    pub settled: u64,
+    /// How often a tree has lost changes.
+    pub losses: u64,
+}
+
+/// What the cache shares with its tasks.
+struct Shared {
+    client: Client,
+    state: Mutex<State>,
+    /// Wakes the flusher.
+    work: Notify,
+    /// Wakes the task that polls for recalls.
+    polling: Notify,
+    /// Wakes the callers that wait.
+    changed: Notify,
+}
+
+fn now() -> Now {
+    Now {
+        instant: Instant::now(),
+        wall: SystemTime::now(),
+    }
+}
+
+fn caller_of(user: User) -> Caller {
+    Caller {
+        uid: user.uid,
+        gids: user.gids,
+        superuser: user.admin,
+        opened: Vec::new(),
+    }
+}
+
+impl Shared {
+    fn sessions(&self) -> &Sessions {
+        &self.client.context.shared.sessions
+    }
+
+    /// Accesses the state, and then updates the memory budget and wakes the flusher as necessary.
+    fn update<T>(&self, access: impl FnOnce(&mut State, Now) -> T) -> T {
+        let mut state = self.state.lock().expect("no holder of this lock panics");
+        let before = state.queue.held_len();
+        let result = access(&mut state, now());
+        let after = state.queue.held_len();
+        if before != after {
+            self.client.context.shared.budget.change(before, after);
+        }
+        if state.queue.take_due_earlier() | std::mem::take(&mut state.has_work) {
+            self.work.notify_one();
+        }
+        result
+    }
+
+    /// Repeats `attempt` until it need not wait. Returns its local answer, if it has one. Cancel-safe.
+    async fn answer<T>(
+        &self,
+        mut attempt: impl FnMut(&mut State, Now) -> Result<Answer<T>>,
+    ) -> Result<Option<T>> {
+        let mut deadline = None;
+        loop {
+            // This receives every notification from here on.
+            let changed = self.changed.notified();
+            match self.update(&mut attempt)? {
+                Answer::Local(value) => return Ok(Some(value)),
+                Answer::Remote => return Ok(None),
+                Answer::Wait => self.work.notify_one(),
+            }
+            let until = *deadline.get_or_insert_with(|| self.client.context.meta_deadline());
+            if tokio::time::timeout_at(until.into(), changed)
+                .await
+                .is_err()
+            {
+                let text = "timed out waiting for the cluster to confirm the changes in a new directory; they stay queued";
+                return Err(Error::new(Code::Unreachable, text));
+            }
+        }
+    }
+}
+
+/// A request for a delegation. It ends when this is dropped.
+struct Requesting<'a> {
+    shared: &'a Shared,
+    granted: Option<Delegation>,
+    /// The session, while it may have got a delegation that this client does not know.
+    in_doubt: Option<SessionId>,
+}
+
+impl Drop for Requesting<'_> {
+    fn drop(&mut self) {
+        self.shared.update(|state, _| {
+            state.in_doubt = self.in_doubt.or(state.in_doubt);
+            state.handle_requested(self.granted.take());
+        });
+        self.shared.polling.notify_one();
+    }
+}
+
+impl WritebackCache {
+    /// Creates the cache of a connection. A change waits for `delay`, so that others can join its batch. `client` must
+    /// not act as another user, and files in the trees must be opened through it.
+    ///
+    /// # Errors
+    /// Same as [`Client::user`].
+    pub async fn new(client: Client, delay: Duration) -> Result<WritebackCache> {
+        let user = caller_of(client.user().await?);
+        let len_max = QUEUE_LEN_MAX.min(client.context.shared.options.memory_max / 4);
+        let queue = Queue::new(delay, len_max.max(1));
+        let shared = Arc::new(Shared {
+            client,
+            state: Mutex::new(State::new(user, queue, delay + IDLE_AFTER)),
+            work: Notify::new(),
+            polling: Notify::new(),
+            changed: Notify::new(),
+        });
+        let tasks = [
+            tokio::spawn(flush::run(shared.clone())),
+            tokio::spawn(recall::run(shared.clone())),
+        ];
+        Ok(WritebackCache {
+            shared,
+            _tasks: tasks.map(AbortOnDropHandle::new),
+        })
+    }
+
+    /// Creates a directory as the user that `client` acts as. Outside the trees, this waits for the cluster and tries
+    /// to start a new tree.
+    ///
+    /// # Errors
+    /// Same as [`Client::mkdir_in`].
+    pub async fn mkdir(
+        &self,
+        client: &Client,
+        (parent, name): (InodeId, &[u8]),
+        mode: NewMode,
+    ) -> Result<Attr> {
+        let op = Op::Mkdir {
+            parent,
+            name: name.to_vec(),
+            mode,
+        };
+        if let Some(attr) = self.change(client, op).await? {
+            return Ok(attr);
+        }
+        if (self.shared).update(|state, now| state.begin_request(now.instant)) {
+            match self.request(client, (parent, name), mode).await {
+                Err(error) if error.code == Code::NotSupported => {
+                    tracing::warn!("changes wait for the cluster despite write-back: {error}");
+                    let until = Some(Instant::now() + UNSUPPORTED_BACKOFF);
+                    self.shared.update(|state, _| state.backoff_until = until);
+                }
+                made => return made,
+            }
+        }
+        client.mkdir_in(parent, name, mode).await
+    }
+
+    async fn request(
+        &self,
+        client: &Client,
+        (parent, name): (InodeId, &[u8]),
+        mode: NewMode,
+    ) -> Result<Attr> {
+        let mut requesting = Requesting {
+            shared: &self.shared,
+            granted: None,
+            in_doubt: None,
+        };
+        let op = Op::Delegation(DelegationOp::Mkdir {
+            parent,
+            name: name.to_vec(),
+            mode,
+            inodes: FIRST_INODES,
+        });
+        let (sessions, deadline) = (self.shared.sessions(), client.context.meta_deadline());
+        requesting.in_doubt = Some(sessions.session(deadline).await?);
+        let act_as = client.context.act_as.as_deref();
+        let done = sessions.mutate_in(None, act_as, op, deadline).await;
+        let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
+        requesting.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
+        let (session, OpReply::Delegation(DelegationReply::Made { attr, grant })) = done? else {
+            return Err(unexpected("a new directory"));
+        };
+        let granted =
+            grant.map(|grant| Delegation::new(session, (&attr, name), &grant, Instant::now()));
+        requesting.granted = granted.transpose()?;
+        requesting.in_doubt = None;
+        Ok(attr)
+    }
+
+    /// Makes a change as the user that `client` acts as, if it lies within a tree. Returns the attributes of the inode
+    /// that was created, changed, moved or removed; they are current unless that inode was handed over.
+    ///
+    /// # Errors
+    /// The error of the operation. A rename also reports a loss in a tree that it may publish, once.
+    pub async fn change(&self, client: &Client, op: Op) -> Result<Option<Attr>> {
+        let sets_atime = matches!(&op, Op::SetAttr { set, .. } if set.atime.is_some());
+        let changed = self.submit(client, op, false).await?;
+        if let Some(attr) = changed.as_ref().filter(|_| sets_atime) {
+            client.context.shared.access_times.forget(attr.inode);
+        }
+        Ok(changed)
+    }
+
+    /// Creates a file in a tree, for [`WritebackCache::write`]. [`WritebackCache::release`] must follow.
+    ///
+    /// # Errors
+    /// Same as [`Client::create_in`].
+    pub async fn create(
+        &self,
+        client: &Client,
+        (parent, name): (InodeId, &[u8]),
+        mode: NewMode,
+    ) -> Result<Option<Attr>> {
+        let op = Op::Create {
+            parent,
+            name: name.to_vec(),
+            mode,
+            exclusive: true,
+        };
+        self.submit(client, op, true).await
+    }
+
+    async fn submit(&self, client: &Client, op: Op, opens: bool) -> Result<Option<Attr>> {
+        let request = self.shared.update(|state, _| Request {
+            op,
+            act_as: client.context.act_as.clone(),
+            opens,
+            barrier: state.queue.last(),
+            loss_count: state.loss_count,
+        });
+        let attempt = |state: &mut State, now| state.change(&request, now);
+        self.shared.answer(attempt).await
+    }
+
+    /// Queues data for a file from [`WritebackCache::create`], at `offset` or, for `None`, at the end. Returns false
+    /// if the file is or has now been handed over. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn write(&self, inode: InodeId, offset: Option<u64>, data: &[u8]) -> Result<bool> {
+        let attempt = |state: &mut State, now| state.write(inode, offset, data, now);
+        Ok(self.shared.answer(attempt).await?.is_some())
+    }
+
+    /// Records that a file was closed, which completes its entry in the queue.
+    pub fn release(&self, inode: InodeId) {
+        self.shared.update(|state, _| state.release(inode));
+    }
+
+    /// Commits an inode's queued changes and leaves it to the [`Client`] from now on. For a directory, this returns the
+    /// delegation. With `is_for_change`, all earlier changes are committed, so that the next one cannot overtake them.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn hand_over(&self, inode: InodeId, is_for_change: bool) -> Result<()> {
+        let mut barrier = (!is_for_change).then(Position::default);
+        let attempt = |state: &mut State, _| {
+            let barrier = *barrier.get_or_insert(state.queue.last());
+            Ok(state.hand_over::<()>(inode, barrier))
+        };
+        self.shared.answer(attempt).await.map(drop)
+    }
+
+    async fn inspect<T>(
+        &self,
+        client: &Client,
+        inode: InodeId,
+        read: impl Fn(&Tree, &Caller) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let act_as = client.context.act_as.as_deref();
+        let attempt = |state: &mut State, now| state.inspect(inode, act_as, &read, now);
+        self.shared.answer(attempt).await
+    }
+
+    /// Returns an inode's attributes, if the user that `client` acts as has the access in `want` (access(2) bits).
+    ///
+    /// # Errors
+    /// `AccessDenied`, `Unreachable`.
+    pub async fn attr(&self, client: &Client, inode: InodeId, want: u8) -> Result<Option<Attr>> {
+        let read = |tree: &Tree, caller: &Caller| {
+            let found = &tree.node(inode).inode;
+            if want != 0 {
+                found.check(caller, want.into())?;
+            }
+            Ok(found.attr.clone())
+        };
+        self.inspect(client, inode, read).await
+    }
+
+    /// Looks up a name.
+    ///
+    /// # Errors
+    /// `NotFound`, `NameTooLong`, `AccessDenied`, `Unreachable`.
+    pub async fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Option<InodeId>> {
+        let read = |tree: &Tree, caller: &Caller| tree.lookup(caller, (parent, name));
+        self.inspect(&self.shared.client, parent, read).await
+    }
+
+    /// Returns all entries of a directory, sorted by name and without attributes. If there are more than `limit`, the
+    /// delegation is returned instead.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn list(&self, dir: InodeId, limit: usize) -> Result<Option<Vec<DirEntry>>> {
+        let read = |tree: &Tree, _: &Caller| {
+            let entries = &tree.node(dir).entries;
+            let entry = |(name, inode): (&Vec<u8>, &InodeId)| DirEntry {
+                name: name.clone(),
+                inode: *inode,
+                kind: tree.node(*inode).inode.attr.kind,
+                attr: None,
+            };
+            Ok((entries.len() <= limit).then(|| entries.iter().map(entry).collect()))
+        };
+        match self.inspect(&self.shared.client, dir, read).await? {
+            Some(None) => self.hand_over(dir, false).await.map(|()| None),
+            listed => Ok(listed.flatten()),
+        }
+    }
+
+    /// Returns the target of a symbolic link.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn read_link(&self, inode: InodeId) -> Result<Option<Vec<u8>>> {
+        let read = |tree: &Tree, _: &Caller| Ok(tree.node(inode).target.clone());
+        self.inspect(&self.shared.client, inode, read).await
+    }
+
+    /// Returns the value of an extended attribute.
+    ///
+    /// # Errors
+    /// `NoAttribute`, `AccessDenied`, `Unreachable`.
+    pub async fn get_xattr(&self, inode: InodeId, name: &[u8]) -> Result<Option<Vec<u8>>> {
+        let read = |tree: &Tree, caller: &Caller| tree.node(inode).inode.get_xattr(caller, name);
+        self.inspect(&self.shared.client, inode, read).await
+    }
+
+    /// Returns the names of an inode's extended attributes.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn list_xattrs(&self, inode: InodeId) -> Result<Option<Vec<Vec<u8>>>> {
+        let read = |tree: &Tree, caller: &Caller| Ok(tree.node(inode).inode.list_xattrs(caller));
+        self.inspect(&self.shared.client, inode, read).await
+    }
+
+    /// Whether an inode is in a tree, even if it was handed over. The metadata cache may then be behind.
+    pub fn contains(&self, inode: InodeId) -> bool {
+        self.shared.update(|state, _| state.find(inode).is_some())
+    }
+
+    /// Whether the cache holds no delegation.
+    pub fn is_empty(&self) -> bool {
+        self.shared.update(|state, _| state.delegations.is_empty())
+    }
+
+    /// How long a cache above this one may keep an inode's attributes and, for a directory, its names. The delegation is
+    /// kept for that long. `None` if this cache does not answer for the inode.
+    pub fn ttl(&self, inode: InodeId) -> Option<Duration> {
+        self.shared.update(|state, now| {
+            let at = state.find_local(inode)?;
+            Some(state.delegations[at].lend(now.instant))
+        })
+    }
+
+    /// Waits until all changes so far are committed or lost. [`WritebackCache::check`] tells which. Cancel-safe.
+    ///
+    /// # Errors
+    /// `Unreachable`.
+    pub async fn flush(&self) -> Result<()> {
+        let last = self.shared.update(|state, _| state.queue.last());
+        let attempt = |state: &mut State, _| Ok(state.after::<()>(last));
+        self.shared.answer(attempt).await.map(drop)
+    }
+
+    /// Reports a loss of changes, once: in the tree that has or had `inode`, or in one directly below it. For `None`,
+    /// reports a loss in any tree.
+    ///
+    /// # Errors
+    /// `ClusterFull` if there was no space, and otherwise `Io`. The text names the tree and the cause.
+    pub fn check(&self, inode: Option<InodeId>) -> Result<()> {
+        self.shared.update(|state, _| {
+            state.report_loss(Reporter::Sync, |loss| {
+                inode.is_none_or(|inode| loss.scope.contains(inode) || loss.scope.parent == inode)
+            })
+        })
+    }
+
+    /// Makes all queued changes due, and returns the progress so far.
+    pub fn hurry(&self) -> WritebackProgress {
+        self.shared.update(|state, _| {
+            state.has_work |= !state.queue.hurry(state.queue.last());
+            WritebackProgress {
+                queued: state.queue.last().0,
+                settled: state.queue.settled().0,
+                losses: state.loss_count,
+            }
+        })
+    }
+
+    /// Commits all changes and returns all delegations. Changes that are still queued after `timeout` are logged as
+    /// lost.
+    ///
+    /// # Errors
+    /// `Io` if any change was lost since the cache was created, even if that was reported before.
+    pub async fn close(&self, timeout: Duration) -> Result<()> {
+        let returned = async {
+            let attempt = |state: &mut State, _| Ok(state.return_all::<()>());
+            // The client's own deadline may be shorter.
+            while self.shared.answer(attempt).await.is_err() {
+                tokio::task::yield_now().await;
+            }
+        };
+        let _elapsed = tokio::time::timeout(timeout, returned).await;
+        let text = format!("the cluster did not respond within {} s", timeout.as_secs());
+        let cause = Error::new(Code::Unreachable, text);
+        let (earlier, left) = self.shared.update(|state, _| {
+            let held = state.delegations.iter();
+            let left: Vec<_> = held.filter_map(|held| state.damage(held, &cause)).collect();
+            (state.loss_count, left)
+        });
+        for damage in &left {
+            self.shared.report(damage).await;
+        }
+        if earlier == 0 && left.is_empty() {
+            return Ok(());
+        }
+        let text = "some changes in new directories were not committed: the log lists their paths";
+        Err(Error::new(Code::Io, text))
+    }
+}

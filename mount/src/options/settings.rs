@@ -1,0 +1,92 @@
+//! The complete settings of a mount. Programs build [`MountOptions`] as a literal, so it cannot
+//! grow, and newer options live here.
+
+use super::{MountOptions, seconds};
+use std::time::Duration;
+
+/// How long a change waits for others with plain `-o writeback`.
+const WRITEBACK_DELAY: Duration = Duration::from_millis(100);
+
+/// The longest delay, which also bounds the work that a crash can lose.
+const WRITEBACK_DELAY_MAX: Duration = Duration::from_secs(60);
+
+/// All settings of a mount.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MountSettings {
+    /// The basic options.
+    pub options: MountOptions,
+    /// Answer changes in new directories at once, and start to commit them after this delay.
+    /// Closing a file there does not make it durable. Default: off.
+    pub writeback: Option<Duration>,
+}
+
+impl From<MountOptions> for MountSettings {
+    fn from(options: MountOptions) -> MountSettings {
+        MountSettings {
+            options,
+            writeback: None,
+        }
+    }
+}
+
+impl MountSettings {
+    /// Applies an `-o` list, such as `writeback,timeout=30`.
+    ///
+    /// # Errors
+    /// An option is unknown or invalid. The message says what is accepted.
+    pub fn add(&mut self, list: &str) -> Result<(), String> {
+        for option in list.split(',') {
+            match (option, option.strip_prefix("writeback=")) {
+                ("writeback", _) => self.writeback = Some(WRITEBACK_DELAY),
+                ("nowriteback", _) => self.writeback = None,
+                (_, Some(text)) => self.writeback = Some(writeback_delay(option, text)?),
+                _ => self.options.add(option)?,
+            }
+        }
+        Ok(())
+    }
+}
+
+fn writeback_delay(option: &str, text: &str) -> Result<Duration, String> {
+    match seconds(option, text)? {
+        // Whoever writes this is more likely to mean "off" than "without delay".
+        delay if delay.is_zero() => Err(format!(
+            "mount option '{option}': the delay must not be zero; 'nowriteback' turns the option off"
+        )),
+        delay if delay > WRITEBACK_DELAY_MAX => Err(format!(
+            "mount option '{option}': the maximum delay is {} seconds",
+            WRITEBACK_DELAY_MAX.as_secs()
+        )),
+        delay => Ok(delay),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(list: &str) -> Result<MountSettings, String> {
+        let mut settings = MountSettings::default();
+        settings.add(list).map(|()| settings)
+    }
+
+    #[test]
+    fn writeback_is_off_unless_it_is_named() {
+        let delay = |list| parsed(list).unwrap().writeback;
+        assert_eq!(delay("defaults,,async"), None);
+        assert_eq!(delay("writeback"), Some(WRITEBACK_DELAY));
+        assert_eq!(delay("writeback=2s"), Some(Duration::from_secs(2)));
+        assert_eq!(delay("writeback,nowriteback"), None);
+        assert!(parsed("writeback,noatime").unwrap().options.no_atime);
+        for (list, cause) in [
+            ("writeback=0", "nowriteback"),
+            ("writeback=5min", "60 seconds"),
+            ("writeback=on", "invalid duration 'on'"),
+            ("write_back", "writeback[=SECONDS]"),
+        ] {
+            let error = parsed(list).unwrap_err();
+            assert!(error.contains(cause), "{list}: {error}");
+        }
+    }
+}
