@@ -16,9 +16,13 @@ public final class RealHdfs {
       String[] setting = args[i].split("=", 2);
       conf.set(setting[0], setting[1]);
     }
+    // Without a host name of their own, the DataNodes listen on loopback.
+    boolean ownAddresses = conf.get("dfs.datanode.hostname") != null;
     MiniDFSCluster cluster = new MiniDFSCluster.Builder(conf, new File(args[0]))
         .nameNodePort(Integer.parseInt(args[1]))
         .numDataNodes(Integer.parseInt(args[2]))
+        .checkDataNodeAddrConfig(ownAddresses)
+        .checkDataNodeHostConfig(ownAddresses)
         .skipFsyncForTesting(!conf.getBoolean("dfs.datanode.synconclose", false))
         .build();
     cluster.waitActive();

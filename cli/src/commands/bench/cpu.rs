@@ -43,6 +43,19 @@ impl Processes {
         Processes { pids, whole }
     }
 
+    /// This process alone.
+    pub fn client_only() -> Processes {
+        Processes {
+            pids: BTreeSet::from([std::process::id()]),
+            whole: false,
+        }
+    }
+
+    /// The process ids.
+    pub fn pids(&self) -> BTreeSet<u32> {
+        self.pids.clone()
+    }
+
     /// What the CPU time covers, in words.
     pub fn note(&self) -> String {
         match self.whole {
@@ -91,7 +104,7 @@ fn seconds_of(pid: u32) -> f64 {
 }
 
 /// The port of an address, if it is this machine's.
-fn local_port(address: &str) -> Option<u16> {
+pub fn local_port(address: &str) -> Option<u16> {
     let here = |ip: IpAddr| ip.is_loopback() || UdpSocket::bind((ip, 0)).is_ok();
     let mut addresses = address.to_socket_addrs().ok()?;
     addresses

@@ -1,9 +1,11 @@
 //! Runs a benchmark operation from many concurrent callers and records its latencies.
 
-use super::Bed;
+use super::cpu::Processes;
+use super::events::EventCounters;
 use super::report::{Figure, Work};
 use anyhow::Result;
 use hdrhistogram::Histogram;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -48,12 +50,32 @@ impl Latencies {
     }
 }
 
-impl Bed<'_> {
-    /// Runs `count` operations with `callers` at a time; `operation` gets the number of its caller and
-    /// its own. `work` says what the whole is; `best` what is possible a second.
+/// Measures the time, CPU time and events that operations take.
+pub struct Meter {
+    processes: Processes,
+    counters: EventCounters,
+}
+
+impl Meter {
+    /// Measures these processes, and the devices that hold the directories `disks`.
+    pub fn new(processes: Processes, disks: &[PathBuf]) -> Meter {
+        let counters = EventCounters::new(processes.pids(), disks);
+        Meter {
+            processes,
+            counters,
+        }
+    }
+
+    /// Says which processes are measured.
+    pub fn note(&self) -> String {
+        self.processes.note()
+    }
+
+    /// Runs `count` operations, `callers` at a time. `operation` gets the caller's number and its own. `work` is the
+    /// total amount, and `best` the rate that this machine could reach.
     ///
     /// # Errors
-    /// The first of any operation.
+    /// The first error of any operation.
     pub async fn drive<F, W>(
         &self,
         name: &str,
@@ -67,6 +89,7 @@ impl Bed<'_> {
         W: Future<Output = Result<()>> + Send,
     {
         eprintln!("{name}");
+        let counted = self.counters.read();
         let before = self.processes.so_far();
         let started = Instant::now();
         let next = Arc::new(AtomicU64::new(0));
@@ -95,6 +118,7 @@ impl Bed<'_> {
             work,
             elapsed: started.elapsed(),
             spent: self.processes.since(before),
+            events: self.counters.read().since(&counted),
             latencies,
             best,
         })

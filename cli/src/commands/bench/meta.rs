@@ -52,7 +52,7 @@ impl Meta {
             limits: limits.list(bed.replicas),
             notes: vec![
                 "best here: local appends of 4 KiB, each synced before the next; commands that share a sync can be faster".into(),
-                bed.processes.note(),
+                bed.meter.note(),
             ],
         })
     }
@@ -86,34 +86,38 @@ impl Meta {
         let (create, stat) = (round.clone(), round.clone());
         let (rename, remove) = (round.clone(), round);
         let figures = vec![
-            bed.drive(
-                &name("create"),
-                amount,
-                work,
-                Some(syncs),
-                move |caller, number| create.clone().create(caller, number),
-            )
-            .await?,
-            bed.drive(&name("stat"), amount, work, None, move |caller, number| {
-                stat.clone().stat(caller, number)
-            })
-            .await?,
-            bed.drive(
-                &name("rename"),
-                amount,
-                work,
-                Some(syncs),
-                move |caller, number| rename.clone().rename(caller, number),
-            )
-            .await?,
-            bed.drive(
-                &name("remove"),
-                amount,
-                work,
-                Some(syncs),
-                move |caller, number| remove.clone().remove(caller, number),
-            )
-            .await?,
+            bed.meter
+                .drive(
+                    &name("create"),
+                    amount,
+                    work,
+                    Some(syncs),
+                    move |caller, number| create.clone().create(caller, number),
+                )
+                .await?,
+            bed.meter
+                .drive(&name("stat"), amount, work, None, move |caller, number| {
+                    stat.clone().stat(caller, number)
+                })
+                .await?,
+            bed.meter
+                .drive(
+                    &name("rename"),
+                    amount,
+                    work,
+                    Some(syncs),
+                    move |caller, number| rename.clone().rename(caller, number),
+                )
+                .await?,
+            bed.meter
+                .drive(
+                    &name("remove"),
+                    amount,
+                    work,
+                    Some(syncs),
+                    move |caller, number| remove.clone().remove(caller, number),
+                )
+                .await?,
         ];
         clients.close().await?;
         Ok(figures)

@@ -2,9 +2,13 @@
 
 mod cpu;
 mod drive;
+mod events;
+mod fill;
 mod limits;
+mod link;
 mod meta;
 mod report;
+mod scan;
 mod small;
 mod stream;
 
@@ -13,6 +17,8 @@ use crate::output::format::counted;
 use anyhow::{Context as _, Result, bail};
 use clap::Subcommand;
 use cpu::Processes;
+use drive::Meter;
+use events::EventCounters;
 use limits::Limits;
 use quarry_client::Client;
 use quarry_common::wire::meta::Status;
@@ -23,8 +29,8 @@ use tokio::task::JoinSet;
 
 /// Benchmark the cluster and compare it with this machine's hardware limits
 ///
-/// The benchmark runs in its own directory, /bench-..., and removes it at the end. CPU time covers this process and all
-/// servers that run on this machine.
+/// The benchmarks write, read, small and meta run in their own directory, /bench-..., and remove it at the end. CPU time
+/// and context switches cover this process and all servers that run on this machine.
 #[derive(Debug, clap::Args)]
 pub struct Bench {
     #[command(subcommand)]
@@ -36,27 +42,45 @@ pub struct Bench {
 
 #[derive(Debug, Subcommand)]
 enum What {
+    #[command(flatten)]
+    Cluster(Workload),
+    /// Measure a bare TLS stream between two machines, the limit of an encrypted read
+    ///
+    /// Run 'quarry bench link --listen HOST' on one machine and 'quarry bench link HOST' on the other. Both need a
+    /// client file of the same user. The cluster is not contacted.
+    Link(link::Link),
+}
+
+#[derive(Debug, Subcommand)]
+enum Workload {
     /// Write large files, syncing every replica
     Write(stream::Stream),
     /// Read large files
     ///
     /// Reads over QUIC twice: a first time, then from the servers' page cache. If a dataserver runs on this machine,
-    /// also measures same-host reads, which bypass the network.
+    /// also measures same-host reads, which bypass the network. Then reads as a client on another machine does by
+    /// default: over TCP where its port answers.
     Read(stream::Stream),
     /// Write and read small files
     Small(small::Small),
     /// Create, stat, rename and remove empty files
     Meta(meta::Meta),
+    /// Read existing files and discard their data
+    Scan(scan::Scan),
+    /// Create many files and keep them, then access a random sample
+    ///
+    /// Shows how the cluster behaves as it grows. Remove the files with 'quarry rm -r DIR'.
+    Fill(fill::Fill),
 }
 
 /// The environment that a benchmark runs in.
 pub struct Bed<'a> {
     /// The cluster.
     pub client: &'a Client,
-    /// A directory of its own.
+    /// The temporary directory. It does not exist for `scan` and `fill`.
     pub dir: Vec<u8>,
-    /// The processes whose CPU time counts.
-    pub processes: Processes,
+    /// Runs and measures the operations.
+    pub meter: Meter,
     /// Where the local disk is measured.
     pub scratch: PathBuf,
     /// Copies of every chunk.
@@ -69,9 +93,13 @@ impl Bench {
     /// # Errors
     /// Cluster and local disk errors.
     pub async fn run(self, context: &Context) -> Result<()> {
+        let workload = match &self.what {
+            What::Cluster(workload) => workload,
+            What::Link(link) => return link.run(context).await,
+        };
         let client = context.connect().await?;
         let dir = format!("/bench-{:08x}", rand::random::<u32>()).into_bytes();
-        let measured = interruptible(self.measure(&client, dir.clone())).await;
+        let measured = interruptible(Box::pin(self.measure(workload, &client, dir.clone()))).await;
         // Also after Ctrl-C and errors: nothing of a benchmark stays, unless Ctrl-C comes once more.
         let removed = interruptible(async {
             match client.lstat(&dir).await {
@@ -89,32 +117,35 @@ impl Bench {
             )
         })?;
         closed?;
-        match context.json {
-            true => context.print_json(&report.json()),
-            false => context.print(&report.text()),
-        }
+        report.print(context)
     }
 
-    async fn measure(&self, client: &Client, dir: Vec<u8>) -> Result<Report> {
+    async fn measure(&self, workload: &Workload, client: &Client, dir: Vec<u8>) -> Result<Report> {
         let status = client.status().await?;
         let Some((_, pool, _)) = status.pools.first() else {
             bail!("the cluster has no pool: check 'quarry status'");
         };
         let scratch = self.scratch.clone().unwrap_or_else(|| local_disk(&status));
-        client.mkdir(&dir, 0o700).await?;
+        if !matches!(workload, Workload::Scan(_) | Workload::Fill(_)) {
+            client.mkdir(&dir, 0o700).await?;
+        }
         let bed = Bed {
             client,
             dir,
-            processes: Processes::find(&status),
+            meter: Meter::new(Processes::find(&status), &disks_here(&status)),
             scratch,
             replicas: pool.redundancy.members(),
         };
-        match &self.what {
-            What::Write(stream) => stream.write(&bed).await,
-            What::Read(stream) => stream.read(&bed).await,
-            What::Small(small) => small.run(&bed).await,
-            What::Meta(meta) => meta.run(&bed).await,
-        }
+        let mut report = match workload {
+            Workload::Write(stream) => stream.write(&bed).await?,
+            Workload::Read(stream) => stream.read(&bed).await?,
+            Workload::Small(small) => small.run(&bed).await?,
+            Workload::Meta(meta) => meta.run(&bed).await?,
+            Workload::Scan(scan) => scan.run(&bed).await?,
+            Workload::Fill(fill) => fill.run(&bed).await?,
+        };
+        report.notes.push(EventCounters::note());
+        Ok(report)
     }
 }
 
@@ -198,6 +229,16 @@ impl Bed<'_> {
         eprintln!("measuring this machine in {}", scratch.display());
         tokio::task::spawn_blocking(move || Limits::measure(&scratch, len)).await?
     }
+}
+
+/// The data directories of the dataservers on this machine.
+fn disks_here(status: &Status) -> Vec<PathBuf> {
+    let servers = status.servers.iter();
+    servers
+        .filter(|server| cpu::local_port(&server.address).is_some())
+        .flat_map(|server| &server.disks)
+        .map(|disk| PathBuf::from(&disk.report.path))
+        .collect()
 }
 
 /// The parent of a disk of the cluster that is on this machine, else the usual place for temporary files.

@@ -2,13 +2,18 @@
 
 use super::cpu::Spent;
 use super::drive::Latencies;
+use super::events::Events;
+use crate::context::Context;
 use crate::output::format::grouped;
 use crate::output::table::Table;
+use anyhow::Result;
 use serde_json::{Value, json};
 use std::time::Duration;
 
 /// A gigabyte, as in all figures here.
 const GB: f64 = 1e9;
+
+const MB: f64 = 1e6;
 
 /// Everything that a benchmark found.
 pub struct Report {
@@ -32,6 +37,8 @@ pub struct Figure {
     pub elapsed: Duration,
     /// What was used for it.
     pub spent: Spent,
+    /// The datagrams, context switches and syncs that it took.
+    pub events: Events,
     /// How long each operation took.
     pub latencies: Latencies,
     /// What this machine could do at best, in the same unit a second.
@@ -78,6 +85,26 @@ impl Figure {
         let per = if self.is_bytes() { GB } else { 1e6 };
         self.spent.seconds * per / self.amount().max(1.0)
     }
+
+    /// Each kind of event with its JSON name, its total, and its count per megabyte or operation.
+    fn event_counts(&self) -> [(&'static str, Option<u64>, Option<f64>); 3] {
+        let per = if self.is_bytes() { MB } else { 1.0 };
+        let each = |count: u64| count as f64 * per / self.amount().max(1.0);
+        [
+            ("datagrams", self.events.datagrams),
+            ("context_switches", self.events.context_switches),
+            ("syncs", self.events.syncs),
+        ]
+        .map(|(name, count)| (name, count, count.map(each)))
+    }
+
+    /// The unit that events are counted per, in text and in JSON keys.
+    fn event_unit(&self) -> (&'static str, &'static str) {
+        match self.is_bytes() {
+            true => ("MB", "mb"),
+            false => ("op", "operation"),
+        }
+    }
 }
 
 fn rate_text(rate: f64, is_bytes: bool) -> String {
@@ -96,7 +123,18 @@ fn time_text(micros: u64) -> String {
 }
 
 impl Report {
-    /// For people.
+    /// Prints the report as text or JSON.
+    ///
+    /// # Errors
+    /// Standard output cannot be written.
+    pub fn print(&self, context: &Context) -> Result<()> {
+        match context.json {
+            true => context.print_json(&self.json()),
+            false => context.print(&self.text()),
+        }
+    }
+
+    /// The report as tables.
     pub fn text(&self) -> String {
         let head = [
             "",
@@ -107,8 +145,11 @@ impl Report {
             "p50",
             "p99",
             "max",
+            "datagrams",
+            "switches",
+            "syncs",
         ];
-        let mut figures = Table::new(&head, &[1, 2, 3, 4, 5, 6, 7]);
+        let mut figures = Table::new(&head, &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]);
         for figure in &self.figures {
             let is_bytes = figure.is_bytes();
             let (best, share) = match figure.best {
@@ -119,7 +160,7 @@ impl Report {
                 ),
             };
             let unit = if is_bytes { "s/GB" } else { "us/op" };
-            figures.row(vec![
+            let mut cells = vec![
                 figure.name.clone(),
                 rate_text(figure.rate(), is_bytes),
                 best,
@@ -128,7 +169,13 @@ impl Report {
                 time_text(figure.latencies.p50()),
                 time_text(figure.latencies.p99()),
                 time_text(figure.latencies.max()),
-            ]);
+            ];
+            let (per, _) = figure.event_unit();
+            cells.extend(figure.event_counts().map(|(_, _, each)| match each {
+                Some(each) => format!("{each:.2}/{per}"),
+                None => "-".into(),
+            }));
+            figures.row(cells);
         }
         let mut limits = Table::new(&["this machine, in the same run", ""], &[1]);
         for limit in &self.limits {
@@ -137,7 +184,10 @@ impl Report {
                 rate_text(limit.rate, limit.is_bytes),
             ]);
         }
-        let mut text = format!("{}\n\n{}\n{}", self.what, figures.text(), limits.text());
+        let mut text = format!("{}\n\n{}", self.what, figures.text());
+        if !self.limits.is_empty() {
+            text.push_str(&format!("\n{}", limits.text()));
+        }
         for note in &self.notes {
             text.push_str(&format!("\n  {note}"));
         }
@@ -169,6 +219,11 @@ impl Report {
                     object["operations_per_second"] = figure.rate().into();
                     object["cpu_us_per_operation"] = figure.cpu().into();
                 }
+            }
+            let (_, per) = figure.event_unit();
+            for (name, count, each) in figure.event_counts() {
+                object[name] = count.into();
+                object[format!("{name}_per_{per}")] = each.into();
             }
             object
         };
@@ -207,6 +262,11 @@ mod tests {
                     seconds: 12.0,
                     whole: true,
                 },
+                events: Events {
+                    datagrams: Some(64_000),
+                    context_switches: Some(2_000),
+                    syncs: None,
+                },
                 latencies,
                 best: Some(1e9),
             }],
@@ -226,12 +286,17 @@ mod tests {
             "5.0 ms",
             "10.0 ms",
             "10.000 GB/s",
+            "16.00/MB",
+            "0.50/MB",
             "a note",
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }
         let json = report.json();
         assert_eq!(json["figures"][0]["cpu_seconds_per_gb"], 3.0);
+        assert_eq!(json["figures"][0]["datagrams_per_mb"], 16.0);
+        assert_eq!(json["figures"][0]["context_switches"], 2_000);
+        assert_eq!(json["figures"][0].get("syncs_per_mb"), Some(&Value::Null));
         assert_eq!(json["limits"][0]["bytes_per_second"], 1e10);
     }
 }

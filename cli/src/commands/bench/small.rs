@@ -68,6 +68,7 @@ impl Small {
             }
         };
         let written = bed
+            .meter
             .drive("write", amount, work, Some(limits.syncs), write)
             .await?;
         let (readers, size) = (clients.clone(), self.size);
@@ -81,7 +82,7 @@ impl Small {
                 Ok(())
             }
         };
-        let read = bed.drive("read", amount, work, None, read).await?;
+        let read = bed.meter.drive("read", amount, work, None, read).await?;
         clients.close().await?;
         Ok(Report {
             what: format!(
@@ -95,7 +96,7 @@ impl Small {
             limits: limits.list(bed.replicas),
             notes: vec![
                 "best here: local appends of 4 KiB, each synced before the next; many files that share a sync can be faster".into(),
-                bed.processes.note(),
+                bed.meter.note(),
             ],
         })
     }

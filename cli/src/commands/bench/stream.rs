@@ -6,6 +6,8 @@ use crate::output::format::{counted, human};
 use crate::parse::path::join;
 use anyhow::{Result, ensure};
 use bytes::Bytes;
+use quarry_client::transport::quic::Quic;
+use quarry_client::transport::tcp::ReadTransport;
 use quarry_client::{Client, Options, PublishOptions};
 use std::pin::Pin;
 use std::sync::Arc;
@@ -45,7 +47,7 @@ impl Stream {
             limits: limits.list(bed.replicas),
             notes: vec![
                 "best here: the sequential write of the same bytes, shared by all copies".into(),
-                bed.processes.note(),
+                bed.meter.note(),
                 "p50, p99, max: a whole file, until all replicas are synced and the file is published"
                     .into(),
             ],
@@ -60,27 +62,28 @@ impl Stream {
         let limits = bed.limits(self.size).await?;
         self.write_files(bed, None).await?;
         let best = Some(limits.cached_read);
-        let options = Options {
+        let options = || Options {
             same_host_reads: false,
             ..Options::default()
         };
-        let over_quic = Client::connect_with(bed.client.file().clone(), options).await?;
+        let file = bed.client.file();
+        let quic = Quic::new(file)?.with_read_transport(ReadTransport::Quic);
+        let over_quic = Client::connect_over(Arc::new(quic), file.clone(), options()).await?;
         let first = self.read_files(bed, &over_quic, "read over QUIC, first time", None);
         let mut figures = vec![first.await?];
         let cached = self.read_files(bed, &over_quic, "read over QUIC, cached", best);
         figures.push(cached.await?);
         over_quic.close().await?;
 
-        // Once before: other replicas may be read so, and are to be in the page cache as well.
+        // The first pass caches the local replicas, which may not be those that were read so far.
         let name = "read on this host, cached";
         self.read_files(bed, bed.client, "read on this host", None)
             .await?;
         let before = bed.client.same_host_len();
         let on_host = self.read_files(bed, bed.client, name, best).await?;
         let note = match bed.client.same_host_len() - before {
-            0 => {
-                "read on this host: no dataserver runs here, so all data was read over QUIC".into()
-            }
+            0 => "read on this host: no dataserver runs here, so all data came over the network"
+                .into(),
             len => {
                 figures.push(on_host);
                 format!(
@@ -89,6 +92,13 @@ impl Stream {
                 )
             }
         };
+
+        let remote = Client::connect_with(file.clone(), options()).await?;
+        self.read_files(bed, &remote, "read over the network", None)
+            .await?;
+        let cached = self.read_files(bed, &remote, "read over the network, cached", best);
+        figures.push(cached.await?);
+        remote.close().await?;
         Ok(Report {
             what: self.what("read", bed),
             figures,
@@ -96,7 +106,8 @@ impl Stream {
             notes: vec![
                 "best here: reading a local file from the page cache, without network and encryption".into(),
                 note,
-                bed.processes.note(),
+                "read over the network: as on other machines, over TCP where its port answers, else QUIC".into(),
+                bed.meter.note(),
                 "p50, p99, max: a whole file".into(),
             ],
         })
@@ -157,7 +168,8 @@ impl Stream {
             }
         };
         let work = Work::Bytes(self.size);
-        bed.drive("write", (self.writers, self.files()), work, best, operation)
+        bed.meter
+            .drive("write", (self.writers, self.files()), work, best, operation)
             .await
     }
 
@@ -187,7 +199,8 @@ impl Stream {
             }
         };
         let work = Work::Bytes(self.size);
-        bed.drive(name, (self.writers, self.files()), work, best, operation)
+        bed.meter
+            .drive(name, (self.writers, self.files()), work, best, operation)
             .await
     }
 }

@@ -1,5 +1,6 @@
 //! The file commands behave like the Unix commands of the same names.
 
+mod bench;
 mod copies;
 mod find;
 mod paths;
