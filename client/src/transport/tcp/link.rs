@@ -27,6 +27,10 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 /// A read moves to QUIC if no byte arrives over TCP for this long, which is half of its stall timeout.
 const SILENCE_MAX: Duration = Duration::from_secs(2);
 
+/// From this minimum round trip on, reads use QUIC. Its one congestion window stays open, while each TCP connection
+/// needs seven round trips for its first MiB, and again after every pause.
+const DISTANT: Duration = Duration::from_millis(15);
+
 /// The interval between checks for received bytes. It is shorter than the silence after which a ping is sent.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
@@ -101,9 +105,10 @@ impl Link {
         self.peer.connection.revision() >= Revision::V2
     }
 
-    /// Takes a turn, unless TCP is unsupported, paused or at a limit. `all` limits the whole client.
+    /// Takes a turn, unless TCP is unsupported, paused, at a limit, or the server is distant. `all` limits the whole client.
     pub fn try_turn(&self, all: &Arc<Semaphore>) -> Option<Turn> {
-        if !self.supports_tcp() || self.pause().is_active(Instant::now()) {
+        let is_distant = self.peer.connection.stats().path.min_rtt >= DISTANT;
+        if !self.supports_tcp() || is_distant || self.pause().is_active(Instant::now()) {
             return None;
         }
         let take = |turns: &Arc<Semaphore>| Arc::clone(turns).try_acquire_owned().ok();
