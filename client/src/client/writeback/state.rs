@@ -260,8 +260,8 @@ impl State {
             return Ok(Answer::Wait);
         }
         match (self.find(inode), self.find(other)) {
-            // Programs publish their work with a rename, so it must not overtake that work.
-            (None, None) if matches!(request.op, Op::Rename { .. }) => {
+            // Programs publish their work with a rename, and then remove its source. Neither must overtake that work.
+            (None, None) if matches!(request.op, Op::Rename { .. } | Op::Unlink { .. }) => {
                 return Ok(self.after(request.barrier));
             }
             (one, two) if one != two => {
