@@ -305,7 +305,8 @@ impl ChunkFile {
     ) -> Result<()> {
         let mut at = from - from % BLOCK_LEN as u32;
         while at < to {
-            let len = (self.ticket.len - at).min(FRAME_LEN_MAX as u32);
+            // The blocks around an unaligned frame fit one buffer, so the caller need not join two pieces.
+            let len = (self.ticket.len - at).min((FRAME_LEN_MAX + BLOCK_LEN) as u32);
             let len = len.min((to - at).next_multiple_of(BLOCK_LEN as u32));
             let bytes = if len <= SMALL_READ_LEN_MAX {
                 // Allocate only what is needed, so that a short result does not pin a frame-sized buffer.

@@ -5,7 +5,9 @@ use super::pool::Pool;
 use crate::transport::quic::read_over_quic;
 use crate::transport::{DataFrame, FrameSource, Pending, ReadStream};
 use bytes::Bytes;
+use quarry_common::checksum::Crc;
 use quarry_common::error::{Error, Result};
+use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::tcp::TcpReceiver;
 use quarry_common::read_buffers::ReadBuffers;
 use quarry_common::wire::data::{ReadChunk, ReadReply, SMALL_READ_LEN_MAX};
@@ -133,29 +135,46 @@ impl FrameSource for Frames {
     }
 }
 
-/// Receives the frame at the start of `rest` into one buffer, so that no caller has to join pieces.
+/// Receives the start of `rest` into one buffer, so that no caller has to join pieces. The two frames around an
+/// unaligned read of one frame's length are returned as one.
 async fn receive(
     connection: &mut TcpReceiver,
     buffers: &Arc<ReadBuffers>,
     rest: Range<u32>,
 ) -> Result<DataFrame> {
-    let (offset, len, crcs) = connection.frame_head().await?;
-    if offset != rest.start || len > rest.end - rest.start {
-        return Err(Error::malformed("the chunk data arrived out of order"));
-    }
-    let data = if len <= SMALL_READ_LEN_MAX {
+    let len = match rest.len() <= FRAME_LEN_MAX + BLOCK_LEN {
+        true => rest.len(),
+        false => FRAME_LEN_MAX,
+    };
+    let (crcs, data) = if len <= SMALL_READ_LEN_MAX as usize {
         // A short frame must not pin a buffer of full size.
-        let mut bytes = vec![0; len as usize];
-        connection.fill(&mut bytes).await?;
-        Bytes::from(bytes)
+        let mut bytes = vec![0; len];
+        let crcs = fill(connection, rest.start, &mut bytes).await?;
+        (crcs, Bytes::from(bytes))
     } else {
-        let mut buffer = ReadBuffers::take(buffers, len as usize);
-        connection.fill(buffer.bytes_mut()).await?;
-        Bytes::from_owner(buffer)
+        let mut buffer = ReadBuffers::take(buffers, len);
+        let crcs = fill(connection, rest.start, buffer.bytes_mut()).await?;
+        (crcs, Bytes::from_owner(buffer))
     };
     Ok(DataFrame {
-        offset,
+        offset: rest.start,
         pieces: vec![data],
         crcs,
     })
+}
+
+/// Fills `bytes` with whole frames from chunk offset `at` on, and returns their CRCs.
+async fn fill(connection: &mut TcpReceiver, mut at: u32, mut bytes: &mut [u8]) -> Result<Vec<Crc>> {
+    let mut all_crcs = Vec::new();
+    while !bytes.is_empty() {
+        let (offset, len, crcs) = connection.frame_head().await?;
+        let split = bytes.split_at_mut_checked(len as usize);
+        let Some((data, rest)) = split.filter(|_| offset == at) else {
+            return Err(Error::malformed("the chunk data arrived out of order"));
+        };
+        connection.fill(data).await?;
+        all_crcs.extend(crcs);
+        (at, bytes) = (at + len, rest);
+    }
+    Ok(all_crcs)
 }

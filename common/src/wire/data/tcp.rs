@@ -11,8 +11,9 @@
 //! dataserver → client   ReadReply and its frames, in TLS if the ticket says so, otherwise directly on the socket
 //! ```
 //!
-//! Messages and frames are encoded as on a `ReadChunk` stream. Requests are always encrypted, because they carry
-//! capabilities. The dataserver closes the connection after anything unexpected, and when the QUIC connection ends.
+//! Messages and frames are encoded as on a `ReadChunk` stream, and all frames but the last have 1 MiB. Requests are
+//! always encrypted, because they carry capabilities. The dataserver closes the connection after anything unexpected,
+//! and when the QUIC connection ends.
 
 use super::ticket::Secret;
 use serde::{Deserialize, Serialize};
