@@ -51,7 +51,7 @@ type Caller = oneshot::Sender<Result<Bytes>>;
 struct Waiting {
     command: Bytes,
     answer: Caller,
-    /// Its share of the room for those that wait.
+    /// Its share of the limit on queued bytes.
     _room: OwnedSemaphorePermit,
 }
 

@@ -66,7 +66,7 @@ impl Records {
         }
     }
 
-    /// Stores the batch that led to the newest revision, `since`. Returns what was evicted.
+    /// Stores the batch that led to the newest revision, `since`. Returns the evicted generations.
     pub(super) fn set_all(&mut self, batch: &Batch, since: u64) -> Vec<Generation> {
         let cached = || {
             batch
@@ -90,7 +90,7 @@ impl Records {
         evicted
     }
 
-    /// Starts a new generation if the young one is full. Returns what was evicted.
+    /// Starts a new generation if the young one is full. Returns the evicted generation, if any.
     pub(super) fn evict_if_full(&mut self) -> Vec<Generation> {
         if self.young.keys < KEYS_MAX && self.young.len < LEN_MAX {
             return Vec::new();

@@ -25,8 +25,7 @@ impl Consensus for Raft {
         if self.stopped.is_cancelled() {
             return Box::pin(std::future::ready(Err(stopping())));
         }
-        // The only member can not lose its lead, and answers only what is applied: there is
-        // nothing to wait for, least of all for the sync that openraft may be awaiting.
+        // A sole voter cannot be deposed, and replies only after applying, so a read need not wait behind a sync.
         if self.is_alone() && self.is_leader() {
             return Box::pin(std::future::ready(Ok(())));
         }
@@ -34,7 +33,7 @@ impl Consensus for Raft {
     }
 
     fn leader(&self) -> Option<Leader> {
-        // Who was removed hears of no leader any more: it names now one and now another, who send on whom it sends to them.
+        // A removed member no longer hears from leaders. It names a random member, which redirects the client again.
         let others = self.left_to();
         if let Some(other) = others.choose(&mut rand::rng()) {
             return Some(other.clone());

@@ -86,7 +86,7 @@ impl Raft {
                 }
                 RaftError::Fatal(error) => failed(error),
             })?;
-        // Who begins a group has nothing to catch up with.
+        // The founder has no entries to catch up with.
         self.timer.allow(true);
         Ok(())
     }
@@ -107,7 +107,7 @@ impl Raft {
         self.eligibility.has_lost_entries()
     }
 
-    /// What openraft says now. Cheap.
+    /// A copy of openraft's current metrics.
     pub(super) fn metrics_now(&self) -> RaftMetrics<NodeId, BasicNode> {
         self.inner.metrics().borrow().clone()
     }

@@ -25,7 +25,7 @@ pub struct RaftOptions {
     pub shard: ShardId,
     /// The way to the other members.
     pub network: Network,
-    /// Who is heard while this metaserver is in no group yet: those of whom it was told, and their addresses.
+    /// The peers that this metaserver accepts before it has joined a group, and their addresses.
     pub told_of: BTreeMap<ServerId, String>,
     /// A snapshot is made after this many entries: what a restart replays at most.
     pub snapshot_entries: u64,
@@ -39,7 +39,7 @@ pub struct RaftOptions {
     pub timing: Timing,
     /// The time for new entries, in microseconds since 1970.
     pub clock: Clock,
-    /// What to do when the log can not be written or the state not be applied.
+    /// Called when the log cannot be written or an entry cannot be applied.
     pub fatal: Fatal,
 }
 

@@ -39,8 +39,7 @@ impl Propose for Proposals {
                         Err(_) => Err(stopping()),
                     }
                 };
-                // An entry of a leader that was deposed may be agreed on by others, and be lost, and be answered by
-                // nobody here: for example when a snapshot brings its effects.
+                // openraft may never answer the entry of a deposed leader, for example if a snapshot covers it.
                 tokio::select! {
                     biased;
                     answer = answered => answer,

@@ -114,7 +114,7 @@ impl Raft {
         let inner = Inner::new(id, Arc::new(config), members, log, machine.clone())
             .await
             .map_err(failed)?;
-        // Until it has done something openraft says of itself that it has seen no term: others would take that for an answer.
+        // This also waits for openraft's first metrics. Until then it reports term 0, which peers would believe.
         let is_sole_voter = is_sole_voter(&inner, id).await?;
         if is_sole_voter && !eligibility.has_lost_entries() {
             // Nobody else can lead: there is no need to wait for a timeout.
@@ -124,8 +124,8 @@ impl Raft {
         let (leads, leading) = watch::channel(None);
         let leads = Arc::new(Leadership::new(leads));
         let leadership = Arc::downgrade(&leads);
-        // A new log is no reason to ask for votes either. But who begins a group may be restarted before the others were
-        // there: its log then names the members, and only those whose log is as short vote for it.
+        // A member with a new log does not campaign. The exception is a founder that restarts before the others are
+        // up: its log only names the members, and only members with equally short logs vote for it.
         let is_founder =
             eligibility.rebuild().is_none() && end_at_start.is_some_and(|last| last.index == 0);
         let may_campaign = !eligibility.is_new() || is_founder;
