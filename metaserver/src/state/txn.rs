@@ -24,6 +24,7 @@ use quarry_common::token::Receipt;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Attr, Caller, SEARCH_RIGHT, View};
 use quarry_common::{Error, Result};
+use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
@@ -79,6 +80,8 @@ pub struct Txn<'a> {
     names_seen: u64,
     /// Depths of directories that were needed, as they are after the changes so far: see [`super::depth`].
     pub(super) depths: BTreeMap<InodeId, usize>,
+    /// The first id of the range in which the last committed chunk was. It is only a hint for finding the next one's.
+    pub(super) last_range: Cell<Option<ChunkId>>,
     /// How long what is removed from a directory is kept, where that was needed: see [`super::undelete`].
     pub(super) periods: BTreeMap<InodeId, u32>,
     /// The answers of the sessions whose requests this entry has: see [`super::session`].
@@ -145,6 +148,7 @@ impl<'a> Txn<'a> {
             looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
             depths: BTreeMap::new(),
+            last_range: Cell::new(None),
             periods: BTreeMap::new(),
             answers: BTreeMap::new(),
             topology: None,

@@ -125,6 +125,14 @@ fn range_of(
     pool: PoolId,
     chunk: ChunkId,
 ) -> OpResult<Option<(ChunkId, RangeRecord)>> {
+    // A point read is far cheaper than a seek, and ranges do not overlap.
+    if let Some(first) = txn.last_range.get().filter(|first| *first <= chunk) {
+        let key = keys::session(session, SessionKey::Range(pool, first));
+        let record: Option<RangeRecord> = txn.get(Family::Sessions, &key)?;
+        if let Some(record) = record.filter(|record| chunk.0 - first.0 < u64::from(record.count)) {
+            return Ok(Some((first, record)));
+        }
+    }
     let low = keys::session(session, SessionKey::Range(pool, ChunkId(0)));
     let high = keys::session(session, SessionKey::Range(pool, chunk));
     let found = txn.last_before::<RangeRecord>(Family::Sessions, &low, Bound::Included(&high))?;
@@ -133,6 +141,7 @@ fn range_of(
     };
     match keys::parse_session(&key).map_err(OpError::Broken)? {
         (_, SessionKey::Range(_, first)) if chunk.0 - first.0 <= u64::from(record.count) => {
+            txn.last_range.set(Some(first));
             Ok(Some((first, record)))
         }
         _ => Ok(None),
