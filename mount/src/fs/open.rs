@@ -123,7 +123,15 @@ impl MountState {
             });
         }
         let inode = self.inodes.inode(number);
-        let is_for_change = flags & libc::O_ACCMODE != libc::O_RDONLY;
+        let is_for_change = AccessMask::of_open(flags) != AccessMask::READ;
+        if let Some(cache) = self.writeback.as_ref().filter(|_| !is_for_change)
+            && let Some(attr) = Box::pin(cache.open_to_read(inode)).await?
+        {
+            // Without cached pages, the first read reaches the mount and hands the file over.
+            let file = self.client.shared_file(&attr)?;
+            let open = OpenFile::new(file, flags, self.contents(&attr), false);
+            return Ok(self.with_options(open, &attr, flags));
+        }
         self.hand_over(inode, is_for_change).await?;
         let opened = match self.permissions.is_admin() {
             // The kernel has checked other callers, and an admin keeps access after a mode change.

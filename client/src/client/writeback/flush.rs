@@ -15,7 +15,7 @@ use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::retry::Backoff;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{Batch, BatchStep, DelegationOp, DelegationReply};
-use quarry_common::wire::meta::{Caller, Op, OpReply, Read, ReadReply, View};
+use quarry_common::wire::meta::{Caller, Op, OpReply, Read, ReadReply, SetAttr, View};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
@@ -132,6 +132,17 @@ fn is_transient(error: &Error) -> bool {
     matches!(error.kind(), Kind::Retry | Kind::Unavailable)
 }
 
+/// The token that a step needs: for a new file that is among those `open`, or for a file that was opened for reading.
+fn token_for(step: &BatchStep, open: &[InodeId]) -> Option<(InodeId, u8)> {
+    match (&step.op, step.new_inode) {
+        (Op::SetAttr { inode, set }, _) if *set == SetAttr::default() => {
+            Some((*inode, OpenFileToken::READ))
+        }
+        (_, Some(inode)) if open.contains(&inode) => Some((inode, READ_WRITE)),
+        _ => None,
+    }
+}
+
 async fn upload(link: Arc<DataLink>, offset: u64, data: Bytes) -> Result<Vec<Written>> {
     let mut assembler = Assembler::new(link);
     assembler.write(offset, data).await?;
@@ -237,11 +248,12 @@ impl Shared {
         while !rest.is_empty() {
             count = count.min(rest.len());
             let steps: Vec<_> = rest[..count].iter().map(|one| one.step.clone()).collect();
-            let created = steps.iter().filter_map(|step| step.new_inode);
-            let open = created.filter(|inode| commit.open.contains(inode));
+            let open = steps
+                .iter()
+                .filter_map(|step| token_for(step, &commit.open));
             let batch = Batch {
                 root: origin.root,
-                open: open.map(|inode| (inode, READ_WRITE)).collect(),
+                open: open.collect(),
                 steps,
                 is_last: false,
             };
@@ -254,7 +266,7 @@ impl Shared {
                 Ok(OpReply::Delegation(DelegationReply::Applied { openings })) => {
                     for token in openings {
                         if let Some(file) = self.client.shared_if_open(token.inode) {
-                            file.handle_granted(READ_WRITE, Some(token));
+                            file.handle_granted(token.may, Some(token));
                         }
                     }
                     rest.drain(..count);

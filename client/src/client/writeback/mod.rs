@@ -28,8 +28,9 @@ use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
-use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, User};
+use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, SetAttr, User};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::Notify;
@@ -354,6 +355,29 @@ impl WritebackCache {
         self.inspect(client, inode, read).await
     }
 
+    /// Opens a closed file for reading, as rsync does just to set its mode. Call [`WritebackCache::hand_over`] before
+    /// the first read.
+    ///
+    /// # Errors
+    /// `AccessDenied`, `Unreachable`.
+    pub async fn open_to_read(&self, inode: InodeId) -> Result<Option<Attr>> {
+        let read = |tree: &Tree, caller: &Caller| {
+            let node = tree.node(inode);
+            node.inode.check(caller, OpenFileToken::READ.into())?;
+            Ok((!node.is_open).then(|| (node.inode.attr.clone(), caller.superuser)))
+        };
+        let client = &self.shared.client;
+        match self.inspect(client, inode, read).await?.flatten() {
+            Some((attr, true)) => Ok(Some(attr)),
+            // An empty change makes its batch fetch a token, which keeps the file readable if its mode changes.
+            Some((_, false)) => {
+                let set = SetAttr::default();
+                self.submit(client, Op::SetAttr { inode, set }, false).await
+            }
+            None => Ok(None),
+        }
+    }
+
     /// Looks up a name.
     ///
     /// # Errors
@@ -447,8 +471,9 @@ impl WritebackCache {
     /// # Errors
     /// `ClusterFull` if there was no space, and otherwise `Io`. The text names the tree and the cause.
     pub fn check(&self, inode: Option<InodeId>) -> Result<()> {
+        let by = inode.map_or(Reporter::SyncAll, |_| Reporter::Sync);
         self.shared.update(|state, _| {
-            state.report_loss(Reporter::Sync, |loss| {
+            state.report_loss(by, |loss| {
                 inode.is_none_or(|inode| loss.scope.contains(inode) || loss.scope.parent == inode)
             })
         })

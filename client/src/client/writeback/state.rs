@@ -106,6 +106,8 @@ pub struct Loss {
 pub enum Reporter {
     /// fsync(2).
     Sync,
+    /// A sync of all trees, which must fail even if a program has ignored the error of its own fsync(2).
+    SyncAll,
     /// A rename, which may publish the incomplete tree.
     Rename,
 }

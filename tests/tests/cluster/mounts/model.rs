@@ -66,7 +66,7 @@ fn a_killed_mount_loses_nothing_that_was_synced() -> Result<()> {
 
 #[test]
 fn a_writeback_mount_does_what_a_local_disk_does() -> Result<()> {
-    check_with(Kind::One, 1, 4, "writeback")
+    check_with(Kind::One, 1, 2, "writeback")
 }
 
 mod long {
