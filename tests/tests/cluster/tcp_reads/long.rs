@@ -1,6 +1,6 @@
 //! The same faults in the middle of a read, over each transport.
 
-use super::{LEN, Site};
+use super::{Site, TCP_FAULTS};
 use anyhow::{Context, Result, ensure};
 use quarry_tests::damage::replicas;
 use quarry_tests::network::Cable;
@@ -11,6 +11,9 @@ use std::io::Read;
 use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Output, Stdio};
 use std::time::Duration;
+
+/// Several times the read-ahead, so that most of the file is still unread at a fault.
+const LEN: usize = 24 << 20;
 
 /// A read that has started, and waits for its pipe.
 struct Reading {
@@ -55,7 +58,7 @@ fn start_reading(site: &Site, transport: &str) -> Result<(Reading, String)> {
 
 fn faults(transport: &str, encryption: &str) -> Result<()> {
     let cable = Cable::new()?;
-    let mut site = Site::start(&cable, 3)?;
+    let mut site = Site::start(&cable, 3, LEN)?;
     site.encrypt(encryption)?;
 
     let (reading, server) = start_reading(&site, transport)?;
@@ -131,9 +134,9 @@ fn reads_over_unencrypted_tcp_survive_faults() -> Result<()> {
 #[test]
 fn unencrypted_reads_fall_back_survive_a_restart_and_end_without_a_leader() -> Result<()> {
     let cable = Cable::new()?;
-    let mut site = Site::start(&cable, 1)?;
+    let mut site = Site::start(&cable, 1, LEN)?;
     site.encrypt("off")?;
-    site.falls_back_to_quic()?;
+    site.falls_back_to_quic(&TCP_FAULTS)?;
 
     // The setting survives a restart of everything.
     cable.heal()?;

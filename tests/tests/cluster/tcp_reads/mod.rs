@@ -11,7 +11,12 @@ use serde_json::Value;
 use std::fs;
 use std::process::Command;
 
-const LEN: usize = 24 << 20;
+/// Ways to break TCP. The last is a path that silently drops large packets, which takes seconds to detect.
+const TCP_FAULTS: [&str; 3] = [
+    "meta l4proto tcp counter drop",
+    "meta l4proto tcp quota over 1500 kbytes counter reject with tcp reset",
+    "meta l4proto tcp meta length > 1400 quota over 1500 kbytes counter drop",
+];
 
 /// Matches the TCP packets in which the file's filler is visible.
 const CLEAR: &str = "meta l4proto tcp @th,1024,64 0x5151515151515151 counter";
@@ -34,14 +39,14 @@ struct Traffic {
 }
 
 impl<'a> Site<'a> {
-    fn start(cable: &'a Cable, dataservers: u32) -> Result<Site<'a>> {
+    fn start(cable: &'a Cable, dataservers: u32, len: usize) -> Result<Site<'a>> {
         let scratch = tempfile::tempdir()?;
         let disk = LoopDisk::new(scratch.path(), "disk", 4 << 30)?;
         let ports = [7410].into_iter().chain(7421..7421 + dataservers);
         let addresses: Vec<String> = ports.map(|port| format!("{SERVERS}:{port}")).collect();
         let mut cluster = Processes::init(&disk.path().join("cluster"), &addresses, Some(cable))?;
         cluster.start_all(dataservers)?;
-        let mut contents = vec![0x51; LEN];
+        let mut contents = vec![0x51; len];
         for (number, page) in contents.chunks_mut(4_096).enumerate() {
             page[..8].copy_from_slice(&(number as u64).to_le_bytes());
         }
@@ -92,7 +97,7 @@ impl<'a> Site<'a> {
         wait_until("the dataservers have switched", || {
             let clear = self.traffic("tcp")?.clear;
             Ok(if setting == "off" {
-                clear > LEN as u64 / 2
+                clear > self.contents.len() as u64 / 2
             } else {
                 clear == 0
             })
@@ -111,14 +116,9 @@ impl<'a> Site<'a> {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// Breaks TCP in several ways. Each read succeeds, and is repeated until it has met the fault.
-    fn falls_back_to_quic(&self) -> Result<()> {
-        for fault in [
-            "meta l4proto tcp counter drop",
-            "meta l4proto tcp quota over 1500 kbytes counter reject with tcp reset",
-            // As a path that silently drops large packets.
-            "meta l4proto tcp meta length > 1400 quota over 1500 kbytes counter drop",
-        ] {
+    /// Checks that reads succeed under each fault. A read is repeated until it has met the fault.
+    fn falls_back_to_quic(&self, faults: &[&str]) -> Result<()> {
+        for &fault in faults {
             wait_until(fault, || Ok(self.read_under("auto", &[fault])?[0] > 0))?;
         }
         Ok(())
@@ -129,8 +129,8 @@ impl<'a> Site<'a> {
 fn large_reads_use_tcp_fall_back_to_quic_and_follow_the_switch() -> Result<()> {
     let cable = Cable::new()?;
     // With one replica, only the fallback can complete a read.
-    let site = Site::start(&cable, 1)?;
-    let len = LEN as u64;
+    let site = Site::start(&cable, 1, 9 << 20)?;
+    let len = site.contents.len() as u64;
     let quic = site.traffic("quic")?;
     ensure!(quic.tcp == 0 && quic.udp > len, "{quic:?}");
     let tcp = site.traffic("tcp")?;
@@ -138,14 +138,14 @@ fn large_reads_use_tcp_fall_back_to_quic_and_follow_the_switch() -> Result<()> {
         tcp.tcp > len && tcp.udp < len / 8 && tcp.clear == 0,
         "{tcp:?}"
     );
-    wait_until("TCP is the default", || Ok(site.traffic("")?.tcp > len / 2))?;
+    wait_until("TCP is the default", || Ok(site.traffic("")?.tcp > 1 << 20))?;
     let typo = site.cat("udp").output()?;
     let said = String::from_utf8_lossy(&typo.stderr);
     ensure!(
         !typo.status.success() && said.contains("QUARRY_READ_TRANSPORT"),
         "{said}"
     );
-    site.falls_back_to_quic()?;
+    site.falls_back_to_quic(&TCP_FAULTS[..2])?;
 
     let mut as_user = site.cluster.quarry(["cluster", "read-encryption", "off"]);
     let refused = as_user
