@@ -28,6 +28,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// A replica counts as permanently bad after it was bad in this many rounds.
 const ROUNDS_OF_BAD: u32 = 2;
 
+/// Pieces of a frame that are shorter than this on average are joined.
+const PIECE_LEN_MIN: usize = 16 << 10;
+
 /// A disk to read from.
 #[derive(Clone)]
 struct Source {
@@ -360,8 +363,9 @@ impl DataLink {
             if frame.offset != at || frame.is_empty() || frame.len() > end - at {
                 return Err(Error::malformed("the chunk data arrived out of order"));
             }
-            check_crcs(frame.offset, &frame.pieces, &frame.crcs)?;
-            for piece in frame.pieces {
+            let pieces = join_if_short(frame.pieces);
+            check_crcs(frame.offset, &pieces, &frame.crcs)?;
+            for piece in pieces {
                 let from = (range.offset + total(have)).max(at);
                 let to = wanted_end.min(at + piece.len() as u32);
                 if from < to {
@@ -453,6 +457,14 @@ fn cut(pieces: &mut Vec<Bytes>, mut from: usize, mut len: usize) {
         (from, len) = (from - skipped, len - kept);
     }
     pieces.retain(|piece| !piece.is_empty());
+}
+
+/// QUIC delivers one piece per packet, over 700 per MiB on Ethernet. One copy costs less than a write for each of them.
+fn join_if_short(pieces: Vec<Bytes>) -> Vec<Bytes> {
+    match pieces.len() > 1 && (total(&pieces) as usize) < pieces.len() * PIECE_LEN_MIN {
+        true => vec![Bytes::from(pieces.concat())],
+        false => pieces,
+    }
 }
 
 fn total(pieces: &[Bytes]) -> u32 {
