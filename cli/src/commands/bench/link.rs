@@ -94,15 +94,18 @@ async fn send(acceptor: &TlsAcceptor, socket: TcpStream) -> Result<()> {
 async fn measure(identity: &Identity, address: String, len: u64) -> Result<Report> {
     let connector = TlsConnector::from(Arc::new(tls::client(identity)?));
     let what = format!("receive {} from {address}", human(len));
+    // A process's first handshake seeds the random number generator, which must not count as time on the link.
+    receive(&connector, &address, 1).await.with_context(|| {
+        format!(
+            "cannot receive from {address} (run 'quarry bench link --listen {address}' there, with a client file of \
+             the same user)"
+        )
+    })?;
     let operation = move |_, _| {
         let (connector, address) = (connector.clone(), address.clone());
         async move {
-            receive(&connector, &address, len).await.with_context(|| {
-                format!(
-                    "cannot receive from {address} (run 'quarry bench link --listen {address}' there, with a client \
-                     file of the same user)"
-                )
-            })
+            let received = receive(&connector, &address, len).await;
+            received.with_context(|| format!("cannot receive from {address}"))
         }
     };
     let meter = Meter::new(Processes::client_only(), &[]);
