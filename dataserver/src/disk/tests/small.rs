@@ -70,22 +70,26 @@ async fn more_than_a_disk_may_be_handed_is_refused_and_the_rest_is_written() {
     let dir = formatted();
     let disk = open(&dir);
     let data = bytes(0, SMALL_CHUNK_LEN_MAX);
-    // All begin before one of them is answered.
     let mut writes = tokio::task::JoinSet::new();
     let fitting = SMALL_ROOM_LEN / data.len();
-    for chunk in 0..fitting as u64 + 100 {
+    let (mut chunks, mut refused) = (0..2 * fitting as u64, 0);
+    // A write takes its space at its first poll. No task runs during this loop, so none returns its space.
+    while refused < 100 {
+        let chunk = chunks.next().expect("the disk refuses nothing");
         let (disk, data) = (disk.clone(), data.clone());
-        writes.spawn(async move { write_small(&disk, chunk, &data).await });
-    }
-    let mut refused = 0;
-    for written in writes.join_all().await {
-        if written.is_err() {
-            assert_eq!(code(written), Code::Overloaded);
-            refused += 1;
+        let mut write = Box::pin(async move { write_small(&disk, chunk, &data).await });
+        match quarry_common::task::poll_once(write.as_mut()) {
+            std::task::Poll::Pending => drop(writes.spawn(write)),
+            std::task::Poll::Ready(Ok(())) => {}
+            std::task::Poll::Ready(Err(error)) => {
+                assert_eq!(error.code, Code::Overloaded);
+                refused += 1;
+            }
         }
     }
-    assert_eq!(refused, 100);
-    assert_eq!(disk.counts().small, fitting as u64);
+    assert_eq!(writes.len(), fitting);
+    assert!(writes.join_all().await.iter().all(Result::is_ok));
+    assert_eq!(disk.counts().small, chunks.start - refused);
     write_small(&disk, 5_000, &data).await.unwrap();
 }
 
