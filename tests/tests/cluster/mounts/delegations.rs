@@ -96,7 +96,7 @@ fn snapshot(it: &Cluster) -> Result<()> {
     fs::create_dir(it.other.at("kept"))?;
     let holder = it.holder_of("kept/tree")?;
     let started = Instant::now();
-    fs::create_dir(it.other.at("kept/.snapshot/now"))?;
+    it.dev.ok(["snapshot", "create", "/kept", "now"])?;
     let has_given_up = started.elapsed() >= RECALL_READ_WAIT;
     ensure!(is_filled(&it.other.at("kept/.snapshot/now/tree")) || has_given_up);
     holder.end()
@@ -117,7 +117,7 @@ fn frozen(it: &Cluster) -> Result<()> {
     let holder = it.holder_of("frozen/tree")?;
     signal(&holder, Signal::STOP)?;
     check_empty(it.dev.quarry(["ls", "/frozen/tree"]))?;
-    fs::create_dir(it.other.at("frozen/.snapshot/now"))?;
+    it.dev.ok(["snapshot", "create", "/frozen", "now"])?;
     let mut mkdir = it.dev.quarry(["mkdir", "/frozen/tree/sub"]);
     let mut mkdir = mkdir.stderr(Stdio::piped()).spawn()?;
     std::thread::sleep(RECALL_READ_WAIT / 2);
@@ -230,13 +230,15 @@ mod long {
             command
         };
         let mount = Mount::new(old(&["mount"]), &scratch.path().join("old"))?;
-        let holder = holder(&servers, &scratch.path().join("holder"))?;
-        fill(&holder.at("read"))?;
-        fill(&holder.at("changed"))?;
+        let first = holder(&servers, &scratch.path().join("first"))?;
+        fill(&first.at("read"))?;
         wait_until("the old mount sees the files", || {
             Ok(is_filled(&mount.at("read")))
         })?;
+        first.end()?;
 
+        let holder = holder(&servers, &scratch.path().join("holder"))?;
+        fill(&holder.at("changed"))?;
         signal(&holder, Signal::STOP)?;
         check_empty(old(&["ls", "/changed"]))?;
         let dir = mount.at("changed/sub");
