@@ -119,7 +119,7 @@ const SOURCES: [&str; 6] = [
 ];
 
 /// Types that serde never hears the name of, since they are written as the number they hold.
-const NUMBERS: [&str; 1] = ["Flags"];
+const NUMBERS: [&str; 2] = ["Flags", "MovePace"];
 
 fn rust_files(at: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     if at.is_file() {
@@ -204,8 +204,10 @@ fn every_format_of_a_disk_is_pinned_beside_it() -> Result<()> {
         let source = fs::read_to_string(&file)?;
         let types = readable_types(&source);
         seen += types.len();
+        let tests =
+            fs::read_to_string(file.with_extension("").join("tests.rs")).unwrap_or_default();
         ensure!(
-            types.is_empty() || source.contains("fn golden_bytes()"),
+            types.is_empty() || (source + &tests).contains("fn golden_bytes()"),
             "{types:?} in {} have no test golden_bytes",
             file.display()
         );
