@@ -286,7 +286,7 @@ mod tests {
     #[test]
     fn moves_take_the_same_share_of_slow_and_fast_hardware() {
         for (len, millis) in [(4_096, 10), (4_096, 500), (64 << 20, 30), (64 << 20, 4_000)] {
-            for percent in [5, 40, 100] {
+            for percent in [5, 50, 100] {
                 let pace = MovePace::try_from(percent).unwrap();
                 let share = per_mille_of_time(len, Duration::from_millis(millis), pace);
                 assert!(
