@@ -1,6 +1,5 @@
 //! Parsers for command-line values: addresses, snapshot selectors, modes, paths and patterns.
 
-#[cfg(any(feature = "servers", feature = "hdfs"))]
 #[cfg_attr(not(feature = "servers"), allow(dead_code))]
 pub mod address;
 pub mod at;
