@@ -18,7 +18,13 @@ async fn killed(scratch: &Path) -> PathBuf {
     for _ in 0..70 {
         propose(&raft, "x").await;
     }
-    raft.snapshot().await.unwrap();
+    // Exactly one snapshot. `Raft::snapshot` repeats its trigger, and can return while a second snapshot is being
+    // built, which would flush some of the next entries and change files during the copy.
+    raft.inner.trigger().snapshot().await.unwrap();
+    let mut metrics = raft.inner.metrics();
+    let built = metrics.wait_for(|metrics| metrics.snapshot.is_some());
+    built.await.map(drop).unwrap();
+    raft.retention.purge().await.unwrap();
     for _ in 0..10 {
         propose(&raft, "x").await;
     }
