@@ -1,7 +1,6 @@
 //! Groups whose members are far apart, or have different timeouts.
 
 use super::*;
-use crate::raft::Timing;
 
 /// Proposes a command until it is acknowledged. On a busy machine the leader may change meanwhile.
 async fn commit(group: &Group, command: Bytes) -> ServerId {
@@ -45,7 +44,8 @@ async fn an_idle_distant_leader_keeps_its_term() {
     let term = leader.metrics().term;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(group.raft(group.leader().await).metrics().term, term);
-    assert_eq!(leader.election_obstacle(), None);
+    // A stall raises the estimate of the round trip for a few heartbeats.
+    group.until(|| leader.election_obstacle().is_none()).await;
     group.stop().await;
 }
 

@@ -150,7 +150,7 @@ async fn strangers_the_removed_and_forgeries_are_refused_and_change_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_bad_snapshot_is_refused_and_harms_nothing() {
     use openraft::RaftSnapshotBuilder;
-    let group = Group::of_three(|options| options).await;
+    let group = Group::of_three(steady).await;
     let leader = group.leader().await;
     for _ in 0..20 {
         propose(&group.raft(leader), "x").await;
@@ -230,7 +230,7 @@ async fn a_bad_snapshot_is_refused_and_harms_nothing() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_stands_still_gives_way_to_the_next_one() {
     use openraft::RaftSnapshotBuilder;
-    let group = Group::of_three(|options| options).await;
+    let group = Group::of_three(steady).await;
     let leader = group.leader().await;
     assert_eq!(propose(&group.raft(leader), "x").await, 1);
     let target = group.followers(leader)[0];

@@ -4,7 +4,7 @@ use super::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_damaged_log_does_not_vote_and_its_member_is_replaced() {
-    let mut group = Group::of_three(|options| options).await;
+    let mut group = Group::of_three(steady).await;
     let damaged = group.followers(group.leader().await)[0];
     let leader = group.leader().await;
     for i in 0..50 {
@@ -146,6 +146,10 @@ async fn a_member_does_not_follow_a_leader_of_the_past(sends: Sends) {
         let raft = group.raft(first);
         for number in 0..100 {
             propose(&raft, &format!("{number}")).await;
+        }
+        // The purge would stop at a lagging follower, and leave too few entries for another purge.
+        for id in group.followers(first) {
+            group.wait_for(id, "99", 1).await;
         }
         raft.snapshot().await.unwrap();
         group.until(|| raft.metrics().purged > Some(90)).await;

@@ -6,7 +6,7 @@ use super::*;
 async fn a_new_member_gets_a_snapshot_where_the_log_is_purged_and_then_votes_while_others_write() {
     let mut group = Group::of_three(|options| RaftOptions {
         kept_entries: 0,
-        ..options
+        ..steady(options)
     })
     .await;
     let leader = group.raft(group.leader().await);
@@ -202,7 +202,7 @@ async fn a_leader_whose_removal_was_interrupted_leads_and_finishes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_whose_absence_would_stop_the_group_is_not_removed() {
-    let mut group = Group::of_three(|options| options).await;
+    let mut group = Group::of_three(steady).await;
     let leader = group.leader().await;
     let rest = group.followers(leader);
     group.kill(rest[0]).await;

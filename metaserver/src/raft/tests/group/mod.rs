@@ -13,6 +13,7 @@ mod transfers;
 use super::super::network::Network;
 use super::wires::Wires;
 use super::*;
+use crate::raft::Timing;
 use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
 use quarry_common::ids::ClusterId;
 use quarry_common::net::{Endpoint, StreamType};
@@ -41,6 +42,14 @@ struct Group {
     nodes: BTreeMap<ServerId, Node>,
     /// What differs from the usual options.
     with: fn(RaftOptions) -> RaftOptions,
+}
+
+/// Options for tests that need no failover: the leader keeps serving when a disk or the process stalls for 2 s.
+fn steady(options: RaftOptions) -> RaftOptions {
+    RaftOptions {
+        timing: Timing::from_millis(Timing::HEARTBEAT_INTERVAL_MS, 3_000).unwrap(),
+        ..options
+    }
 }
 
 fn ids(range: std::ops::RangeInclusive<u32>) -> impl Iterator<Item = ServerId> {

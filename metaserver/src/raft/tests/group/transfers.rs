@@ -31,7 +31,7 @@ async fn the_successor_leads_after_the_lease_and_has_every_entry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_cannot_lead_is_refused_without_a_pause() {
-    let mut group = Group::of_three(|options| options).await;
+    let mut group = Group::of_three(steady).await;
     let down = group.followers(group.leader().await)[0];
     group.kill(down).await;
     let leader = group.leader().await;
