@@ -258,13 +258,15 @@ async fn tickets_that_nobody_redeems_are_bounded_and_harm_only_themselves() {
     let begun = Instant::now();
     while ask(&client, 1, chunk, right()).await.unwrap().is_some() {
         given += 1;
-        assert!(given <= TICKETS_MAX, "there is no end to them");
+        // On a busy machine the first tickets expire meanwhile, which makes space for others.
+        let by_now = begun.elapsed();
+        let lifetimes = 1 + (by_now.as_millis() / TICKET_LIFE.as_millis()) as usize;
+        assert!(
+            given <= lifetimes * TICKETS_MAX && by_now < Duration::from_secs(120),
+            "there is no end to them: {given} in {by_now:?}"
+        );
     }
-    let by_now = begun.elapsed();
-    assert!(
-        given == TICKETS_MAX || by_now > TICKET_LIFE,
-        "{given} in {by_now:?}"
-    );
+    assert!(given >= TICKETS_MAX, "only {given} were issued");
     let whole = client.wanted(DiskId(1), chunk, 0, 100_000);
     assert!(client.read(whole).await.unwrap() == data);
     tokio::time::sleep(TICKET_LIFE).await;

@@ -14,7 +14,7 @@ use quarry_dataserver::{Dataserver, DataserverConfig};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 const DISK: DiskId = DiskId(1);
 
@@ -192,7 +192,14 @@ async fn unused_tickets_and_silent_strangers_are_bounded_and_expire() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_server_starts_without_its_tcp_port_and_takes_it_later() {
     let mut cluster = Cluster::bare().await;
-    let squatter = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // The server still needs the UDP port with the same number.
+    let squatter = loop {
+        let free = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        match TcpListener::bind(free.local_addr().unwrap()).await {
+            Ok(listener) => break listener,
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+        }
+    };
     let config = DataserverConfig {
         listen: squatter.local_addr().unwrap(),
         ..cluster.config(1)

@@ -214,13 +214,17 @@ pub fn capability(client: &CertificateHash, access: Access) -> Capability {
     Capability::issue(&capability_key(), client, access, POOL, all, u64::MAX)
 }
 
-pub async fn until(mut done: impl FnMut() -> bool) {
-    let waited = tokio::time::timeout(Duration::from_secs(10), async {
+pub async fn until(done: impl FnMut() -> bool) {
+    until_within(Duration::from_secs(10), done).await;
+}
+
+pub async fn until_within(limit: Duration, mut done: impl FnMut() -> bool) {
+    let waited = tokio::time::timeout(limit, async {
         while !done() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     });
-    waited.await.expect("it did not happen within ten seconds");
+    assert!(waited.await.is_ok(), "it did not happen within {limit:?}");
 }
 
 /// Bytes that differ from chunk to chunk and place to place.

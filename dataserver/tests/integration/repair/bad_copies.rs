@@ -1,7 +1,7 @@
 //! Tests that damaged, missing, truncated and lost copies are detected and replaced.
 
 use super::*;
-use crate::harness::until;
+use crate::harness::{until, until_within};
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::wire::data::{DataReply, DataRequest};
 
@@ -256,9 +256,12 @@ async fn a_bad_copy_that_nobody_can_replace_is_good_again_when_its_disk_reads_it
         disk.quarantine(POOL, ChunkId(7), "test").unwrap();
     }
     let lost = |server| cluster.servers[&server].node().reports()[0].lost;
-    until(|| [1, 2].map(lost) == [1, 1]).await;
+    // Nothing triggers a repair here: each disk finds its bad copy in a periodic check, every 10 s.
+    let limit = std::time::Duration::from_secs(60);
+    until_within(limit, || [1, 2].map(lost) == [1, 1]).await;
     // The other one gets it from there.
     damage(&cluster, 1, 7);
-    until(|| has_whole(cluster.disk(1), 7, &data) && has_whole(cluster.disk(2), 7, &data)).await;
+    let is_whole = |server| has_whole(cluster.disk(server), 7, &data);
+    until_within(limit, || is_whole(1) && is_whole(2)).await;
     until(|| [1, 2].map(lost) == [0, 0]).await;
 }

@@ -150,8 +150,9 @@ async fn repair_goes_on_where_clients_have_to_stop() {
     let dir = formatted();
     let space = open(&dir).space().unwrap();
     let percent = (space.free * 100 / space.total) as u8;
+    // At least one percent more than is free, because other processes free space meanwhile.
     let options = DiskOptions {
-        free_percent: percent + 1,
+        free_percent: (percent + 2).min(100),
         ..OPTIONS
     };
     let disk = Disk::open(dir.path(), CLUSTER, options).unwrap();
