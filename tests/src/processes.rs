@@ -3,22 +3,28 @@
 use crate::cluster::start_and_wait;
 use crate::hosts::Hosts;
 use crate::network::Cable;
-use crate::run::{ok, quarry};
+use crate::run::{ok, quarry, wait_until};
 use anyhow::{Context, Result, ensure};
 use rustix::process::{Pid, Signal};
+use serde_json::Value;
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
 use std::fs;
-use std::net::UdpSocket;
+use std::net::{TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The host of the clients of [`Net::Hosts`].
 pub const CLIENTS: &str = "clients";
 
 /// Lines of a server's log that are shown when something failed.
 const LOG_SHOWN: usize = 40;
+
+/// The ports of servers. They are below the ephemeral range, so no client or probe takes one while its server is down.
+const FIRST_PORT: u32 = 20_000;
+const PORT_COUNT: u32 = 10_000;
 
 /// Where servers and clients run.
 #[derive(Clone, Debug)]
@@ -127,15 +133,21 @@ impl<'a> Processes<'a> {
         self.program = program;
     }
 
-    /// Addresses on this host that nobody uses now.
+    /// Unused addresses on this host, which differ from those of earlier calls.
     pub fn free_addresses(count: usize) -> Result<Vec<String>> {
-        // All are held until all are found, so that they differ.
-        let sockets = (0..count).map(|_| UdpSocket::bind("127.0.0.1:0"));
-        let sockets = sockets.collect::<std::io::Result<Vec<_>>>()?;
-        sockets
-            .iter()
-            .map(|socket| Ok(socket.local_addr()?.to_string()))
-            .collect()
+        static NEXT: AtomicU32 = AtomicU32::new(0);
+        // Processes that share a network namespace start at different ports.
+        let start = (std::process::id() % PORT_COUNT) * 101;
+        let candidates = (0..PORT_COUNT).map(|_| {
+            let offset = (start + NEXT.fetch_add(1, Ordering::Relaxed)) % PORT_COUNT;
+            format!("127.0.0.1:{}", FIRST_PORT + offset)
+        });
+        let free = candidates.filter(|address| {
+            UdpSocket::bind(address.as_str()).is_ok() && TcpListener::bind(address.as_str()).is_ok()
+        });
+        let found: Vec<String> = free.take(count).collect();
+        ensure!(found.len() == count, "too few ports are free");
+        Ok(found)
     }
 
     /// Sets an environment variable for the servers and commands that are started from now on.
@@ -229,6 +241,17 @@ impl<'a> Processes<'a> {
     pub fn start_all(&mut self, dataservers: u32) -> Result<()> {
         self.start("metaserver-1")?;
         (1..=dataservers).try_for_each(|number| self.start(&format!("dataserver-{number}")))
+    }
+
+    /// Waits until every metaserver votes. A new one is ready earlier, and cannot vote until it has caught up.
+    pub fn wait_until_all_vote(&self) -> Result<()> {
+        wait_until("all metaservers vote", || {
+            let listed = self.quarry(["metaserver", "status", "--json"]).output()?;
+            // The command fails while too few metaservers respond.
+            let all: Vec<Value> = serde_json::from_slice(&listed.stdout).unwrap_or_default();
+            let votes = |one: &Value| one["role"] == "leads" || one["role"] == "follows";
+            Ok(listed.status.success() && !all.is_empty() && all.iter().all(votes))
+        })
     }
 
     /// Kills one server.

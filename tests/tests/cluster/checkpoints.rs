@@ -215,8 +215,9 @@ fn the_runbook_restores_a_survivor_and_former_metaservers_stop() -> Result<()> {
         cluster.folder("metaserver-new"),
     )?;
     cluster.start("metaserver-new")?;
+    // It is a voter a moment before it has caught up and can lead.
     wait_until("the new metaserver votes", || {
-        Ok(json(&cluster, &["metaserver", "status"])?[1]["votes"] == true)
+        Ok(json(&cluster, &["metaserver", "status"])?[1]["role"] == "follows")
     })?;
     book.run_section("Verify")?;
     cluster.ok(["metaserver", "transfer-leader"])?;

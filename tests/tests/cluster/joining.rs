@@ -100,7 +100,7 @@ fn a_metaserver_joins_with_the_leaders_settings_and_takes_over() -> Result<()> {
     cluster.ok(["mkdir", "/before"])?;
     let (home, token) = (scratch.path().join("new"), token(&cluster, &[])?);
     let server = start("metaserver", &home, &["--join", &token])?;
-    let has_joined = || Ok(json(&cluster, &["metaserver", "status"])?[1]["votes"] == true);
+    let has_joined = || Ok(json(&cluster, &["metaserver", "status"])?[1]["role"] == "follows");
     wait_until("the new metaserver votes", has_joined)?;
     drop(server);
     let _server = start("metaserver", &home, &[])?;

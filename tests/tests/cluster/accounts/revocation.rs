@@ -190,6 +190,7 @@ fn a_revoked_dataserver_stops_serving_and_is_rebuilt_elsewhere() -> Result<()> {
 #[test]
 fn a_revoked_leader_leaves_the_group() -> Result<()> {
     let site = Site::start(3, 1)?;
+    site.cluster.wait_until_all_vote()?;
     site.refuses("admin", "server revoke metaserver 9", "never had")?;
     let leader = site.leader()?;
     let said = site.run("admin", &format!("server revoke metaserver {leader}"))?;

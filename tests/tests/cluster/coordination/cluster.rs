@@ -42,6 +42,7 @@ impl Cluster {
             processes.set(variable, value);
         }
         processes.start_several(&METASERVERS)?;
+        processes.wait_until_all_vote()?;
         let host = hosts.file(CLIENTS);
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(2)
