@@ -12,7 +12,7 @@ use std::io::Write;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::runtime::Runtime;
 
 const HOUR: i64 = 3_600;
@@ -154,13 +154,20 @@ impl Cluster {
     fn check_jump_is_ignored(&self, period: Duration) -> Result<()> {
         self.put("/deleted")?;
         self.processes.ok(["rm", "/deleted"])?;
-        self.clocks[0].set(30 * DAY)?;
-        let begun = Instant::now();
-        while begun.elapsed() < period {
-            assert_eq!(self.hours_ahead()?, 0);
-            std::thread::sleep(Duration::from_millis(100));
-        }
-        self.clocks[0].set(0)?;
+        let clock = &self.clocks[0];
+        clock.set(30 * DAY)?;
+        std::thread::scope(|scope| -> Result<()> {
+            // A slow request must not prolong the jump, because the cluster follows one that lasts.
+            let jump = scope.spawn(move || {
+                std::thread::sleep(period);
+                clock.set(0)
+            });
+            while !jump.is_finished() {
+                assert_eq!(self.hours_ahead()?, 0);
+                std::thread::sleep(Duration::from_millis(100));
+            }
+            jump.join().expect("it returns errors")
+        })?;
         assert_eq!(self.hours_ahead()?, 0);
         self.check_space_is_freed(1)?;
         self.processes.ok(["undelete", "/deleted"])?;

@@ -37,6 +37,8 @@ impl Cluster {
         cluster.start_first()?;
         let others: Vec<String> = (2..=5).map(|id| format!("dataserver-{id}")).collect();
         cluster.servers.start_several(&others)?;
+        // The first balancing would move chunks that are written before it.
+        cluster.json("balance status --wait")?;
         let local = cluster.local("files");
         fs::create_dir(&local)?;
         for number in 0..FILES {
@@ -101,6 +103,25 @@ impl Cluster {
         Ok(found.filter_map(|disk| disk["disk"].as_u64()).collect())
     }
 
+    /// The other two dataservers of one of a dataserver's placement groups.
+    fn partners_of(&self, server: u64) -> Result<[u64; 2]> {
+        let disks: Vec<Value> = serde_json::from_value(self.json("disk list")?)?;
+        let server_of = |member: &Value| -> Option<u64> {
+            let disk = disks.iter().find(|disk| disk["disk"] == member["disk"])?;
+            disk["server"].as_u64()
+        };
+        for group in crate::splitting::groups(&self.servers)? {
+            let members = group["members"].as_array().context("members")?;
+            let mut servers: Vec<u64> = members.iter().filter_map(server_of).collect();
+            let count = servers.len();
+            servers.retain(|other| *other != server);
+            if count == 3 && servers.len() == 2 {
+                return Ok([servers[0], servers[1]]);
+            }
+        }
+        anyhow::bail!("dataserver {server} is in no placement group")
+    }
+
     fn wait_until_clean(&self) -> Result<()> {
         wait_until("all groups are clean", || {
             Ok(self.status()?["pools"][0]["unclean"] == 0)
@@ -152,12 +173,14 @@ fn what_if_names_the_files_and_changes_nothing(cluster: &Cluster) -> Result<()> 
 fn a_planned_reboot_starts_no_rebuild(cluster: &mut Cluster) -> Result<()> {
     let book = cluster.runbook("retiring-a-server", "2")?;
     book.run_section("Before")?;
-    cluster.json("dataserver maintenance 3 --for 10m")?;
+    // Not every three dataservers share a placement group.
+    let [second, third] = cluster.partners_of(2)?;
+    cluster.json(&format!("dataserver maintenance {second} --for 10m"))?;
     cluster.refused(
-        "dataserver maintenance 4 --for 10m",
+        &format!("dataserver maintenance {third} --for 10m"),
         "no replica that is up",
     )?;
-    cluster.json("dataserver maintenance 3 --end")?;
+    cluster.json(&format!("dataserver maintenance {second} --end"))?;
     cluster.servers.stop("dataserver-2")?;
     // Twice the time after which its disk would be out.
     std::thread::sleep(Duration::from_secs(2));
@@ -183,7 +206,9 @@ fn a_failed_disk_is_removed_and_stays_away(cluster: &mut Cluster) -> Result<()> 
     cluster.servers.stop("dataserver-1")?;
     fs::rename(&segments, &aside)?;
     cluster.start_first()?;
-    ensure!(cluster.disks_with("state", "failed")? == [2]);
+    wait_until("a heartbeat has reported the failed disk", || {
+        Ok(cluster.disks_with("state", "failed")? == [2])
+    })?;
     ensure!(
         book.run_section("Find the disk")?
             .contains("degraded     /files/")

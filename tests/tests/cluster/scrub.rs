@@ -24,6 +24,27 @@ fn status(dev: &Dev) -> Result<String> {
     Ok(String::from_utf8(dev.quarry(["status"]).output()?.stdout)?)
 }
 
+/// The status once every disk has reported to the leader.
+fn reported_status(dev: &Dev) -> Result<String> {
+    wait_until("every disk has reported", || {
+        let (status, _) = json(dev, &["scrub", "status"])?;
+        let disks = status["disks"].as_array().context("a list of disks")?;
+        Ok(disks.iter().all(|disk| disk["bad"].is_u64()))
+    })?;
+    status(dev)
+}
+
+/// Waits until the disks have stored the result of a finished scrub, which they report first. Cancelling the request
+/// makes each of them write its progress again, and keeps it from repeating the scrub after a restart.
+fn wait_until_stored(dev: &Dev) -> Result<()> {
+    let stored = |server: u32| fs::read(disk(dev, server).join("scrub")).ok();
+    let before = [1, 2, 3].map(|server| (server, stored(server)));
+    dev.ok(["scrub", "stop"])?;
+    wait_until("every disk has stored its progress", || {
+        Ok(before.iter().all(|(server, old)| stored(*server) != *old))
+    })
+}
+
 /// Stores a file of one chunk, and returns that and the contents.
 fn put(sandbox: &Sandbox, name: &str, len: usize) -> Result<(ChunkId, Vec<u8>)> {
     let mut data = vec![0; len];
@@ -72,7 +93,7 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     let files = files.collect::<Result<Vec<_>>>()?;
     let [small, large, patchy, unlisted] = [0, 1, 2, 3].map(|at| files[at].0);
     let dev = &mut sandbox.dev;
-    ensure!(status(dev)?.contains("not yet verified"));
+    ensure!(reported_status(dev)?.contains("not yet verified"));
     ensure!(
         dev.refused(["scrub", "start", "--disk", "99"])?
             .contains("no disk 99")
@@ -129,16 +150,18 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     );
     wait_until("all is well", || Ok(status(dev)?.contains("health: ok")))?;
 
+    wait_until_stored(dev)?;
     forget(dev, &[1, 2, 3], unlisted)?;
     ensure!(
-        status(dev)?.contains("everything verified since"),
+        reported_status(dev)?.contains("everything verified since"),
         "the progress is stored"
     );
     let (lost, ok) = json(dev, &["scrub", "start", "--wait"])?;
     ensure!(!ok && lost["found"] == 3 && lost["lost"] == 3, "{lost:#}");
+    wait_until_stored(dev)?;
     dev.kill()?;
     dev.start_again()?;
-    let said = status(dev)?;
+    let said = reported_status(dev)?;
     ensure!(
         said.contains("3 bad replicas") && !said.contains("health: ok"),
         "{said}"

@@ -172,12 +172,14 @@ async fn churn(client: &Client, is_done: impl Fn() -> bool) -> Result<()> {
     Ok(())
 }
 
-/// Checks the cluster over and over for as long as [`churn`] runs.
+/// Checks the cluster over and over for as long as [`churn`] runs, which is until the checks have seen its chunks.
 async fn check_under_load(client: &Client, is_done: impl Fn() -> bool) -> Result<()> {
     client.mkdir_all(b"/load", 0o755).await?;
-    let stop = AtomicBool::new(false);
+    let (stop, has_seen) = (AtomicBool::new(false), AtomicBool::new(false));
+    let deadline = Instant::now() + Duration::from_secs(60);
+    let may_end = || is_done() && (has_seen.load(SeqCst) || Instant::now() >= deadline);
     let changing = async {
-        Box::pin(churn(client, is_done)).await?;
+        Box::pin(churn(client, may_end)).await?;
         stop.store(true, SeqCst);
         anyhow::Ok(())
     };
@@ -186,6 +188,7 @@ async fn check_under_load(client: &Client, is_done: impl Fn() -> bool) -> Result
         while !stop.load(SeqCst) {
             chunks += expect_clean(client, (run % 2 == 1).then_some("/load")).await?;
             run += 1;
+            has_seen.store(run >= 2 && chunks > 0, SeqCst);
         }
         anyhow::Ok((run, chunks))
     };

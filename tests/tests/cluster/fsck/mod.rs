@@ -42,6 +42,8 @@ fn start(scratch: &Path, dataservers: u32) -> Result<Processes<'static>> {
     cluster.set("QUARRY_DOOM_GRACE_SECONDS", "1");
     cluster.set("QUARRY_SESSION_LEASE_SECONDS", "6");
     cluster.start_all(dataservers)?;
+    // The first balancing would move chunks that are written before it.
+    cluster.ok(["balance", "status", "--wait"])?;
     Ok(cluster)
 }
 
