@@ -144,7 +144,11 @@ impl Printer<'_> {
         by_name: bool,
     ) -> Result<()> {
         let shown = file.path.shown();
-        // The rest of a rotated file is printed before its replacement.
+        // The name is looked up first, so that all of a rotated file is printed before its replacement.
+        let named = match by_name {
+            true => Some(client.stat(file.path.bytes()).await),
+            false => None,
+        };
         if let Some((inode, offset)) = file.position {
             match client.stat_inode(inode).await {
                 Ok(attr) if attr.size == offset => {}
@@ -157,17 +161,21 @@ impl Printer<'_> {
                     self.print(file, &contents, if is_truncated { 0 } else { offset })
                         .await?;
                 }
-                Err(error) if is_gone(error.code) && by_name => file.position = None,
+                Err(error) if is_gone(error.code) && by_name => {
+                    // `named` may still be this file, so the next poll looks again.
+                    file.position = None;
+                    return Ok(());
+                }
                 Err(error) if is_gone(error.code) => {
                     bail!("{shown}: the file was removed or replaced: use -F to follow its name")
                 }
                 Err(error) => return Err(error.context(shown).into()),
             }
         }
-        if !by_name {
+        let Some(named) = named else {
             return Ok(());
-        }
-        match client.stat(file.path.bytes()).await {
+        };
+        match named {
             Ok(attr) if file.position.is_some_and(|(inode, _)| inode == attr.inode) => Ok(()),
             Ok(attr) => {
                 eprintln!("quarry: tail: {shown}: following the new file");
