@@ -17,7 +17,7 @@ use quarry_common::wire::meta::User;
 use quarry_dataserver::{DataserverConfig, DiskConfig};
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use serde::{Deserialize, Deserializer, Serialize};
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -484,15 +484,21 @@ fn local(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-/// Finds unused ports. All are bound at once so that they are distinct.
+/// Finds distinct ports that are unused for UDP and TCP. They are below the ephemeral range, so no outgoing connection
+/// takes one while the cluster is stopped.
 fn free_ports(count: usize) -> Result<Vec<u16>> {
-    let sockets = (0..count).map(|_| UdpSocket::bind(local(0)));
-    let sockets = sockets.collect::<std::io::Result<Vec<_>>>();
-    let sockets = sockets.context("no free UDP ports on 127.0.0.1")?;
-    sockets
-        .iter()
-        .map(|socket| Ok(socket.local_addr()?.port()))
-        .collect()
+    let (first, end) = (10_000, 20_000);
+    let start = rand::random_range(first..end);
+    let is_free = |port: &u16| {
+        UdpSocket::bind(local(*port)).is_ok() && TcpListener::bind(local(*port)).is_ok()
+    };
+    let candidates = (start..end).chain(first..start);
+    let ports: Vec<u16> = candidates.filter(is_free).take(count).collect();
+    anyhow::ensure!(
+        ports.len() == count,
+        "cannot find {count} free ports from {first} to {end} on 127.0.0.1"
+    );
+    Ok(ports)
 }
 
 /// Whether a certificate has more than a third of its lifetime left.
