@@ -120,6 +120,8 @@ impl Scrubber {
         }
         if was_running && !cursor.is_running() {
             tracing::info!("disk {} has finished the requested scrub", self.id);
+            // Before the report, so that a crash cannot repeat a scrub that was shown as finished.
+            self.save(cursor).await;
         }
         self.publish(cursor, orders, worker, failure);
         if self.saved_at.elapsed() >= SAVE_EVERY {
