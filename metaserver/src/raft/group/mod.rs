@@ -154,9 +154,12 @@ impl Raft {
             if metrics.borrow_and_update().snapshot >= wanted {
                 return self.retention.purge().await;
             }
-            // Asked again after each change, since one that runs already may not hold `wanted`.
+            // The trigger is repeated, because it is ignored while an older snapshot is being built.
             self.inner.trigger().snapshot().await.map_err(failed)?;
-            metrics.changed().await.map_err(|_| stopping())?;
+            let built = metrics.wait_for(|now| now.snapshot >= wanted);
+            if let Ok(Err(_)) = tokio::time::timeout(Duration::from_secs(1), built).await {
+                return Err(stopping());
+            }
         }
     }
 

@@ -18,8 +18,7 @@ async fn killed(scratch: &Path) -> PathBuf {
     for _ in 0..70 {
         propose(&raft, "x").await;
     }
-    // Exactly one snapshot. `Raft::snapshot` repeats its trigger, and can return while a second snapshot is being
-    // built, which would flush some of the next entries and change files during the copy.
+    // `Raft::snapshot` may start a second snapshot, which would flush some of the next entries.
     raft.inner.trigger().snapshot().await.unwrap();
     let mut metrics = raft.inner.metrics();
     let built = metrics.wait_for(|metrics| metrics.snapshot.is_some());
