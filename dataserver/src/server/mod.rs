@@ -30,6 +30,7 @@ use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registered, Reg
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
@@ -70,6 +71,23 @@ impl Dataserver {
     /// `Configuration` and others whose text says what to settle: an address in use, another cluster's or
     /// a foreign directory, two copies of a disk, a second process with this identity; disks that the metaservers refuse, if they refuse all.
     pub async fn start(config: DataserverConfig, identity: Arc<Identity>) -> Result<Dataserver> {
+        Dataserver::start_boxed(config, identity).await
+    }
+
+    /// A future is compiled in the crate that polls it, with every task that it spawns. The trait object makes that
+    /// this crate, once, instead of each crate that starts a dataserver.
+    #[inline(never)]
+    fn start_boxed(
+        config: DataserverConfig,
+        identity: Arc<Identity>,
+    ) -> Pin<Box<dyn Future<Output = Result<Dataserver>> + Send>> {
+        Box::pin(Dataserver::start_unboxed(config, identity))
+    }
+
+    async fn start_unboxed(
+        config: DataserverConfig,
+        identity: Arc<Identity>,
+    ) -> Result<Dataserver> {
         config.check()?;
         let name = identity.name().clone();
         if name.role != Role::Dataserver {

@@ -12,6 +12,7 @@ use quarry_client::Client;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result};
 use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::{UdpSocket, lookup_host};
@@ -38,7 +39,16 @@ impl Server {
     /// `Configuration` for an invalid setting or an address that cannot be bound; `NotPermitted` for another user;
     /// `NotSupported` before feature level 2; those of any metaserver request.
     pub async fn start(client: Client, config: Config) -> Result<Server> {
-        Box::pin(Server::start_unboxed(client, config)).await
+        Server::start_boxed(client, config).await
+    }
+
+    /// The trait object has the gateway's tasks compiled in this crate, once, instead of in each caller.
+    #[inline(never)]
+    fn start_boxed(
+        client: Client,
+        config: Config,
+    ) -> Pin<Box<dyn Future<Output = Result<Server>> + Send>> {
+        Box::pin(Server::start_unboxed(client, config))
     }
 
     async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
