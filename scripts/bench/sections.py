@@ -211,7 +211,7 @@ def mount(bench: Bench) -> None:
             return on_mount(operation, root / directory, threads, str(seconds))
 
     def in_java(operation: str, directory: str, threads: int, hdfs: Hdfs) -> Sample:
-        hdfs.work(operation, f"/warm-{directory}", threads, 2 * seconds)
+        hdfs.work(operation, f"/warm-{directory}", threads, 5 * seconds)
         return hdfs.work(operation, f"/{directory}", threads, seconds)
 
     def untar(options: Sequence[str], system: System) -> Sample:

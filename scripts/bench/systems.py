@@ -276,8 +276,8 @@ class SeaweedFs(System):
 
             def stores_data() -> bool:
                 with suppress(Failed):
-                    run(["dd", "if=/dev/urandom", f"of={mountpoint}/probe", "count=1", "conv=fsync"])
-                    return True
+                    run(["dd", "if=/dev/urandom", f"of={mountpoint}/probe", "bs=1M", "count=4", "conv=fsync"])
+                    return "Registered Volume" in master.logged()
                 return False
 
             master.wait_until("writable volumes", stores_data, pause=0.5)
