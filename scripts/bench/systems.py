@@ -271,13 +271,13 @@ class SeaweedFs(System):
         filer = self.weed("filer", metadata, "filer", at_master, "-defaultStoreDir=filer", "-localSocket=filer.sock")
         master.wait_for_line("added volume server", COPIES)
         filer.wait_for_line("Start Seaweed Filer")
-        # The master creates volumes on demand, but not in its first seconds. Writes fail until then.
+        # The master creates three volumes on demand, which can take 15 s after its start. Until then, writes may fail.
         with self.mounted() as mountpoint:
 
             def stores_data() -> bool:
                 with suppress(Failed):
                     run(["dd", "if=/dev/urandom", f"of={mountpoint}/probe", "bs=1M", "count=4", "conv=fsync"])
-                    return "Registered Volume" in master.logged()
+                    return "Registered Volume 3 " in master.logged()
                 return False
 
             master.wait_until("writable volumes", stores_data, pause=0.5)
