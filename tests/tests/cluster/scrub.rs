@@ -41,7 +41,11 @@ fn wait_until_stored(dev: &Dev) -> Result<()> {
     let before = [1, 2, 3].map(|server| (server, stored(server)));
     dev.ok(["scrub", "stop"])?;
     wait_until("every disk has stored its progress", || {
-        Ok(before.iter().all(|(server, old)| stored(*server) != *old))
+        let is_new = |(server, old): &(u32, Option<Vec<u8>>)| {
+            let now = stored(*server);
+            now.is_some() && now != *old
+        };
+        Ok(before.iter().all(is_new))
     })
 }
 
