@@ -3,6 +3,7 @@
 
 pub mod configuration;
 pub mod contents;
+pub mod drill;
 pub mod entry;
 #[cfg(test)]
 mod golden;

@@ -9,12 +9,14 @@
 //! backups/ID                               manifests, written last; an empty one fences the run ID
 //! running/ID                               announcements of active runs
 //! garbage/ID                               backups and packs pending deletion
+//! drills/HASH                              the last restore drill of one directory
 //! ```
 
 pub(crate) mod base;
 pub mod blobs;
 pub mod catalogue;
 pub mod chunker;
+pub mod drills;
 mod expiry;
 pub mod gc;
 mod index;
@@ -74,6 +76,9 @@ pub const RUNNING: &str = "running";
 
 /// Where the lists of garbage are.
 pub const GARBAGE: &str = "garbage";
+
+/// Folder of the records of restore drills.
+pub const DRILLS: &str = "drills";
 
 /// Small objects that are read at a time.
 pub const AT_ONCE: usize = 16;

@@ -25,6 +25,7 @@ pub mod dataserver;
 pub mod dev;
 pub mod df;
 pub mod disk;
+pub mod doctor;
 pub mod du;
 pub mod find;
 pub mod fsck;

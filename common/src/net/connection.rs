@@ -1,6 +1,7 @@
 //! An authenticated connection to one peer, and the types of its streams.
 
 use super::hello::Hello;
+use super::process_limits::ProcessLimits;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Credential, PeerName, tls};
 use crate::ids::ProcessNumber;
@@ -109,6 +110,7 @@ struct Inner {
     credential: Credential,
     build: Build,
     clock_ahead_ms: Option<i64>,
+    limits: Option<ProcessLimits>,
     peer_process: Option<ProcessNumber>,
     revision: Revision,
     /// Streams whose first byte is awaited. A queue, not protocol state: the lock is held while
@@ -144,6 +146,7 @@ impl Connection {
                 quic,
                 credential,
                 clock_ahead_ms: hello.as_ref().map(ahead),
+                limits: hello.as_ref().map(|hello| hello.limits),
                 build: hello.map_or_else(Build::first_release, |hello| hello.build),
                 peer_process,
                 arriving: Mutex::default(),
@@ -178,7 +181,12 @@ impl Connection {
         self.inner.clock_ahead_ms
     }
 
-    /// Which process of that name was dialled, if it said so; nobody knows it of who dialled us.
+    /// The limits under which the peer runs. `None` on a [`Revision::V1`] connection.
+    pub fn peer_limits(&self) -> Option<ProcessLimits> {
+        self.inner.limits
+    }
+
+    /// The process number that the dialled peer announced. `None` on an incoming connection.
     pub fn peer_process(&self) -> Option<ProcessNumber> {
         self.inner.peer_process
     }

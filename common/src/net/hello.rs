@@ -2,6 +2,7 @@
 //!
 //! [`Revision::V2`]: crate::wire::Revision::V2
 
+use super::process_limits::ProcessLimits;
 use crate::codec;
 use crate::error::{Code, Error, Result};
 use crate::time::Nanos;
@@ -15,12 +16,13 @@ const HELLO_LEN_MAX: usize = 1_024;
 /// The limit on the length of a version, which is shown to operators.
 const VERSION_LEN_MAX: usize = 64;
 
-/// A peer's version and clock. Receivers ignore trailing bytes, so later releases can append fields.
+/// A peer's version, clock and limits. Receivers ignore trailing bytes, so later releases can append fields.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Hello {
     pub(super) build: Build,
     /// The sender's wall clock.
     pub(super) clock: Nanos,
+    pub(super) limits: ProcessLimits,
 }
 
 impl Hello {
@@ -28,6 +30,7 @@ impl Hello {
         Hello {
             build: Build::current(),
             clock: Nanos::now(),
+            limits: ProcessLimits::current(),
         }
     }
 
@@ -66,12 +69,16 @@ mod tests {
         Hello {
             build,
             clock: Nanos(3),
+            limits: ProcessLimits {
+                socket_buffer_len: 7,
+                open_files_max: 8,
+            },
         }
     }
 
     #[test]
     fn golden_bytes_decode_with_and_without_newer_fields() {
-        let golden = b"\x050.2.0\x01\x01\x06";
+        let golden = b"\x050.2.0\x01\x01\x06\x07\x08";
         assert_eq!(hello("0.2.0").encode(), golden);
         let longer = [&golden[..], b"more"].concat();
         assert_eq!(Hello::decode(&longer), Ok(hello("0.2.0")));

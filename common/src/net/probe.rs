@@ -12,12 +12,11 @@ use std::time::Duration;
 use tokio::net::UdpSocket;
 use tokio::time::{sleep, timeout};
 
-/// A machine says only about once a second to each other one that nothing listens (Linux: icmp_ratelimit), and what it
-/// says may be lost: it is asked again.
+/// The interval between probes. They are repeated because a host's ICMP errors are rate-limited and may be lost.
 pub(super) const ASK_EVERY: Duration = Duration::from_millis(300);
 
-/// Shorter ones of an unknown version are dropped (RFC 9000 §5.2.2).
-const QUESTION_LEN: usize = 1_200;
+/// The length of a probe. Servers drop shorter datagrams of an unknown version (RFC 9000 §5.2.2).
+pub(super) const QUESTION_LEN: usize = 1_200;
 
 /// One of those that never become a version (RFC 9000 §15).
 const NO_VERSION: [u8; 4] = [0x1a, 0x2a, 0x3a, 0x4a];
@@ -64,13 +63,19 @@ pub async fn nobody_there(address: SocketAddr) -> Error {
     }
 }
 
-async fn ask(address: SocketAddr, every: Duration) -> io::Result<Listener> {
+/// A new socket that is connected to `address`, and therefore receives ICMP errors.
+pub(super) async fn socket_to(address: SocketAddr) -> io::Result<UdpSocket> {
     let any: IpAddr = match address {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(address).await?;
+    Ok(socket)
+}
+
+async fn ask(address: SocketAddr, every: Duration) -> io::Result<Listener> {
+    let socket = socket_to(address).await?;
     let question = Question::new();
     let mut answer = [0; QUESTION_LEN];
     loop {
@@ -84,13 +89,13 @@ async fn ask(address: SocketAddr, every: Duration) -> io::Result<Listener> {
 }
 
 /// A datagram with a long header (RFC 8999 §5.1): a first byte, the version, and two IDs, each after its length.
-struct Question([u8; QUESTION_LEN]);
+pub(super) struct Question(pub(super) [u8; QUESTION_LEN]);
 
 impl Question {
     const TO: std::ops::Range<usize> = 5..6 + ID_LEN;
     const FROM: std::ops::Range<usize> = 6 + ID_LEN..7 + 2 * ID_LEN;
 
-    fn new() -> Question {
+    pub(super) fn new() -> Question {
         let mut bytes = [0; QUESTION_LEN];
         bytes[0] = 0xc0;
         bytes[1..5].copy_from_slice(&NO_VERSION);
@@ -102,8 +107,8 @@ impl Question {
         Question(bytes)
     }
 
-    /// Who gave this answer; `None` if it tells nothing.
-    fn answered_by(&self, answer: &[u8]) -> Option<Listener> {
+    /// The kind of service that sent this reply; `None` if the reply does not show it.
+    pub(super) fn answered_by(&self, answer: &[u8]) -> Option<Listener> {
         let versions = |answer: &[u8]| {
             // No version, and our two IDs the other way round.
             answer.len() > Question::FROM.end

@@ -12,6 +12,7 @@ mod commands;
 mod coordination;
 mod decoders;
 mod dev_processes;
+mod doctor;
 mod drills;
 mod failover;
 mod flipped_bits;

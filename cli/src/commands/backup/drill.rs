@@ -1,6 +1,6 @@
 //! `quarry backup drill`: test-restores a backup and compares it with its snapshot.
 
-use super::place::{Password, Target};
+use super::place::{Chosen, Password, Target};
 use crate::context::Context;
 use crate::error::{Reported, report_one};
 use crate::output::format::counted;
@@ -8,7 +8,10 @@ use crate::output::progress::ProgressDisplay;
 use crate::parse::path::{escaped, json_object};
 use anyhow::{Result, anyhow};
 use quarry_backup::drill::{DrillReport, drill};
+use quarry_backup::format::drill::DrillRecord;
+use quarry_backup::repository::{Repository, drills};
 use quarry_client::{Client, ClientFile, Progress};
+use quarry_common::time::Nanos;
 use serde_json::json;
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -19,6 +22,8 @@ use std::sync::Arc;
 /// Restores the newest backup into a scratch directory, compares it with the snapshot it was made from, and removes the
 /// scratch directory. The comparison covers every byte and all attributes that 'quarry backup restore' restores (more
 /// when run as root). If the snapshot is unavailable, the data is checked against its hashes.
+///
+/// The result is recorded in the repository, if that is writable, and 'quarry doctor' reports it.
 #[derive(Debug, clap::Args)]
 pub struct Drill {
     /// Where to create the scratch directory; needs space for the whole backup [default: $TMPDIR, or /tmp]
@@ -54,11 +59,13 @@ impl Drill {
             if let Some(client) = client {
                 client.close().await?;
             }
-            Ok((chosen, drilled?))
+            let drilled = drilled?;
+            let recorded = record(&repository, &chosen, &drilled).await;
+            Ok((chosen, drilled, recorded))
         };
         let drilled = target.open(context, &self.password, work).await;
         shown.clear();
-        let (chosen, drilled) = drilled?;
+        let (chosen, drilled, recorded) = drilled?;
         let (id, path) = (&chosen.id, &chosen.manifest.path);
         for (path, why) in &drilled.wrong {
             report_one(context.command, &anyhow!("{}: {why}", escaped(path)));
@@ -70,10 +77,14 @@ impl Drill {
                     "files": drilled.files,
                     "compared": drilled.compared,
                     "wrong": drilled.wrong.len(),
+                    "recorded": recorded.is_ok(),
                 });
                 context.print_json(&json_object(&[("path", path)], fields))?;
             }
             false => context.print(&format!("{id} of {}: {}\n", escaped(path), text(&drilled)))?,
+        }
+        if let Err(error) = recorded {
+            eprintln!("this drill was not recorded, so 'quarry doctor' will not see it: {error}");
         }
         if chosen.directories.len() > 1 {
             eprintln!(
@@ -89,7 +100,22 @@ impl Drill {
     }
 }
 
-/// The cluster, if there is one: a backup can be tried without it.
+/// Records the result in the repository.
+async fn record(
+    repository: &Repository,
+    chosen: &Chosen,
+    drilled: &DrillReport,
+) -> quarry_common::Result<()> {
+    let source = (chosen.manifest.cluster, chosen.manifest.root.inode);
+    let outcome = DrillRecord {
+        backup: chosen.id.clone(),
+        ended: Nanos::now(),
+        wrong: drilled.wrong.len() as u64,
+    };
+    drills::record(&*repository.store, source, &outcome).await
+}
+
+/// Connects to the cluster, if there is one. A backup can also be tested without it.
 async fn source(context: &Context) -> Option<Client> {
     let found = ClientFile::find(context.cluster.as_deref()).ok()?;
     match crate::context::connect(found, quarry_client::Options::default()).await {

@@ -6,7 +6,7 @@ mod dry_run;
 mod init;
 mod list;
 mod password;
-mod place;
+pub mod place;
 mod prompt;
 mod prune;
 mod restore;

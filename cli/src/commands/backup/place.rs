@@ -87,7 +87,8 @@ impl Target {
         }
     }
 
-    fn is_cloud(&self) -> bool {
+    /// Whether the repository is in an object store.
+    pub fn is_cloud(&self) -> bool {
         let place = self.place.as_bytes();
         CLOUDS.iter().any(|cloud| place.starts_with(cloud))
     }

@@ -149,7 +149,7 @@ impl Link {
         let connecting = TcpReceiver::connect(identity, quic, &ticket, Arc::clone(&self.received));
         let late = |_| {
             let text = format!(
-                "{}/tcp did not answer within {} s: check that no firewall blocks it",
+                "{}/tcp did not answer within {} s: check that no firewall blocks it ('quarry doctor' tests each dataserver)",
                 quic.remote_address(),
                 CONNECT_TIMEOUT.as_secs()
             );

@@ -38,7 +38,7 @@ impl Endpoint {
             Err(_) => Err(failed(Error::new(
                 Code::Unreachable,
                 format!(
-                    "no answer within {} s: check that the server is running and that no firewall blocks UDP",
+                    "no answer within {} s: check that the server is running and that no firewall blocks UDP ('quarry doctor' tests the path)",
                     CONNECT_TIMEOUT.as_secs()
                 ),
             ))),

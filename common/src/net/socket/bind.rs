@@ -8,10 +8,17 @@ use rustix::net::sockopt;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
-use std::sync::Once;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The limit on datagrams that are discarded from a new socket, so that a flood cannot delay the start.
 const DISCARDED_MAX: usize = 1_024;
+
+static SMALLEST_BUFFER_LEN: AtomicUsize = AtomicUsize::new(BUFFER_LEN);
+
+/// The smallest buffer that the kernel has granted to a socket of this process, or [`BUFFER_LEN`] if none is smaller.
+pub(in crate::net) fn smallest_buffer_len() -> usize {
+    SMALLEST_BUFFER_LEN.load(Ordering::Relaxed)
+}
 
 /// Up to `count` sockets that share `address`, in the order in which [`steering`] numbers them. There is one if the
 /// kernel cannot steer.
@@ -137,16 +144,14 @@ fn grow_buffers(socket: &Socket) -> io::Result<()> {
         let _refused = sockopt::set_socket_send_buffer_size_force(socket, BUFFER_LEN);
     }
     let (received, sent) = (received()?, sent()?);
-    if received < BUFFER_LEN || sent < BUFFER_LEN {
-        static WARNED: Once = Once::new();
-        WARNED.call_once(|| {
-            tracing::warn!(
-                received,
-                sent,
-                "socket buffers are smaller than {BUFFER_LEN} bytes, so transfers will lose packets and be slow: \
-                 as root, run sysctl -w net.core.rmem_max={BUFFER_LEN} net.core.wmem_max={BUFFER_LEN}"
-            );
-        });
+    let smallest = received.min(sent);
+    if smallest < SMALLEST_BUFFER_LEN.fetch_min(smallest, Ordering::Relaxed) {
+        tracing::warn!(
+            received,
+            sent,
+            "socket buffers are smaller than {BUFFER_LEN} bytes, so transfers will lose packets and be slow: \
+             as root, run sysctl -w net.core.rmem_max={BUFFER_LEN} net.core.wmem_max={BUFFER_LEN}"
+        );
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ mod steering;
 mod udp;
 
 pub(super) use batch::{BATCH_LEN_MAX, TRANSMIT_SEGMENTS};
+pub(super) use bind::smallest_buffer_len;
 
 use self::driver::Drivers;
 use self::udp::Udp;

@@ -15,6 +15,8 @@ async fn both_ends_use_the_newest_revision_that_the_client_offers() {
     ] {
         let (ours, theirs) = meet(&client, &server).await;
         assert_eq!((ours.revision(), theirs.revision()), (expected, expected));
+        let limits = (expected == Revision::V2).then(ProcessLimits::current);
+        assert_eq!((ours.peer_limits(), theirs.peer_limits()), (limits, limits));
     }
 }
 

@@ -1,0 +1,143 @@
+//! Fetches the leader's view of the cluster, and checks its health.
+
+use super::probe::Server;
+use super::report::{Check, Finding};
+use crate::commands::status::{self, ClusterReport};
+use crate::context::no_leader::{NoLeader, require_quorum};
+use crate::output::format::counted;
+use anyhow::Result;
+use quarry_client::{Client, ClientFile, Options};
+use quarry_common::identity::renewal::RenewalStatus;
+use quarry_common::ids::ServerId;
+use quarry_common::wire::meta::certificate::Certificates;
+use quarry_common::wire::meta::servers::ServerRole;
+use quarry_common::wire::meta::{Liveness, Schedule};
+use std::path::Path;
+use std::time::Duration;
+
+/// How long a request is retried. It covers several elections.
+const REQUEST_WAIT: Duration = Duration::from_secs(20);
+
+/// The leader's reports, and the state of the connection to it.
+pub struct View {
+    pub status: ClusterReport,
+    /// The problems that `quarry status` lists.
+    problems: Vec<String>,
+    /// `None` if the leader cannot list them, as in release 0.1.0.
+    pub certificates: Option<Certificates>,
+    /// All schedules, each with the path of its directory. Only admins may list them.
+    pub schedules: quarry_common::Result<Vec<(Vec<u8>, Schedule)>>,
+    /// The client file, with the newest certificate.
+    pub file: ClientFile,
+    pub renewal: Option<RenewalStatus>,
+    /// Advice, if the client file lists too few of the current metaservers.
+    outdated: Option<String>,
+}
+
+impl View {
+    /// Connects and asks.
+    ///
+    /// # Errors
+    /// [`NoLeader`], or the error of a request.
+    pub async fn fetch(file: &ClientFile) -> Result<View> {
+        let options = Options {
+            meta_deadline: REQUEST_WAIT,
+            ..Options::default()
+        };
+        let ask = async {
+            let client = Box::pin(Client::connect_with(file.clone(), options)).await?;
+            let status = Box::pin(ClusterReport::of(&client)).await?;
+            let problems = serde_json::from_value(status::json(&status)?["problems"].take())?;
+            Ok(View {
+                status,
+                problems,
+                certificates: Box::pin(client.certificates()).await.ok(),
+                schedules: Box::pin(client.schedules(None)).await,
+                file: client.renewed_file(),
+                renewal: client.renewal_status(),
+                outdated: client.outdated(),
+            })
+        };
+        require_quorum(file, Box::pin(ask)).await
+    }
+
+    /// All servers of the cluster.
+    pub fn servers(&self) -> Vec<Server> {
+        let metaservers = self.status.metaservers.iter().map(|one| Server {
+            role: ServerRole::Metaserver,
+            id: one.id,
+            address: one.address.clone(),
+            liveness: match one.standing {
+                Some(_) => Liveness::Up,
+                None => Liveness::Down,
+            },
+        });
+        let dataservers = self.status.report.servers.iter().map(|one| Server {
+            role: ServerRole::Dataserver,
+            id: one.server,
+            address: one.address.clone(),
+            liveness: one.serves,
+        });
+        metaservers.chain(dataservers).collect()
+    }
+
+    /// The findings about the cluster's health, and about the client file at `path`.
+    pub fn findings(&self, path: &Path) -> Vec<Finding> {
+        let health = match self.problems.first() {
+            None => {
+                let leader = self.status.report.leader;
+                let text = format!("metaserver {leader} leads, and reports no problems");
+                Finding::ok(Check::Cluster, text)
+            }
+            Some(first) => {
+                let count = counted(self.problems.len() as u64, "problem", "problems");
+                let text = format!("the leader reports {count}, starting with: {first}");
+                let remedy = "run 'quarry status', which lists each one with its remedy";
+                Finding::problem(Check::Cluster, text, remedy)
+            }
+        };
+        let outdated = self.outdated.iter().map(|advice| {
+            let text = "the client file is out of date";
+            Finding::warning(Check::Cluster, text, advice.as_str()).about(path.display())
+        });
+        std::iter::once(health).chain(outdated).collect()
+    }
+}
+
+/// The findings if [`View::fetch`] failed for this reason.
+pub fn unavailable(reason: String) -> [Finding; 2] {
+    let remedy = "fix the problems under 'udp' and 'certificates'; if a majority of the metaservers is gone for good, \
+                  follow the runbook 'The quorum is lost'";
+    let unknown = "the dataservers were not probed, because only the leader lists them";
+    [
+        Finding::problem(Check::Cluster, reason, remedy),
+        Finding::skipped(
+            Check::Udp,
+            unknown,
+            "run 'quarry doctor' again once the leader responds",
+        ),
+    ]
+}
+
+/// The metaservers that are known after [`View::fetch`] failed with `error`.
+pub fn metaservers_without(file: &ClientFile, error: &anyhow::Error) -> Vec<Server> {
+    let server = |id: ServerId, address: &str| Server {
+        role: ServerRole::Metaserver,
+        id,
+        address: address.to_owned(),
+        liveness: Liveness::Unknown,
+    };
+    match error.downcast_ref::<NoLeader>() {
+        // This includes the members that the client file does not list.
+        Some(NoLeader(diagnosis)) => {
+            let members = diagnosis.probe.0.iter().filter(|one| !one.is_removed);
+            members
+                .map(|one| server(one.server, &one.address))
+                .collect()
+        }
+        None => {
+            let listed = file.metaservers.iter();
+            listed.map(|one| server(one.id, &one.address)).collect()
+        }
+    }
+}
