@@ -352,6 +352,7 @@ impl MetaLink {
                         text.push_str(&format!("; metaserver {server}: {reason}"));
                     }
                 }
+                text.push_str("; 'quarry doctor' tests the network path");
                 format!("{text}; {START_ADVICE}, or {CLIENT_FILE_ADVICE}")
             }
         };

@@ -212,7 +212,7 @@ impl<I: Issuer> Renewer<I> {
             if !self.is_due() {
                 return Ok(());
             }
-            let text = "it is not due by the leader's clock: check the clocks of both machines";
+            let text = "it is not due by the leader's clock: 'quarry doctor' compares the clocks";
             return Err(Error::new(Code::Configuration, text));
         };
         let renewed = Arc::new(current.with_certificate(&certificate)?);
