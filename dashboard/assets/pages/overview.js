@@ -1,0 +1,181 @@
+// The first page: the state of the whole cluster.
+
+/** @import { Child } from "../dom.js" */
+/** @import { Disk, Host, Overview, Page, Work } from "../types.js" */
+/** @import { Tone } from "../widgets.js" */
+import { liveCharts } from "../charts.js";
+import { el, elWith, patch } from "../dom.js";
+import { bytes, capitalized, count, counted, duration, fill, NONE } from "../format.js";
+import { badge, bar, card, empty, fillTone, lastKnown, lastKnownNote, link, message, toneOf } from "../widgets.js";
+import { watchEvents } from "./events.js";
+import { noServers, rackName, raftCard } from "./servers.js";
+
+const RECENT_EVENTS = 5;
+
+/** In a larger cluster, the overview shows this many hosts, those with problems first. */
+const MOST_HOSTS = 24;
+
+/** @type {Page} */
+export function overviewPage(root, signal) {
+  const tiles = el("div.tiles");
+  const charts = liveCharts(signal);
+  const [disks, work, raft, events] = [el("div.slot"), el("div.slot"), el("div.slot"), el("div.slot")];
+  root.append(tiles, charts.element, el("div.columns", disks, work, raft, events));
+  const updateEvents = watchEvents(signal, RECENT_EVENTS, (list) => {
+    patch(events, card("Recent events", link("#/events", "All events"), list));
+  });
+  return (overview) => {
+    const figures = [capacityTile, filesTile, redundancyTile, serversTile].map((build) => build(overview));
+    patch(tiles, lastKnown(overview, ...figures));
+    charts.advance(overview.at);
+    patch(disks, lastKnown(overview, disksCard(overview)));
+    patch(work, lastKnown(overview, workCard(overview)));
+    patch(raft, raftCard(overview, false));
+    updateEvents(overview);
+  };
+}
+
+/**
+ * @param {string} title
+ * @param {string} figure
+ * @param {string} unit
+ * @param {...Child} details
+ */
+function tile(title, figure, unit = "", ...details) {
+  return el("section.card.tile", el("h2", title), el("p.figure", figure, " ", el("span", unit)), ...details);
+}
+
+/**
+ * A bar that is divided among several counts.
+ * @param {{ tone: Tone, value: number }[]} parts
+ */
+function shares(parts) {
+  const spans = parts.map(({ tone, value }) => value > 0 && elWith(`span.${tone}`, { style: `flex-grow: ${value}` }));
+  return elWith("div.shares", { "aria-hidden": "true" }, spans);
+}
+
+/** @param {Overview} overview */
+function capacityTile({ capacity }) {
+  if (!capacity || capacity.total === 0) return tile("Capacity", NONE);
+  const percent = fill(capacity);
+  return tile(
+    "Capacity",
+    bytes(capacity.used),
+    `of ${bytes(capacity.total)} used`,
+    bar(percent, fillTone(percent), "Used capacity"),
+    el("p.muted", `${percent}% full. ${bytes(capacity.writable)} of files still fit.`),
+  );
+}
+
+/** @param {Overview} overview */
+function filesTile({ capacity }) {
+  if (!capacity) return tile("Files", NONE);
+  const { files, file_bytes, directories } = capacity;
+  const detail =
+    files === 0
+      ? message("Store the first with 'quarry put'.")
+      : `In ${counted(directories, "directory", "directories")}.`;
+  return tile("Files", bytes(file_bytes), `in ${counted(files, "file")}`, el("p.muted", detail));
+}
+
+/** @param {Overview} overview */
+function redundancyTile({ status, capacity }) {
+  const pools = status?.pools.filter((pool) => pool.in_use) ?? [];
+  const groups = pools.flatMap((pool) =>
+    pool.groups_by_copies.map((value, copies) => ({ value, copies, wanted: pool.replicas })),
+  );
+  const present = groups.filter(({ value }) => value > 0).sort((a, b) => b.copies - a.copies);
+  const worst = present.at(-1);
+  if (!worst || !capacity) return tile("Redundancy", NONE);
+  const parts = present.map(({ value, copies, wanted }) => {
+    /** @type {Tone} */
+    const tone = copies >= wanted ? "good" : copies > 1 ? "warning" : "critical";
+    return { tone, value };
+  });
+  const all = present.reduce((sum, { value }) => sum + value, 0);
+  const where = worst.value === all ? "all" : `${count(worst.value)} of`;
+  return tile(
+    "Redundancy",
+    `${worst.copies} of ${worst.wanted}`,
+    "replicas up",
+    shares(parts),
+    el("p.muted", `In ${where} ${counted(all, "placement group")}.`),
+  );
+}
+
+/** @param {Host} host */
+function disksOf(host) {
+  return host.servers.flatMap((server) => server.disks).filter((disk) => disk.state !== "replaced");
+}
+
+/** @param {Disk} disk */
+function serves(disk) {
+  return disk.state === "up" || disk.state === "draining";
+}
+
+/** @param {Overview} overview */
+function serversTile({ racks, status }) {
+  if (!status) return tile("Dataservers", NONE);
+  const hosts = racks.flatMap((rack) => rack.hosts);
+  const servers = hosts.flatMap((host) => host.servers);
+  const disks = hosts.flatMap(disksOf);
+  /** @type {Tone[]} */
+  const tones = ["good", "neutral", "warning", "critical"];
+  const parts = tones.map((tone) => ({ tone, value: servers.filter(({ state }) => toneOf(state) === tone).length }));
+  return tile(
+    "Dataservers",
+    `${servers.filter(({ state }) => state === "up").length} of ${servers.length}`,
+    "up",
+    shares(parts),
+    el("p.muted", `${count(disks.filter(serves).length)} of ${counted(disks.length, "disk")} up.`),
+  );
+}
+
+/** @param {Disk} disk */
+function diskChip(disk) {
+  const percent = fill(disk);
+  const up = disk.state === "up";
+  const title = `Disk ${disk.disk}, ${disk.path}: ${disk.state}, ${bytes(disk.used)} of ${bytes(disk.total)} used`;
+  const selector = up ? `span.disk.${fillTone(percent)}` : `span.disk.unusual.${toneOf(disk.state)}`;
+  return elWith(selector, { title, style: `--fill: ${serves(disk) ? percent : 0}%` }, up ? `${percent}%` : disk.state);
+}
+
+/** @param {Overview} overview */
+function disksCard(overview) {
+  const all = overview.racks.flatMap((rack) => rack.hosts);
+  /** @param {Host} host */
+  const fine = (host) => Number(disksOf(host).every((disk) => disk.state === "up"));
+  const ranked = [...all].sort((a, b) => fine(a) - fine(b) || fill(b) - fill(a));
+  const shown = new Set(ranked.slice(0, MOST_HOSTS));
+  const racks = overview.racks.map((rack) => {
+    const hosts = rack.hosts.filter((host) => shown.has(host));
+    const rows = hosts.map((host) => el("div.host", el("span", host.host), el("div", disksOf(host).map(diskChip))));
+    const heading = el("h3", rackName(rack), el("span.muted", `${fill(rack)}% of ${bytes(rack.total)}`));
+    return hosts.length > 0 && el("div.rack", heading, rows);
+  });
+  const omitted = `Showing ${shown.size} of ${count(all.length)} hosts: those with problems, then the fullest.`;
+  return card(
+    "Racks, hosts and disks",
+    lastKnownNote(overview) || link("#/servers", "Details"),
+    all.length === 0 ? noServers(overview) : el("div.racks", racks),
+    shown.size < all.length && el("p.note", omitted),
+  );
+}
+
+/** @param {Work} work */
+function workItem({ title, state, text, percent, seconds_left }) {
+  const progress = [percent !== null && `${percent}%`, seconds_left !== null && `${duration(seconds_left)} left`];
+  return el(
+    "li",
+    el("div.heading", el("h3", title, badge(state)), el("span", progress.filter(Boolean).join(" · "))),
+    percent !== null && bar(percent, toneOf(state), `${title} progress`),
+    el("p.muted", message(capitalized(text))),
+  );
+}
+
+/** @param {Overview} overview */
+function workCard(overview) {
+  const items = overview.work.map(workItem);
+  const body = items.length > 0 ? el("ul.work", items) : empty("Unknown until there is a leader.");
+  return card("Background work", lastKnownNote(overview), body);
+}

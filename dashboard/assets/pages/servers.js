@@ -1,0 +1,122 @@
+// The metaservers, the dataservers with their disks, and the pools.
+
+/** @import { Disk, Host, Overview, Page, Rack, Server } from "../types.js" */
+import { el, patch } from "../dom.js";
+import { bytes, capitalized, count, counted, duration, fill, NONE } from "../format.js";
+import { badge, bar, card, empty, fillTone, lastKnown, lastKnownNote, table } from "../widgets.js";
+
+/** @type {Page} */
+export function serversPage(root) {
+  return (overview) => {
+    const racks = overview.racks.map((rack) => rackCard(rack, overview));
+    if (racks.length === 0) racks.push(card("Dataservers", null, noServers(overview)));
+    patch(root, raftCard(overview, true), lastKnown(overview, ...racks, ...poolCards(overview)));
+  };
+}
+
+/** @param {Overview} overview */
+export function noServers({ status }) {
+  if (!status) return empty("Unknown until there is a leader.");
+  return empty("No dataserver has registered. Start one with 'quarry dataserver run'.");
+}
+
+/** @param {Rack} rack */
+export function rackName({ zone, rack }) {
+  const name = rack ? `Rack ${rack}` : "No rack label";
+  return zone ? `${name}, zone ${zone}` : name;
+}
+
+/** @param {number | null} value */
+function countOrNone(value) {
+  return value === null ? NONE : count(value);
+}
+
+/**
+ * The Raft group.
+ * @param {Overview} overview
+ * @param {boolean} detailed
+ */
+export function raftCard({ raft }, detailed) {
+  const rows = raft.members.map((member) => [
+    String(member.server),
+    [
+      badge(member.role),
+      !member.votes && el("span.muted", " does not vote"),
+      detailed && member.error && el("p.remark", capitalized(member.error)),
+    ],
+    member.address,
+    countOrNone(member.term),
+    countOrNone(member.applied),
+    countOrNone(member.lag),
+    member.version ?? NONE,
+  ]);
+  const headings = ["ID", "Role", "Address.grow", "Term.number.wide", "Applied.number.wide", "Lag.number"];
+  if (detailed) headings.push("Version.wide");
+  const tenure = raft.leads_for_ms === null ? "" : ` for ${duration(raft.leads_for_ms / 1000)}`;
+  const summary = raft.leader === null ? "No leader" : `Metaserver ${raft.leader} has led${tenure}`;
+  return card("Raft group", summary, table(headings, rows));
+}
+
+/**
+ * @param {Host} host
+ * @param {Server} server
+ */
+function serverCell(host, server) {
+  const silence = server.heard_ms_ago === null ? "" : ` for ${duration(server.heard_ms_ago / 1000)}`;
+  const details = [`dataserver ${server.server}`, server.address, server.version].filter(Boolean);
+  return [
+    el("strong", host.host),
+    server.maintenance && badge("maintenance"),
+    el("p.remark.wide", details.join(" · ")),
+    server.state !== "up" && el("p.remark.alarm", `No heartbeat${silence}`),
+  ];
+}
+
+/** @param {Disk} disk */
+function diskCells(disk) {
+  const percent = fill(disk);
+  const tone = disk.state === "up" || disk.state === "draining" ? fillTone(percent) : "neutral";
+  return [
+    String(disk.disk),
+    [
+      badge(disk.state),
+      disk.out_in_ms !== null && el("p.remark", `Rebuild in ${duration(disk.out_in_ms / 1000)}`),
+      disk.failed && el("p.remark", capitalized(disk.failed)),
+    ],
+    el("div.gauge", bar(percent, tone, `Fill of disk ${disk.disk}`), el("span", `${percent}%`)),
+    `${bytes(disk.used)} of ${bytes(disk.total)}`,
+    count(disk.chunks),
+    count(disk.groups),
+    el("span.name.muted", disk.path),
+  ];
+}
+
+/**
+ * @param {Rack} rack
+ * @param {Overview} overview
+ */
+function rackCard(rack, overview) {
+  const rows = rack.hosts.flatMap((host) =>
+    host.servers.flatMap((server) => {
+      const disks = server.disks.length > 0 ? server.disks.map(diskCells) : [[NONE, badge(server.state)]];
+      return disks.map((cells, index) => [index === 0 && serverCell(host, server), ...cells]);
+    }),
+  );
+  const sizes = ["Used.number.wide", "Chunks.number.wide", "PGs.number.wide"];
+  const disks = table(["Host", "Disk", "State", "Fill", ...sizes, "Directory.wide"], rows);
+  disks.classList.add("disks");
+  const summary = `${counted(rack.hosts.length, "host")}, ${bytes(rack.used)} of ${bytes(rack.total)} used`;
+  return card(rackName(rack), lastKnownNote(overview) || summary, disks);
+}
+
+/** @param {Overview} overview */
+function poolCards(overview) {
+  if (!overview.status) return [];
+  const rows = overview.status.pools.map((pool) => [
+    `${pool.pool} ${pool.name}`,
+    ...[pool.replicas, pool.pg_count, pool.clean, pool.filling, pool.degraded, pool.unwritable].map(count),
+  ]);
+  const states = ["Clean.number", "Backfilling.number", "Degraded.number.wide", "Unwritable.number.wide"];
+  const pools = table(["Pool.grow", "Replicas.number.wide", "PGs.number", ...states], rows);
+  return [card("Pools and placement groups", lastKnownNote(overview), pools)];
+}
