@@ -140,6 +140,7 @@ subcommands! {
     fsck::Fsck => run_client,
     bench::Bench => run_client,
     completions::Completions => run_client,
+    man_pages::ManPages => std::convert::identity,
 }
 
 impl Arguments {

@@ -1,5 +1,9 @@
 //! `quarry cluster`, and its `init`, which generates the certificates and configuration of a new cluster.
 
+mod deploy;
+mod install;
+mod server_files;
+
 use super::join_token::JoinToken;
 use super::read_encryption::ReadEncryption;
 use crate::context::Context;
@@ -18,9 +22,13 @@ use quarry_common::identity::{Authority, PeerName, SERVER_VALID};
 use quarry_common::ids::ServerId;
 use quarry_metaserver::ClusterSeed;
 use serde_json::json;
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
 use std::time::SystemTime;
+
+/// The port that `--dashboard` configures.
+const DASHBOARD_PORT: u16 = 7443;
 
 /// Set up a cluster of separate processes or machines, and add servers to it
 #[derive(Debug, clap::Args)]
@@ -33,9 +41,9 @@ pub struct Cluster {
 enum Action {
     /// Generate the certificates and configuration for a new cluster
     ///
-    /// Creates the admin's client file and one directory per server in DIR. Copy each
-    /// server's directory to its machine, review the TOML file, and start the server
-    /// there with one of:
+    /// Creates the admin's client file and one directory per server in DIR. Review the
+    /// TOML files, and start the servers with 'quarry cluster deploy DIR'. Or copy each
+    /// server's directory to its machine, and start the server there with one of:
     ///
     ///   quarry metaserver run --config metaserver.toml
     ///   quarry dataserver run --config dataserver.toml
@@ -44,6 +52,25 @@ enum Action {
     /// certificate authority (CA). Keep it secret.
     #[command(verbatim_doc_comment)]
     Init(Init),
+    /// Start the servers of a new cluster on their machines, over SSH
+    ///
+    /// Logs in to each machine, installs its servers as 'quarry cluster install' does,
+    /// and waits until the cluster is ready. After a failure, run it again: it skips
+    /// the servers that it has deployed.
+    ///
+    /// Example:
+    ///   quarry cluster init new --server a --server b --server c
+    ///   quarry cluster deploy new --package quarry.deb
+    #[command(verbatim_doc_comment)]
+    Deploy(deploy::Deploy),
+    /// Start new servers on this machine as systemd services
+    ///
+    /// Copies each server's files to /var/lib/quarry/metaserver or
+    /// /var/lib/quarry/dataserver, gives its empty data directories to the service's
+    /// user, and enables and starts the service. It needs root, and never replaces the
+    /// files of an installed server.
+    #[command(verbatim_doc_comment)]
+    Install(install::Install),
     /// Create a token that adds one server to the cluster
     ///
     /// The token can be used once, within an hour. Nothing else has to be copied to
@@ -72,13 +99,21 @@ struct Init {
     /// Output directory; must be empty or not exist yet
     #[arg(value_parser = crate::parse::local::parser())]
     dir: PathBuf,
+    /// Machine that runs both a metaserver and a dataserver; repeat for each one
+    #[arg(
+        long = "server",
+        value_name = "HOST",
+        value_delimiter = ',',
+        conflicts_with = "dataservers"
+    )]
+    servers: Vec<String>,
     /// Address of a metaserver (default port 7410); repeat for each one
     ///
     /// Three metaservers tolerate the loss of one, and five the loss of two.
     /// One is enough for a trial.
     #[arg(
         long = "metaserver",
-        required = true,
+        required_unless_present = "servers",
         value_name = "HOST:PORT",
         verbatim_doc_comment
     )]
@@ -102,6 +137,9 @@ struct Init {
     /// Name of the admin user [default: your local user name]
     #[arg(long, value_name = "NAME")]
     admin: Option<String>,
+    /// Serve the web dashboard on every metaserver, with HTTPS on port 7443
+    #[arg(long)]
+    dashboard: bool,
 }
 
 impl Cluster {
@@ -112,6 +150,8 @@ impl Cluster {
     pub fn run(self, context: &Context) -> Result<()> {
         match self.action {
             Action::Init(init) => init.run(context),
+            Action::Deploy(deploy) => deploy.run(context),
+            Action::Install(install) => install.run(context),
             Action::JoinToken(token) => run_client(token.run(context)),
             Action::ReadEncryption(switch) => run_client(switch.run(context)),
         }
@@ -121,7 +161,8 @@ impl Cluster {
 impl Init {
     fn run(&self, context: &Context) -> Result<()> {
         let metaservers = self.metaservers()?;
-        let count = match (self.dataservers, self.dataserver.len() as u32) {
+        let named = self.addresses(&self.dataserver, DATASERVER_PORT)?;
+        let count = match (self.dataservers, named.len() as u32) {
             (None, 0) => return Err(UsageError::new("missing number of dataservers: pass --dataservers N, or --dataserver HOST:PORT for each one").into()),
             (None, named) => named,
             (Some(count), 0) => count,
@@ -136,11 +177,6 @@ impl Init {
         let min_members = self
             .min_members
             .unwrap_or_else(|| bootstrap::default_min_members(replicas));
-        let named = self
-            .dataserver
-            .iter()
-            .map(|text| Address::parse(text, DATASERVER_PORT));
-        let named = named.collect::<Result<Vec<Address>>>()?;
         let mut addresses: Vec<&Address> = named.iter().collect();
         addresses.extend(metaservers.iter().map(|(_, address)| address));
         for (at, address) in addresses.iter().enumerate() {
@@ -196,9 +232,27 @@ impl Init {
 
     /// Parses the metaserver addresses and numbers them from 1.
     fn metaservers(&self) -> Result<Vec<(ServerId, Address)>> {
-        let numbered = (1..).map(ServerId).zip(&self.metaservers);
-        let parsed = numbered.map(|(id, text)| Ok((id, Address::parse(text, METASERVER_PORT)?)));
-        parsed.collect()
+        let addresses = self.addresses(&self.metaservers, METASERVER_PORT)?;
+        Ok((1..).map(ServerId).zip(addresses).collect())
+    }
+
+    /// Parses the addresses of one role: those of `--server`, and then `others`.
+    fn addresses(&self, others: &[String], port: u16) -> Result<Vec<Address>> {
+        let mut addresses = Vec::new();
+        for text in &self.servers {
+            let address = Address::parse(text.trim(), port)?;
+            if address.listen().port() != port {
+                let text = format!(
+                    "--server takes no port ('{text}'): for other ports, use --metaserver and --dataserver"
+                );
+                return Err(UsageError::new(text).into());
+            }
+            addresses.push(address);
+        }
+        for text in others {
+            addresses.push(Address::parse(text, port)?);
+        }
+        Ok(addresses)
     }
 
     fn metaserver(
@@ -219,7 +273,12 @@ impl Init {
             doom_grace_seconds: None,
             out_after_seconds: None,
         };
-        files.write(&self.dir.join(format!("metaserver-{server}")))
+        let dashboard = SocketAddr::new(address.listen().ip(), DASHBOARD_PORT);
+        let settings = match self.dashboard {
+            true => format!("dashboard_listen = \"{dashboard}\"\n"),
+            false => String::new(),
+        };
+        files.write_with(&self.dir.join(format!("metaserver-{server}")), &settings)
     }
 
     fn dataserver(
@@ -282,7 +341,8 @@ impl Init {
             "created the files for a new cluster in {dir}:\n  \
              {}\n  \
              {}\n  \
-             {dir}/client.toml     the admin's client file: quarry --cluster {dir}/client.toml status\n",
+             {dir}/client.toml     the admin's client file: quarry --cluster {dir}/client.toml status\n\
+             To start all servers as services over SSH instead, run: quarry cluster deploy {dir}\n",
             servers("metaserver", metaservers as u32),
             servers("dataserver", count)
         )
@@ -297,6 +357,7 @@ mod tests {
     fn init(dir: &Path, dataserver: &[&str], dataservers: Option<u32>) -> Init {
         Init {
             dir: dir.to_path_buf(),
+            servers: Vec::new(),
             metaservers: vec!["127.0.0.1:7999".into()],
             dataservers,
             dataserver: dataserver.iter().map(|text| (*text).to_owned()).collect(),
@@ -304,7 +365,22 @@ mod tests {
             replicas: None,
             min_members: None,
             admin: None,
+            dashboard: false,
         }
+    }
+
+    /// Creates the files of a cluster on the machines `a` and `b`.
+    pub(super) fn new_cluster() -> tempfile::TempDir {
+        let folder = tempfile::tempdir().unwrap();
+        let init = Init {
+            servers: vec!["a".into(), " b".into()],
+            metaservers: Vec::new(),
+            disks: vec!["disk-1".into()],
+            dashboard: true,
+            ..init(folder.path(), &[], None)
+        };
+        init.run(&context()).unwrap();
+        folder
     }
 
     #[test]
@@ -358,18 +434,20 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("new");
         let good = || init(&dir, &["127.0.0.1:8001", "store-2"], None);
-        let mut bad = [(); 5].map(|()| good());
+        let mut bad = [(); 6].map(|()| good());
         bad[0].dataserver[1] = "127.0.0.1:8001".into();
         bad[1].dataserver[1] = "127.0.0.1:7999".into();
         bad[2].metaservers.push("127.0.0.1:7999".into());
         bad[3].replicas = Some(3);
         bad[4].min_members = Some(3);
+        bad[5].servers.push("a:7410".into());
         let said = [
             "both be at 127.0.0.1:8001",
             "both be at 127.0.0.1:7999",
             "both be at 127.0.0.1:7999",
             "replicas = 3: there are 2 dataservers",
             "min_members = 3 is out of range: expected 1 to 2",
+            "--server takes no port",
         ];
         for (init, said) in bad.iter().zip(said) {
             let error = init.run(&context()).unwrap_err();

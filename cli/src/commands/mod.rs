@@ -41,6 +41,7 @@ pub mod ln;
 pub mod locate;
 pub mod lock;
 pub mod ls;
+pub mod man_pages;
 #[cfg(feature = "servers")]
 pub mod metaserver;
 pub mod mkdir;

@@ -50,6 +50,12 @@ impl Address {
         Ok(address)
     }
 
+    /// The host name or IP address.
+    #[cfg(feature = "servers")]
+    pub fn host(&self) -> &str {
+        &self.host
+    }
+
     /// Formats the address for peers to connect to.
     pub fn text(&self) -> String {
         match self.host.parse::<Ipv6Addr>() {

@@ -31,6 +31,14 @@ impl MetaserverFiles<'_> {
     /// # Errors
     /// The directory exists or cannot be written.
     pub fn write(&self, folder: &Path) -> Result<()> {
+        self.write_with(folder, "")
+    }
+
+    /// Like [`MetaserverFiles::write`], with further lines of TOML for the configuration.
+    ///
+    /// # Errors
+    /// The directory exists or cannot be written.
+    pub fn write_with(&self, folder: &Path, settings: &str) -> Result<()> {
         make_private(folder)?;
         for (name, text) in [
             ("identity.pem", self.identity),
@@ -69,6 +77,7 @@ impl MetaserverFiles<'_> {
             setting("doom_grace_seconds", self.doom_grace_seconds, 300),
             setting("out_after_seconds", self.out_after_seconds, 600),
         ));
+        config.push_str(settings);
         write(&folder.join("metaserver.toml"), &config)
     }
 }

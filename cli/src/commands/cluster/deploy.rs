@@ -1,0 +1,305 @@
+//! `quarry cluster deploy`: installs the servers of a new cluster on their machines over SSH, and waits for them.
+
+use super::server_files::{DEPLOYED, ServerFiles, Texts};
+use crate::context::runtime::run_client;
+use crate::context::{Context, interruptible};
+use crate::parse::path::json_object;
+use crate::server::config_dir::write;
+use anyhow::{Context as _, Result, anyhow, bail, ensure};
+use quarry_client::{Client, ClientFile};
+use quarry_common::identity::Role;
+use quarry_common::wire::meta::admin::Liveness;
+use serde_json::json;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+/// How long the servers may take to form a cluster. They need a few seconds.
+const READY_TIMEOUT: Duration = Duration::from_secs(90);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// The first bytes of a Debian package.
+const PACKAGE_MAGIC: &[u8] = b"!<arch>\ndebian-binary";
+
+/// Installs the package on standard input. The user of apt's sandbox must be able to read the file.
+const INSTALL_PACKAGE: &str = "sh -ec 'dir=$(mktemp -d); trap \"rm -r $dir\" EXIT; cat >$dir/quarry.deb; \
+    chmod -R a+rX $dir; DEBIAN_FRONTEND=noninteractive apt-get install -y -qq $dir/quarry.deb'";
+
+const INSTALL_SERVERS: &str = "quarry cluster install --stdin";
+
+#[derive(Debug, clap::Args)]
+pub struct Deploy {
+    /// Directory that 'quarry cluster init' created
+    dir: PathBuf,
+    /// Install this Debian package on each machine first
+    #[arg(long, value_name = "FILE")]
+    package: Option<PathBuf>,
+    /// User to log in as; any other than root needs sudo without a password
+    #[arg(long, value_name = "NAME", default_value = "root")]
+    ssh_user: String,
+}
+
+/// A server of the cluster.
+struct Server {
+    /// Its local directory.
+    dir: PathBuf,
+    host: String,
+    files: ServerFiles,
+}
+
+impl Deploy {
+    /// Runs the command.
+    ///
+    /// # Errors
+    /// A file is invalid, a machine fails, or the cluster does not become ready.
+    pub fn run(self, context: &Context) -> Result<()> {
+        let servers = read_servers(&self.dir)?;
+        let client_path = std::path::absolute(self.dir.join("client.toml"))?;
+        let client_file = ClientFile::load(&client_path)?;
+        if let Some(package) = &self.package {
+            check_package(package)?;
+        }
+        for (host, pending) in pending_by_host(&servers) {
+            self.install(host, &pending).map_err(|error| {
+                anyhow!("cannot deploy to {host}: {error:#}; correct that and run the same command again")
+            })?;
+        }
+        eprintln!("waiting for the servers to form a cluster");
+        run_client(Box::pin(interruptible(wait_until_ready(
+            &client_file,
+            &servers,
+        ))))?;
+
+        if context.json {
+            let mut objects = Vec::new();
+            for Server { host, files, .. } in &servers {
+                let (role, id) = (files.name.role.as_str(), files.name.server_id()?);
+                objects.push(json!({ "role": role, "id": id, "host": host }));
+            }
+            let fields = json!({ "cluster": client_file.cluster.to_string(), "servers": objects });
+            let path = client_path.as_os_str().as_bytes();
+            return context.print_json(&json_object(&[("client_file", path)], fields));
+        }
+        context.print(&format!(
+            "the cluster is ready; to use it, run:\n  export QUARRY_CLUSTER={}\n\
+             Keep {} secret: it contains the private key of the cluster's certificate authority.\n",
+            client_path.display(),
+            self.dir.display()
+        ))
+    }
+
+    fn install(&self, host: &str, servers: &[&Server]) -> Result<()> {
+        if let Some(package) = &self.package {
+            eprintln!("{host}: installing {}", package.display());
+            self.ssh(host, INSTALL_PACKAGE, &mut File::open(package)?)?;
+        }
+        let titles: Vec<String> = servers.iter().map(|server| server.files.title()).collect();
+        eprintln!("{host}: starting {}", titles.join(" and "));
+        let texts: Vec<&Texts> = servers.iter().map(|server| &server.files.texts).collect();
+        self.ssh(
+            host,
+            INSTALL_SERVERS,
+            &mut serde_json::to_vec(&texts)?.as_slice(),
+        )?;
+        for server in servers {
+            let note = format!("This server runs on {host}. 'quarry cluster deploy' skips it.\n");
+            write(&server.dir.join(DEPLOYED), &note)?;
+        }
+        Ok(())
+    }
+
+    /// Runs a command as root on `host`. Its messages and those of ssh go to standard error.
+    fn ssh(&self, host: &str, command: &str, input: &mut dyn Read) -> Result<()> {
+        let user = self.ssh_user.trim();
+        let sudo = if user == "root" { "" } else { "sudo -n " };
+        let mut child = Command::new("ssh")
+            .args(["-T", "-o", "ConnectTimeout=20", "-l", user, "--", host])
+            .arg(format!("{sudo}{command}"))
+            .stdin(Stdio::piped())
+            .stdout(Stdio::null())
+            .spawn()
+            .context("cannot run ssh (install openssh-client)")?;
+        let mut pipe = child.stdin.take().context("ssh has no standard input")?;
+        let sent = std::io::copy(input, &mut pipe);
+        drop(pipe);
+        // The exit code comes first, because it explains a broken pipe.
+        match child.wait()?.code() {
+            Some(0) => Ok(sent.map(drop)?),
+            Some(127) => {
+                bail!("a program is missing there (install Quarry on it, or pass --package FILE)")
+            }
+            Some(255) => {
+                bail!("'ssh {user}@{host}' failed (to log in as another user, pass --ssh-user)")
+            }
+            _ => bail!("the installation failed with the message above"),
+        }
+    }
+}
+
+/// Reads the directories of all servers in `dir`, and checks that each has a machine.
+fn read_servers(dir: &Path) -> Result<Vec<Server>> {
+    let shown = dir.display();
+    let mut servers = Vec::new();
+    for entry in std::fs::read_dir(dir).with_context(|| format!("cannot list {shown}"))? {
+        let dir = entry?.path();
+        if ["metaserver.toml", "dataserver.toml"]
+            .iter()
+            .any(|name| dir.join(name).exists())
+        {
+            let files = ServerFiles::read(&dir)?;
+            servers.push(Server {
+                host: files.host()?,
+                dir,
+                files,
+            });
+        }
+    }
+    ensure!(
+        !servers.is_empty(),
+        "{shown} contains no directories of servers: pass the one that 'quarry cluster init' created"
+    );
+    servers.sort_by(|a, b| a.files.name.cmp(&b.files.name));
+    let mut services = BTreeMap::new();
+    for Server { host, files, .. } in &servers {
+        if let Some(other) = services.insert((host, files.name.role), files.title()) {
+            bail!(
+                "{other} and {} are both on {host}, but a machine runs one service of each kind: \
+                 use separate machines, or 'quarry dev' for a trial",
+                files.title()
+            );
+        }
+    }
+    Ok(servers)
+}
+
+/// Groups the servers that have not been deployed yet by their machine.
+///
+/// A deployed server is never installed again. If its machine had lost its files, it would start with an empty state
+/// under an identity that has voted or stored data before.
+fn pending_by_host(servers: &[Server]) -> BTreeMap<&str, Vec<&Server>> {
+    let mut hosts: BTreeMap<&str, Vec<&Server>> = BTreeMap::new();
+    for server in servers {
+        match server.dir.join(DEPLOYED).exists() {
+            true => eprintln!(
+                "{}: {} is already deployed",
+                server.host,
+                server.files.title()
+            ),
+            false => hosts.entry(server.host.as_str()).or_default().push(server),
+        }
+    }
+    hosts
+}
+
+fn check_package(path: &Path) -> Result<()> {
+    let mut start = Vec::new();
+    File::open(path)
+        .and_then(|file| {
+            file.take(PACKAGE_MAGIC.len() as u64)
+                .read_to_end(&mut start)
+        })
+        .with_context(|| format!("cannot read {}", path.display()))?;
+    ensure!(
+        start == PACKAGE_MAGIC,
+        "{} is not a Debian package: pass the .deb file that scripts/package.sh builds",
+        path.display()
+    );
+    Ok(())
+}
+
+/// Waits until all servers are up and the cluster accepts writes.
+async fn wait_until_ready(file: &ClientFile, servers: &[Server]) -> Result<()> {
+    let mut reason = "the metaservers have not answered".to_owned();
+    let poll = async {
+        loop {
+            match Box::pin(probe(file, servers)).await {
+                Ok(()) => return,
+                Err(error) => reason = format!("{error:#}"),
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    };
+    let outcome = tokio::time::timeout(READY_TIMEOUT, poll).await;
+    ensure!(
+        outcome.is_ok(),
+        "the servers are installed, but the cluster is not ready after {} s: {reason}\n\
+         Read the logs on the machines with \"journalctl -u 'quarry-*'\", and check the network with 'quarry \
+         doctor'. Then run the same command again.",
+        READY_TIMEOUT.as_secs()
+    );
+    Ok(())
+}
+
+/// Fails with the reason why the cluster is not ready.
+async fn probe(file: &ClientFile, servers: &[Server]) -> Result<()> {
+    let client = Client::connect(file.clone()).await?;
+    let (status, metaservers) = (client.status().await, client.metaservers().await);
+    client.close().await.ok();
+    let (status, metaservers) = (status?, metaservers?);
+    for Server { host, files, .. } in servers {
+        let id = files.name.server_id()?;
+        let is_up = match files.name.role {
+            Role::Metaserver => metaservers
+                .iter()
+                .any(|one| one.id == id && one.standing.is_some()),
+            _ => status
+                .servers
+                .iter()
+                .any(|one| one.server == id && one.serves == Liveness::Up),
+        };
+        ensure!(is_up, "{} on {host} is not up", files.title());
+    }
+    ensure!(
+        status
+            .pools
+            .iter()
+            .all(|(_, _, groups)| groups.unwritable == 0),
+        "it accepts no writes ('quarry status' has the cause)"
+    );
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::new_cluster;
+    use super::*;
+
+    #[test]
+    fn each_machine_gets_the_servers_that_are_not_deployed_yet() {
+        let cluster = new_cluster();
+        std::fs::write(cluster.path().join("metaserver-2").join(DEPLOYED), "").unwrap();
+        let servers = read_servers(cluster.path()).unwrap();
+        let mut planned = Vec::new();
+        for (host, pending) in pending_by_host(&servers) {
+            planned.extend(
+                pending
+                    .iter()
+                    .map(|server| format!("{host}: {}", server.files.title())),
+            );
+        }
+        assert_eq!(
+            planned,
+            ["a: metaserver 1", "a: dataserver 1", "b: dataserver 2"]
+        );
+    }
+
+    #[test]
+    fn a_server_that_has_run_or_has_no_machine_of_its_own_is_refused() {
+        let cluster = new_cluster();
+        let error = || read_servers(cluster.path()).err().unwrap().to_string();
+        let config = cluster.path().join("dataserver-2/dataserver.toml");
+        let text = std::fs::read_to_string(&config).unwrap();
+        std::fs::write(&config, text.replace("\"b:7420\"", "\"a:7421\"")).unwrap();
+        assert!(error().contains("both on a"), "{}", error());
+        std::fs::write(&config, text.replace("advertise", "# advertise")).unwrap();
+        assert!(error().contains("machine of dataserver 2"), "{}", error());
+        std::fs::write(&config, text).unwrap();
+        std::fs::create_dir(cluster.path().join("metaserver-1/state")).unwrap();
+        assert!(error().contains("has not run yet"), "{}", error());
+    }
+}
