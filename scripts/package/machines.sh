@@ -28,7 +28,7 @@ make_base() {
 # Runs a command until it succeeds, for at most two minutes.
 eventually() {
   local deadline=$((SECONDS + 120))
-  until "$@" >"$work/attempt" 2>&1; do
+  until "$@" >"${work:?}/attempt" 2>&1; do
     if ((SECONDS > deadline)); then
       echo "timed out: $*" >&2
       cat "$work/attempt" >&2
