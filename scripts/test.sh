@@ -3,7 +3,7 @@
 #
 #   scripts/test.sh                     unit tests, cluster tests and two short fault drills
 #   scripts/test.sh --full              also the other drills, upgrades from release 0.1.0, more fuzzing, pjdfstest, fsx,
-#                                       and git, SQLite and tar on a mount
+#                                       git, SQLite and tar on a mount, and the package
 #   scripts/test.sh -p CRATE [FILTER]   the tests of one crate, such as -p quarry-common placement
 #   scripts/test.sh FILTER              the tests whose names contain FILTER
 #
@@ -37,6 +37,7 @@ if $needs_binary; then
   # An S3 server, and a second implementation of restore.
   scripts/backup-tools.sh >/dev/null
   scripts/hadoop.sh install
+  scripts/prometheus.sh >/dev/null
   # pjdfstest, fsx, Spark and other HDFS clients, if their tests may be selected.
   if [ $profile = full ]; then
     scripts/suites.sh >/dev/null
@@ -62,4 +63,5 @@ cargo nextest run "${selection[@]}"
 cargo test --locked --workspace --doc
 if $full; then
   QUARRY_BINARY=$CARGO_TARGET_DIR/debug/quarry QUARRY_PROGRAMS=short scripts/programs.sh git sqlite tar
+  scripts/test-package.sh --binary "$CARGO_TARGET_DIR/debug/quarry"
 fi

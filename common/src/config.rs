@@ -85,7 +85,12 @@ impl ConfigFile {
         }
     }
 
-    /// Takes out a path; a relative one is relative to the folder of the file.
+    /// Removes a key that the role's own type does not have, and returns its value.
+    pub fn take(&mut self, key: &str) -> Option<Value> {
+        self.table.remove(key)
+    }
+
+    /// Removes a key that holds a path. A relative path starts at the directory of the file.
     ///
     /// # Errors
     /// `Configuration` if it is not a text.

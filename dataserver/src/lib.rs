@@ -12,6 +12,7 @@ pub mod disk;
 mod gc;
 mod merge;
 pub mod metaservers;
+mod metrics;
 pub mod node;
 pub mod pipeline;
 pub mod read;

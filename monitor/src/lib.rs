@@ -1,1 +1,27 @@
 //! Prometheus metrics, health checks and the bounded HTTP server behind them.
+//!
+//! A server, gateway or mount implements [`Source`] and runs [`publish`] as one of its tasks. An [`Exporter`] asks every
+//! source of its process for [`Samples`] on each scrape. Between scrapes only [`RequestMetrics`] and [`Counter`]s are
+//! updated. [`catalog`] defines every metric.
+
+pub mod catalog;
+mod counter;
+mod exporter;
+mod histogram;
+pub mod http;
+mod process;
+mod registry;
+mod requests;
+mod samples;
+mod server;
+
+pub use counter::Counter;
+pub use exporter::Exporter;
+pub use histogram::Histogram;
+pub use registry::{Source, publish};
+pub use requests::RequestMetrics;
+pub use samples::{Samples, Series, Value};
+pub use server::collect_server;
+
+/// A boxed future that can move between threads.
+pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

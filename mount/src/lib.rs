@@ -9,6 +9,7 @@
 //! - `state` holds what requests share, such as open handles and listings.
 //! - `writeback` answers for new directory trees without waiting, with `-o writeback`.
 //! - `fuse` converts attributes, errors and interrupts.
+//! - `metrics` counts requests for Prometheus.
 //! - `lifecycle` mounts and unmounts, as configured by `options`.
 
 mod coherence;
@@ -16,6 +17,7 @@ mod fs;
 mod fuse;
 mod idle;
 mod lifecycle;
+mod metrics;
 mod options;
 mod permissions;
 mod snapshots;

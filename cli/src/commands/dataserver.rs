@@ -17,6 +17,8 @@ use quarry_common::identity::{Identity, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::retirement::Device;
 use quarry_dataserver::DataserverConfig;
+use quarry_monitor::Exporter;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use toml::Value;
@@ -34,6 +36,7 @@ pub const KEYS: &[&str] = &[
     "direct_io",
     "replace_disk",
     "collect_every_seconds",
+    "metrics_listen",
 ];
 
 /// Run a dataserver, which stores file data on disks, or take one out of service
@@ -154,12 +157,16 @@ pub struct Run {
     /// Interval between scans of each disk for chunks that the metaserver has no record of
     #[arg(long, value_name = "SECONDS", env = "QUARRY_COLLECT_EVERY_SECONDS", value_parser = setting(Unit::Seconds))]
     collect_every_seconds: Option<i64>,
+    /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9420 [default: off]
+    #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
+    metrics_listen: Option<String>,
 }
 
 /// The resolved settings of a dataserver.
 #[derive(Debug)]
 pub struct Settings {
     pub identity: PathBuf,
+    pub metrics_listen: Option<SocketAddr>,
     pub server: DataserverConfig,
 }
 
@@ -202,6 +209,7 @@ impl Run {
         let settings = self.settings()?;
         let identity = settings.identity()?;
         server::run(async move |mut stopped| {
+            let _exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
             let starting = quarry_dataserver::Dataserver::start(settings.server, identity);
             let server = tokio::select! {
                 started = Box::pin(starting) => started?,
@@ -248,6 +256,8 @@ impl Run {
 
         let identity = server::path(&mut file, "identity", &self.identity)?;
         let identity = server::needed(&file, "identity", identity)?;
+        let metrics_listen =
+            server::metrics::take_address(&mut file, self.metrics_listen.as_deref())?;
         let mut server: DataserverConfig = file.decode()?;
         let resolve = |path: &mut PathBuf| *path = file.resolve(path);
         if !disks_are_flags {
@@ -271,7 +281,11 @@ impl Run {
             }
         }
         server.check().map_err(|error| file.wrong(&error.text))?;
-        Ok(Settings { identity, server })
+        Ok(Settings {
+            identity,
+            metrics_listen,
+            server,
+        })
     }
 
     /// Uses only a configuration file, with no flags.
@@ -373,7 +387,11 @@ mod tests {
         let text = toml::to_string(&server).unwrap();
         let table: toml::Table = text.parse().unwrap();
         let command = Run::augment_args(clap::Command::new("run"));
-        for key in table.keys().map(String::as_str).chain(["identity"]) {
+        for key in table
+            .keys()
+            .map(String::as_str)
+            .chain(["identity", "metrics_listen"])
+        {
             assert!(KEYS.contains(&key), "{key}");
             let flag = command.get_arguments().find(|arg| arg.get_id() == key);
             let flag = flag.unwrap_or_else(|| panic!("{key} is no flag"));
@@ -383,6 +401,6 @@ mod tests {
                 format!("QUARRY_{}", key.to_uppercase()).as_str()
             );
         }
-        assert_eq!(KEYS.len(), table.len() + 1);
+        assert_eq!(KEYS.len(), table.len() + 2);
     }
 }

@@ -8,10 +8,12 @@ use crate::error::UsageError;
 use crate::os::daemon::{self, Log};
 use anyhow::{Result, bail};
 use quarry_client::ClientFile;
+use quarry_monitor::http::parse_listen;
 use quarry_mount::{
     CacheDir, MountOptions, MountSettings, Source, check_mountpoint, mount_with, remount,
 };
 use std::ffi::{OsStr, OsString};
+use std::net::SocketAddr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -75,6 +77,9 @@ pub struct Mount {
     /// shared by mounts of the same user, and is safe to delete at any time.
     #[arg(long, value_name = "DIR[:SIZE]", verbatim_doc_comment)]
     cache_dir: Option<OsString>,
+    /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9440 [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
+    metrics_listen: Option<SocketAddr>,
     /// Stay in the foreground; Ctrl-C unmounts
     #[arg(short, long)]
     foreground: bool,
@@ -86,6 +91,7 @@ pub struct Mount {
     /// cluster=FILE        same as --cluster
     /// cache=SIZE          same as --cache
     /// cache_dir=DIR:SIZE  same as --cache-dir
+    /// metrics_listen=ADDR same as --metrics-listen
     /// timeout=SECONDS     fail with EIO after waiting this long
     /// strict              do not cache
     /// ttl=SECONDS         cache names and attributes for this long,
@@ -125,6 +131,7 @@ struct Plan {
     found: (PathBuf, ClientFile),
     options: MountOptions,
     writeback: Option<Duration>,
+    metrics_listen: Option<SocketAddr>,
     source: OsString,
 }
 
@@ -203,6 +210,7 @@ impl Mount {
             found,
             options,
             writeback,
+            metrics_listen: self.metrics_listen.or(settings.metrics_listen),
             source,
         })
     }
@@ -224,6 +232,9 @@ impl Mount {
             let mut option = OsString::from("log=");
             option.push(std::path::absolute(log)?);
             command.arg("-o").arg(option);
+        }
+        if let Some(address) = plan.metrics_listen {
+            command.arg("--metrics-listen").arg(address.to_string());
         }
         if let Some(size) = plan.options.cache {
             command.arg("--cache").arg(size.to_string());
@@ -258,6 +269,7 @@ impl Mount {
         let source = plan.source.to_string_lossy();
         let mut settings = MountSettings::from(plan.options);
         settings.writeback = plan.writeback;
+        settings.metrics_listen = plan.metrics_listen;
         let mounting = mount_with(file.clone(), &source, place, &settings);
         let mounting = async {
             match tokio::time::timeout(MOUNT_TIMEOUT, mounting).await {

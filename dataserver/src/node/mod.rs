@@ -83,6 +83,8 @@ pub struct Node {
     pub moves: crate::repair::moves::MoveThrottle,
     /// This dataserver's background work.
     pub workers: quarry_common::worker::Workers,
+    /// Counts requests and data.
+    pub(crate) metrics: crate::metrics::Metrics,
 }
 
 impl Node {
@@ -111,6 +113,7 @@ impl Node {
             moves: Default::default(),
             tcp: Default::default(),
             workers: Default::default(),
+            metrics: Default::default(),
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),

@@ -40,6 +40,8 @@ pub async fn read(
     let cost = wanted.len().div_ceil(CHUNKS_PER_SLOT);
     let read = move |disk: &Disk| Ok(disk.read_small_batch(&wanted));
     let stored = node.turns.take_many(disk, cost, read).await?;
+    let len: usize = stored.iter().flatten().map(|chunk| chunk.data.len()).sum();
+    node.metrics.read_bytes.add(len as u64);
     for (slot, chunk) in slots.into_iter().zip(stored) {
         found[slot] = chunk;
     }

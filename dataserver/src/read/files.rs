@@ -89,6 +89,9 @@ pub async fn ticket(
         proof,
     };
     let issued = files.tickets.issue(secret, granted, Instant::now());
+    if issued {
+        node.metrics.local_open_bytes.add(layout.len.into());
+    }
     let runs = layout.runs.into_iter().map(|run| FileRun {
         file_at: run.file_at,
         len: run.len,

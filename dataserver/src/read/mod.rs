@@ -140,7 +140,10 @@ impl Readable<'_> {
         let (pool, chunk) = (self.pool, self.chunk);
         let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
         let error = match self.node.turns.take(self.disk, read).await {
-            Ok(data) => return Ok(data),
+            Ok(data) => {
+                self.count(data.data.len());
+                return Ok(data);
+            }
             Err(error) => error,
         };
         Err(match error.code {
@@ -156,7 +159,14 @@ impl Readable<'_> {
         })
     }
 
-    /// That its bytes up to `end` are not here. Where they should be it is looked at and replaced.
+    /// Counts data that was read for a client.
+    fn count(&self, len: usize) {
+        if !self.is_repair {
+            self.node.metrics.read_bytes.add(len as u64);
+        }
+    }
+
+    /// The error for a replica that lacks its bytes up to `end`. If it should have them, it is queued for repair.
     fn lacking(&self, end: u32, text: String) -> Error {
         match self.relation {
             Relation::Complete => {

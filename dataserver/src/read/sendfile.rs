@@ -41,7 +41,11 @@ impl FileFrame {
         let (node, name) = (readable.node, (readable.pool, readable.chunk));
         node.pace.note_client();
         let load = move |disk: &Disk| Ok(FileFrame::load_blocking(disk, name, offset, len));
-        node.turns.take(readable.disk, load).await
+        let frame = node.turns.take(readable.disk, load).await?;
+        if let Some(frame) = &frame {
+            readable.count(frame.len as usize);
+        }
+        Ok(frame)
     }
 
     fn load_blocking(

@@ -191,6 +191,8 @@ impl Dataserver {
             let ends = cancel.clone();
             tasks.spawn(async move { ends.run_until_cancelled(handing_out).await });
         }
+        let metrics = crate::metrics::publish(Arc::clone(&node));
+        tasks.spawn(cancel.clone().run_until_cancelled_owned(metrics));
         tracing::info!("{name} is listening on {address}");
         Ok(Dataserver {
             node,

@@ -5,12 +5,14 @@ use crate::blocks::BlockSizes;
 use crate::config::Config;
 use crate::datanode;
 use crate::error::{Class, Result};
+use crate::metrics::Metrics;
 use crate::namenode::SafeMode;
 use crate::peers::Peers;
 use crate::users::Users;
 use quarry_client::Client;
 use quarry_common::ids::Uid;
 use quarry_common::task::Stop;
+use std::sync::Arc;
 
 /// The client, the settings and the caches of a running gateway.
 pub(crate) struct Gateway {
@@ -25,6 +27,7 @@ pub(crate) struct Gateway {
     pub datanode: datanode::State,
     pub block_sizes: BlockSizes,
     pub safe_mode: SafeMode,
+    pub metrics: Arc<Metrics>,
     pub stop: Stop,
 }
 

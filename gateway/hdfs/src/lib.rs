@@ -13,6 +13,7 @@ mod error;
 mod gateway;
 mod ipc;
 mod listener;
+mod metrics;
 mod namenode;
 mod peers;
 pub mod proto;

@@ -5,6 +5,7 @@ use crate::config::Config;
 use crate::datanode;
 use crate::gateway::Gateway;
 use crate::listener;
+use crate::metrics::Metrics;
 use crate::namenode::SafeMode;
 use crate::peers::Peers;
 use crate::users::Users;
@@ -78,10 +79,12 @@ impl Server {
             datanode: datanode::State::default(),
             block_sizes: Default::default(),
             safe_mode: SafeMode::default(),
+            metrics: Metrics::new(),
             stop: Stop::new(),
         });
         let refreshes = gateway.stop.part();
         refreshes.spawn_cancellable("hdfs refresh", refresh(Arc::clone(&gateway)));
+        refreshes.spawn_cancellable("hdfs metrics", gateway.metrics.publish());
         let accepting = listener::accept(Arc::clone(&gateway), socket);
         gateway.stop.spawn_cancellable("hdfs listener", accepting);
         Ok(Server {
@@ -139,6 +142,9 @@ async fn refresh(gateway: Arc<Gateway>) {
             _ => {}
         }
         was_failing = outcome.is_err();
+        if !was_failing {
+            gateway.metrics.handle_refreshed();
+        }
     }
 }
 

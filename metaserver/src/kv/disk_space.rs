@@ -15,7 +15,7 @@ const ENOUGH: u64 = 10 << 30;
 /// The size and free space of a file system, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DiskSpace {
-    total: u64,
+    pub total: u64,
     pub free: u64,
 }
 

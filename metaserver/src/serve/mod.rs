@@ -25,6 +25,7 @@ mod lookup;
 mod maintenance;
 mod members;
 mod merging;
+mod metrics;
 mod overload;
 mod publishing;
 mod read_encryption;
@@ -52,6 +53,7 @@ pub use locks::expire_dead_clients;
 pub use maintenance::{place, run_maintenance};
 pub use members::reconcile_members;
 pub use merging::merge;
+pub(crate) use metrics::publish_metrics;
 pub use schedules::run_schedules;
 pub(crate) use workers::report_workers;
 
@@ -156,6 +158,8 @@ pub struct Service {
     pub(crate) workers: quarry_common::worker::Workers,
     worker_reports: Mutex<workers::Reports>,
     queues: overload::RequestQueues,
+    /// Counts the requests that this metaserver has answered.
+    requests: quarry_monitor::RequestMetrics,
 }
 
 impl Service {
@@ -206,6 +210,7 @@ impl Service {
             workers: Default::default(),
             worker_reports: Mutex::default(),
             queues: Default::default(),
+            requests: Default::default(),
         }
     }
 

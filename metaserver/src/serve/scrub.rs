@@ -142,7 +142,7 @@ impl Service {
         }
     }
 
-    fn scrub_status(&self) -> Result<ScrubStatus> {
+    pub(super) fn scrub_status(&self) -> Result<ScrubStatus> {
         let (map, record) = (self.map(), scrub::load(&*self.kv)?);
         let is_enabled = self.level()? >= FeatureLevel::V2;
         let now = self.clock.now();

@@ -163,7 +163,11 @@ impl FileSystem {
         let _within = self.runtime.enter();
         let mut request = Box::pin(request);
         if poll_once(request.as_mut()).is_pending() {
-            self.runtime.spawn(request);
+            let waiting = self.state.metrics.begin_wait();
+            self.runtime.spawn(async move {
+                request.await;
+                drop(waiting);
+            });
         }
     }
 
@@ -188,6 +192,7 @@ impl FileSystem {
             contents,
             stream,
         } = operation.into();
+        let began_at = Instant::now();
         let mut asked = self.interrupts.begin(request.unique(), request.pid());
         let state = self.state.clone();
         let work = work(self.state.clone());
@@ -202,11 +207,19 @@ impl FileSystem {
             tokio::select! {
                 biased;
                 done = &mut work => match done {
-                    Ok(done) => finish(&state, reply, done),
-                    Err(failure) => reply.refuse(failure.errno(what)),
+                    Ok(done) => {
+                        finish(&state, reply, done);
+                        state.metrics.record(what, began_at, None);
+                    }
+                    Err(failure) => {
+                        let errno = failure.errno(what);
+                        reply.refuse(errno);
+                        state.metrics.record(what, began_at, Some(errno));
+                    }
                 },
                 () = asked.is_given_up() => {
                     reply.refuse(Errno::EINTR);
+                    state.metrics.record(what, began_at, Some(Errno::EINTR));
                     // Release whatever `finish` holds until the reply.
                     drop(finish);
                     if !survives_caller {
@@ -390,11 +403,14 @@ fn created(
     );
 }
 
-fn written(_core: &MountState, reply: ReplyWrite, len: u32) {
+fn written(state: &MountState, reply: ReplyWrite, len: u32) {
+    state.metrics.written_bytes.add(len.into());
     reply.written(len);
 }
 
-fn read(_core: &MountState, reply: ReplyData, (pieces, _permit): BytesRead) {
+fn read(state: &MountState, reply: ReplyData, (pieces, _permit): BytesRead) {
+    let len: usize = pieces.iter().map(|piece| piece.len()).sum();
+    state.metrics.read_bytes.add(len as u64);
     if pieces.len() > PIECES_MAX {
         return reply.data(&pieces.concat());
     }

@@ -11,6 +11,7 @@ use crate::fs::FileSystem;
 use crate::idle::suspend_when_idle;
 use crate::lifecycle::mountpoint::{mounted_at, resolved};
 use crate::lifecycle::syncfs::{self, SyncGuard};
+use crate::metrics::Publication;
 use crate::options::MountOptions;
 use crate::options::settings::MountSettings;
 use crate::permissions::PermissionMode;
@@ -23,6 +24,7 @@ use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options, WritebackCache};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;
+use quarry_monitor::Exporter;
 use rustix::io::Errno;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -55,6 +57,8 @@ pub struct Mounted {
     unmounter: SessionUnmounter,
     syncs: Option<SyncGuard>,
     answering: JoinHandle<std::io::Result<()>>,
+    publication: Publication,
+    exporter: Option<Exporter>,
 }
 
 /// Connects to a cluster with a mount's settings.
@@ -109,6 +113,7 @@ pub async fn mount_with(
     settings: &MountSettings,
 ) -> Result<Mounted> {
     let options = &settings.options;
+    let exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
     let client = connect(file, options).await?;
     let local = (
         rustix::process::geteuid().as_raw(),
@@ -170,6 +175,7 @@ pub async fn mount_with(
             directories: reads_count && !options.no_dir_atime,
         },
         notifier: OnceLock::new(),
+        metrics: Arc::default(),
     });
     let syncs = listen_to_sync(&state, options).await;
     let system = FileSystem::new(state.clone(), Handle::current());
@@ -203,6 +209,8 @@ pub async fn mount_with(
         options.inodes_max(),
     ));
     Ok(Mounted {
+        publication: state.metrics.publish(place.display().to_string()),
+        exporter,
         syncs,
         state,
         place: place.to_owned(),
@@ -279,6 +287,8 @@ impl Mounted {
             mut unmounter,
             syncs: _syncs,
             mut answering,
+            publication,
+            exporter,
         } = self;
         let ended = tokio::select! {
             ended = &mut answering => ended,
@@ -291,6 +301,8 @@ impl Mounted {
                 answering.await
             }
         };
+        // A new mount may want the port while this one still flushes.
+        drop((publication, exporter));
         let written = write_out(&state).await;
         state.client.close().await?;
         written.map_err(|error| error.context(place.display()))?;

@@ -2,6 +2,8 @@
 //! grow, and newer options live here.
 
 use super::{MountOptions, seconds};
+use quarry_monitor::http::parse_listen;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 /// How long a change waits for others with plain `-o writeback`.
@@ -19,6 +21,8 @@ pub struct MountSettings {
     /// Answer changes in new directories at once, and start to commit them after this delay.
     /// Closing a file there does not make it durable. Default: off.
     pub writeback: Option<Duration>,
+    /// Serve Prometheus metrics and health checks over HTTP on this address. Default: off.
+    pub metrics_listen: Option<SocketAddr>,
 }
 
 impl From<MountOptions> for MountSettings {
@@ -26,6 +30,7 @@ impl From<MountOptions> for MountSettings {
         MountSettings {
             options,
             writeback: None,
+            metrics_listen: None,
         }
     }
 }
@@ -37,10 +42,17 @@ impl MountSettings {
     /// An option is unknown or invalid. The message says what is accepted.
     pub fn add(&mut self, list: &str) -> Result<(), String> {
         for option in list.split(',') {
-            match (option, option.strip_prefix("writeback=")) {
+            match (option, option.split_once('=')) {
                 ("writeback", _) => self.writeback = Some(WRITEBACK_DELAY),
                 ("nowriteback", _) => self.writeback = None,
-                (_, Some(text)) => self.writeback = Some(writeback_delay(option, text)?),
+                (_, Some(("writeback", text))) => {
+                    self.writeback = Some(writeback_delay(option, text)?);
+                }
+                (_, Some(("metrics_listen" | "metrics-listen", text))) => {
+                    let address = parse_listen(text);
+                    let named = |error| format!("mount option 'metrics_listen': {error}");
+                    self.metrics_listen = Some(address.map_err(named)?);
+                }
                 _ => self.options.add(option)?,
             }
         }

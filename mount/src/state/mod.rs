@@ -17,6 +17,7 @@ use crate::fs::dir::OpenDir;
 use crate::fs::open::OpenFile;
 use crate::fuse::attributes;
 use crate::idle::activity::Activity;
+use crate::metrics::Metrics;
 use crate::permissions::PermissionMode;
 use crate::snapshots::SnapshotView;
 use crate::state::handles::Handles;
@@ -87,6 +88,8 @@ pub struct MountState {
     pub atimes: Atimes,
     /// Sends notifications to the kernel. Set once mounted.
     pub notifier: OnceLock<Notifier>,
+    /// Counts requests and data.
+    pub metrics: Arc<Metrics>,
 }
 
 /// A name in a directory.

@@ -26,6 +26,7 @@ mod lossy_network;
 mod manual;
 mod merging;
 mod metaserver_recovery;
+mod monitoring;
 mod mounts;
 mod networks;
 mod overload;

@@ -1,8 +1,9 @@
 //! `quarry dataserver run --join`: enrols a new dataserver, or finds the files of one that has joined.
 
-use super::Run;
+use super::{Run, Settings};
 use crate::error::UsageError;
 use crate::server::enrolment::{self, IDENTITY};
+use crate::server::metrics;
 use anyhow::Result;
 use quarry_common::identity::JoinToken;
 use quarry_common::wire::meta::join::NewServer;
@@ -62,7 +63,11 @@ impl Run {
             metaservers: metaservers.collect(),
             ..self.clone()
         };
-        let mut server = flags.settings()?.server;
+        let Settings {
+            mut server,
+            metrics_listen,
+            ..
+        } = flags.settings()?;
         for disk in &mut server.disks {
             disk.path = std::path::absolute(&disk.path)?;
             check_new_directory(&disk.path)?;
@@ -76,6 +81,7 @@ impl Run {
         }
         let mut settings = Table::try_from(server)?;
         settings.remove("replace_disk");
+        metrics::store_address(&mut settings, metrics_listen);
         Ok(settings)
     }
 }

@@ -11,6 +11,8 @@ use quarry_common::config::units::Unit;
 use quarry_common::identity::{Authority, Identity, Role};
 use quarry_common::input_file;
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
+use quarry_monitor::Exporter;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -29,8 +31,12 @@ pub const KEYS: &[&str] = &[
     "session_lease_seconds",
     "down_after_seconds",
     "flap_wait_seconds",
+    "audit_log",
+    "audit_log_max_mib",
+    "audit_log_keep",
     "heartbeat_interval_ms",
     "election_timeout_ms",
+    "metrics_listen",
 ];
 
 /// Flags of `quarry metaserver run`. Each one overrides the configuration key of the same name.
@@ -93,6 +99,18 @@ pub struct Run {
     /// metaservers exceeds 300 ms [default: 700]
     #[arg(long, value_name = "MS", env = "QUARRY_ELECTION_TIMEOUT_MS", value_parser = setting(Unit::Milliseconds))]
     election_timeout_ms: Option<i64>,
+    /// Append a line of JSON to this file for every change of the namespace [default: off]
+    #[arg(long, value_name = "FILE", env = "QUARRY_AUDIT_LOG")]
+    audit_log: Option<PathBuf>,
+    /// Rotate the audit log at this size, in MiB; 0 never rotates it [default: 256]
+    #[arg(long, value_name = "MIB", env = "QUARRY_AUDIT_LOG_MAX_MIB", value_parser = setting(Unit::Mebibytes))]
+    audit_log_max_mib: Option<i64>,
+    /// Keep this many rotated audit logs, and delete older ones; 0 keeps all [default: 10]
+    #[arg(long, value_name = "COUNT", env = "QUARRY_AUDIT_LOG_KEEP")]
+    audit_log_keep: Option<u32>,
+    /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9410 [default: off]
+    #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
+    metrics_listen: Option<String>,
 }
 
 /// The resolved settings of a metaserver.
@@ -100,6 +118,7 @@ pub struct Settings {
     pub identity: PathBuf,
     pub authority: PathBuf,
     pub seed: Option<PathBuf>,
+    pub metrics_listen: Option<SocketAddr>,
     pub server: MetaserverConfig,
 }
 
@@ -160,6 +179,7 @@ impl Run {
             marker.check()?;
         }
         server::run(async move |mut stopped| {
+            let _exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
             let starting =
                 quarry_metaserver::Metaserver::start(settings.server, identity, authority, seed);
             let server = tokio::select! {
@@ -193,12 +213,20 @@ impl Run {
         file.set("flap_wait_seconds", self.flap_wait_seconds);
         file.set("heartbeat_interval_ms", self.heartbeat_interval_ms);
         file.set("election_timeout_ms", self.election_timeout_ms);
+        file.set("audit_log_max_mib", self.audit_log_max_mib);
+        file.set("audit_log_keep", self.audit_log_keep);
+        if let Some(log) = server::path(&mut file, "audit_log", &self.audit_log)? {
+            let log = std::path::absolute(log).context("invalid path for 'audit_log'")?;
+            file.set("audit_log", Some(server::text(&log)?));
+        }
         let identity = server::path(&mut file, "identity", &self.identity)?;
         let authority = server::path(&mut file, "authority", &self.authority)?;
         let seed = server::path(&mut file, "seed", &self.seed)?;
         let dir = server::path(&mut file, "dir", &self.dir)?;
         let dir = server::needed(&file, "dir", dir)?;
         file.set("dir", Some(server::text(&dir)?));
+        let metrics_listen =
+            server::metrics::take_address(&mut file, self.metrics_listen.as_deref())?;
         let server = MetaserverConfig {
             program: std::env::current_exe().ok(),
             ..file.decode()?
@@ -208,6 +236,7 @@ impl Run {
             identity: server::needed(&file, "identity", identity)?,
             authority: server::needed(&file, "authority", authority)?,
             seed,
+            metrics_listen,
             server,
         })
     }
@@ -291,14 +320,16 @@ mod tests {
         let mut settings = Run::from_file(path).settings().unwrap();
         assert_eq!(settings.server.dir, folder.path().join("state"));
         settings.server.advertise = Some("a:1".into());
+        settings.server.audit_log = Some("audit.log".into());
         settings.server.metaservers = vec![(quarry_common::ids::ServerId(1), "b:1".into())];
         let table: toml::Table = toml::to_string(&settings.server).unwrap().parse().unwrap();
         let command = Run::augment_args(clap::Command::new("run"));
-        for key in table
-            .keys()
-            .map(String::as_str)
-            .chain(["identity", "authority", "seed"])
-        {
+        for key in table.keys().map(String::as_str).chain([
+            "identity",
+            "authority",
+            "seed",
+            "metrics_listen",
+        ]) {
             assert!(KEYS.contains(&key), "{key}");
             let flag = command.get_arguments().find(|arg| arg.get_id() == key);
             let flag = flag.unwrap_or_else(|| panic!("{key} is no flag"));
@@ -307,6 +338,6 @@ mod tests {
                 format!("QUARRY_{}", key.to_uppercase()).as_str()
             );
         }
-        assert_eq!(KEYS.len(), table.len() + 3);
+        assert_eq!(KEYS.len(), table.len() + 4);
     }
 }

@@ -67,6 +67,7 @@ pub(crate) async fn serve(gateway: Arc<Gateway>, stream: TcpStream, slot: Arc<Sl
         Err(Failure::Refused { status, message }) => {
             match status {
                 TransferStatus::Error | TransferStatus::ErrorChecksum => {
+                    connection.gateway.metrics.transfer_errors.add(1);
                     tracing::warn!(?peer, "a data transfer failed: {message}")
                 }
                 _ => tracing::debug!(?peer, "a data transfer was refused: {message}"),

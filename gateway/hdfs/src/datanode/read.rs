@@ -42,6 +42,8 @@ pub(super) async fn read_block(connection: &mut Connection, op: OpReadBlock) -> 
             offset += data.len() as u64;
             seqno += 1;
         }
+        let sent = unit.data.len() as u64;
+        connection.gateway.metrics.read_bytes.add(sent);
         drop(unit);
         next = source.next().await?;
     }

@@ -30,6 +30,7 @@ use crate::{auth, writes};
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
+use std::time::Instant;
 
 /// The encoded response of a call that has not started yet. It is boxed so that each call takes only its own memory.
 type Answer<'a> = Pin<Box<dyn Future<Output = Result<Vec<u8>>> + Send + 'a>>;
@@ -53,9 +54,9 @@ where
 macro_rules! table {
     ($(#[$doc:meta])* $name:ident { $($method:literal => $handler:path,)* }) => {
         $(#[$doc])*
-        fn $name<'a>(call: &'a Call, method: &str, request: &Bytes) -> Option<Answer<'a>> {
+        fn $name<'a>(call: &'a Call, method: &str, request: &Bytes) -> Option<(&'static str, Answer<'a>)> {
             match method {
-                $($method => Some(answer(call, request.clone(), $handler)),)*
+                $($method => Some(($method, answer(call, request.clone(), $handler))),)*
                 _ => None,
             }
         }
@@ -161,15 +162,28 @@ table! {
 
 /// Serves one call of ClientProtocol, ClientDatanodeProtocol or HAServiceProtocol, whose method names are distinct.
 pub(crate) async fn dispatch(call: &Call, method: &str, request: Bytes) -> Result<Vec<u8>> {
-    if let Some(answer) = unrestricted(call, method, &request) {
-        return answer.await;
+    let began_at = Instant::now();
+    let (op, outcome) = execute(call, method, request).await;
+    let error = outcome.as_ref().err();
+    let error = error.map(|error| format!("{:?}", error.class));
+    let requests = &call.gateway.metrics.requests;
+    requests.observe(op, began_at.elapsed(), error);
+    outcome
+}
+
+/// Runs a call. Also returns its name from the tables, because a client's own text must not become a metric's label.
+async fn execute(call: &Call, method: &str, request: Bytes) -> (&'static str, Result<Vec<u8>>) {
+    if let Some((op, answer)) = unrestricted(call, method, &request) {
+        return (op, answer.await);
     }
-    let Some(answer) = modifying(call, method, &request) else {
+    let Some((op, answer)) = modifying(call, method, &request) else {
         // Job submission tolerates this class, and no other, from setErasureCodingPolicy.
         let method: String = method.chars().take(100).collect();
         let text = format!("Unknown method {method}: Quarry's HDFS gateway does not support it");
-        return Err(Class::NoSuchMethod.error(text));
+        return ("unknown", Err(Class::NoSuchMethod.error(text)));
     };
-    safe_mode::ensure_off(call).await?;
-    answer.await
+    match safe_mode::ensure_off(call).await {
+        Ok(()) => (op, answer.await),
+        Err(error) => (op, Err(error)),
+    }
 }

@@ -37,6 +37,7 @@ mod eligibility;
 mod handover;
 mod leadership;
 mod peers;
+mod readiness;
 mod term_recovery;
 mod timer;
 

@@ -8,6 +8,8 @@ use crate::error::Interrupted;
 use anyhow::Result;
 use quarry_client::{ClientFile, Options};
 use quarry_hdfs::{Config, Network, Server, Simple};
+use quarry_monitor::Exporter;
+use quarry_monitor::http::parse_listen;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -38,6 +40,9 @@ pub struct Serve {
     /// With --simple, the ordinary user that root, admins and unknown names act as [default: refuse them]
     #[arg(long, value_name = "USER", requires = "simple", value_parser = user::name)]
     simple_user: Option<String>,
+    /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9430 [default: off]
+    #[arg(long, value_name = "IP:PORT", value_parser = parse_listen)]
+    metrics_listen: Option<SocketAddr>,
 }
 
 impl Serve {
@@ -48,8 +53,10 @@ impl Serve {
             host: self.host.clone(),
             ..Options::default()
         };
+        let metrics_listen = self.metrics_listen;
         let config = self.config();
         service::run(async move |mut stopped: Stopped| {
+            let _exporter = metrics_listen.map(Exporter::start).transpose()?;
             let start = async {
                 let client = connect(found, options).await?;
                 match Server::start(client.clone(), config).await {

@@ -123,7 +123,8 @@ impl Origin {
         }
         let defaults = Table::try_from(MetaserverConfig::new(address.listen(), PathBuf::new()))?;
         settings.retain(|key, value| {
-            key != "dir" && defaults.get(key).is_some_and(|usual| usual != value)
+            key == "audit_log"
+                || (key != "dir" && defaults.get(key).is_some_and(|usual| usual != value))
         });
         Ok(settings)
     }

@@ -1,9 +1,10 @@
 //! `quarry metaserver run --join`: enrols a new metaserver, or finds the files of one that has joined.
 
-use super::Run;
+use super::{Run, Settings};
 use crate::error::UsageError;
 use crate::parse::address::METASERVER_PORT;
 use crate::server::enrolment::{self, AUTHORITY, IDENTITY};
+use crate::server::metrics;
 use anyhow::{Result, bail};
 use quarry_common::identity::JoinToken;
 use quarry_common::wire::meta::join::NewServer;
@@ -102,7 +103,11 @@ impl Run {
                 .or(Some(format!("localhost:{METASERVER_PORT}"))),
             ..self.clone()
         };
-        let mut server = flags.settings()?.server;
+        let Settings {
+            mut server,
+            metrics_listen,
+            ..
+        } = flags.settings()?;
         if server.listen.port() == 0 {
             return Err(
                 UsageError::new("a metaserver that joins needs a fixed port in --listen").into(),
@@ -117,6 +122,7 @@ impl Run {
         settings.retain(|key, value| {
             matches!(key, "listen" | "dir") || defaults.get(key) != Some(value)
         });
+        metrics::store_address(&mut settings, metrics_listen);
         Ok((address, settings))
     }
 }

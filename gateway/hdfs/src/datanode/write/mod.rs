@@ -12,6 +12,7 @@ use crate::blocks::Access;
 use crate::proto::{BlockConstructionStage, BlockOpResponse, OpWriteBlock, TransferStatus};
 use bytes::Bytes;
 use quarry_client::LeasedWriter;
+use quarry_monitor::Counter;
 
 /// Nodes in a pipeline. Every acknowledgement has a reply for each.
 const NODES_MAX: usize = 32;
@@ -54,22 +55,32 @@ pub(super) async fn write_block(connection: &mut Connection, op: OpWriteBlock) -
         ..BlockOpResponse::default()
     };
     connection.respond(response).await?;
-    let writer = client.leased_writer(inode, generation, committed);
+    let file = LeasedFile {
+        writer: client.leased_writer(inode, generation, committed),
+        written_bytes: &connection.gateway.metrics.written_bytes,
+    };
     stream
-        .run(&mut connection.input, &mut connection.output, writer)
+        .run(&mut connection.input, &mut connection.output, file)
         .await
 }
 
-impl Sink for LeasedWriter {
+/// The file that a block is written to.
+struct LeasedFile<'a> {
+    writer: LeasedWriter,
+    written_bytes: &'a Counter,
+}
+
+impl Sink for LeasedFile<'_> {
     fn end(&self) -> u64 {
-        self.offset()
+        self.writer.offset()
     }
 
     async fn start_commit(&mut self, pieces: Vec<Bytes>) -> quarry_common::Result<Committing> {
         for piece in pieces {
-            self.write(piece).await?;
+            self.written_bytes.add(piece.len() as u64);
+            self.writer.write(piece).await?;
         }
-        let mut commit = self.commit();
+        let mut commit = self.writer.commit();
         let committing: Committing = Box::pin(async move { commit.wait().await.map(drop) });
         Ok(committing)
     }
