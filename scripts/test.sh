@@ -37,6 +37,7 @@ if $needs_binary; then
   # An S3 server, and a second implementation of restore.
   scripts/backup-tools.sh >/dev/null
   scripts/hadoop.sh install
+  scripts/web-tools.sh --browser >/dev/null
   scripts/prometheus.sh >/dev/null
   # pjdfstest, fsx, Spark and other HDFS clients, if their tests may be selected.
   if [ $profile = full ]; then

@@ -11,6 +11,7 @@
 mod tests;
 
 use crate::error::{Code, Error, Result};
+use crate::trace::{self, Phase};
 use crate::wire::meta::workers::{RefusalCount, millis};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -160,6 +161,7 @@ impl FairQueue {
             queued.ok_or_else(|| self.refuse())?
         };
         let permit = self.permit(client, cost, Some(ticket));
+        let _timer = trace::phase(Phase::Queue);
         match tokio::time::timeout(wait, granted).await {
             Ok(_) => Ok(permit),
             Err(_) => Err(self.refuse()),

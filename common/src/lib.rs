@@ -31,6 +31,7 @@ pub mod task;
 pub mod telemetry;
 pub mod time;
 pub mod token;
+pub mod trace;
 pub mod typed;
 pub mod upgrade;
 pub mod version;

@@ -66,6 +66,15 @@ pub struct MetaserverConfig {
     /// the metaservers. The default is also the minimum: the clients' cache lease depends on it.
     #[serde(default = "default_election_timeout_ms")]
     pub election_timeout_ms: u64,
+    /// The file to which every change of the namespace is appended as a line of JSON.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub audit_log: Option<PathBuf>,
+    /// The audit log is rotated when it has this many MiB. 0 turns rotation off.
+    #[serde(default = "default_audit_log_max_mib")]
+    pub audit_log_max_mib: u64,
+    /// This many rotated audit logs are kept, and older ones are deleted. 0 keeps all.
+    #[serde(default = "default_audit_log_keep")]
+    pub audit_log_keep: u32,
     /// The program `quarry`, which makes the backups of schedules; without, there are none.
     #[serde(skip)]
     pub program: Option<PathBuf>,
@@ -87,6 +96,9 @@ impl MetaserverConfig {
             flap_wait_seconds: default_flap_wait_seconds(),
             heartbeat_interval_ms: default_heartbeat_interval_ms(),
             election_timeout_ms: default_election_timeout_ms(),
+            audit_log: None,
+            audit_log_max_mib: default_audit_log_max_mib(),
+            audit_log_keep: default_audit_log_keep(),
             program: None,
         }
     }
@@ -185,6 +197,14 @@ fn default_heartbeat_interval_ms() -> u64 {
 
 fn default_election_timeout_ms() -> u64 {
     Timing::ELECTION_TIMEOUT_MS
+}
+
+fn default_audit_log_max_mib() -> u64 {
+    256
+}
+
+fn default_audit_log_keep() -> u32 {
+    10
 }
 
 fn default_cache_mib() -> u64 {

@@ -3,8 +3,9 @@
 //! Each layer builds on the previous ones: [`kv`] stores the state, [`state`] applies commands to it, and [`raft`]
 //! orders the commands. [`session`] and [`controller`] hold the leader's in-memory state and decisions, and [`clock`]
 //! the cluster's time. [`serve`] handles requests, and [`server`] starts and stops it all. [`recovery`] writes and
-//! restores checkpoints.
+//! restores checkpoints, and [`audit`] writes the audit log.
 
+pub mod audit;
 pub mod clock;
 pub mod config;
 pub mod controller;

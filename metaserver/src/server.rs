@@ -13,6 +13,7 @@ mod verifier;
 
 pub(crate) use lock::DirectoryLock;
 
+use crate::audit::{AuditLog, Queue, Retention};
 use crate::clock::ClusterClock;
 use crate::config::{ClusterSeed, MetaserverConfig};
 use crate::kv::{Kv, Recent, Rocks, RocksOptions, Watched, warning};
@@ -21,6 +22,7 @@ use crate::serve::{
     BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, accept_loop, keep_time, lead,
 };
 use crate::state::apply::Machine;
+use crate::state::audit::Sink;
 use crate::state::{level, map_state};
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::identity::{Authority, Identity, Role};
@@ -50,6 +52,9 @@ const CHECK_PEERS_EVERY: Duration = Duration::from_secs(1);
 
 /// The interval between checks of the free space. A disk can fill in minutes.
 const CHECK_SPACE_EVERY: Duration = Duration::from_secs(5);
+
+/// The interval between checks of the audit log.
+const CHECK_AUDIT_EVERY: Duration = Duration::from_secs(1);
 
 /// The interval between warnings that space is low, or that this metaserver was removed.
 const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
@@ -93,7 +98,9 @@ impl Metaserver {
             );
             return Err(Error::new(Code::Configuration, text));
         }
+        let audit = open_audit_log(&config, &identity)?;
         let setup = Setup {
+            audit,
             config,
             identity,
             authority,
@@ -128,6 +135,8 @@ struct Setup {
     server: ServerId,
     /// Whether it has run in this process. An empty directory then means lost files, not a new metaserver.
     has_run: bool,
+    /// It stays open while the metaserver restarts within the process.
+    audit: Option<AuditLog>,
 }
 
 impl Setup {
@@ -184,7 +193,9 @@ async fn launch(
     };
     let told_of = options.told_of.len();
     let invalidations = Arc::new(Invalidations::default());
-    let machine = Arc::new(Machine::heard_by(Arc::clone(&invalidations) as Arc<_>));
+    let audit = setup.audit.as_ref().map(AuditLog::queue);
+    let machine = Machine::heard_by(Arc::clone(&invalidations) as Arc<_>);
+    let machine = Arc::new(machine.with_audit(audit.clone().map(|queue| queue as Arc<dyn Sink>)));
     let raft = Arc::new(Raft::rejoin(options, Arc::clone(&kv), machine).await?);
     running.alarm.attach(&raft);
     running.raft = Some(Arc::clone(&raft));
@@ -218,7 +229,7 @@ async fn launch(
         settings,
         invalidations,
     );
-    let service = Arc::new(service.with_clock(clock));
+    let service = Arc::new(service.with_clock(clock).with_audit(audit.clone()));
     service.update_admission()?;
     let stop = running.stop.clone();
     let following = crate::serve::follow_admission(Arc::clone(&service));
@@ -240,6 +251,8 @@ async fn launch(
         announce(Arc::clone(&consensus), address, worker),
     );
     stop.spawn_cancellable("clock", keep_time(Arc::clone(&service)));
+    let metrics = crate::serve::publish_metrics(Arc::clone(&service), Arc::clone(&raft), server);
+    stop.spawn_cancellable("metrics", metrics);
     stop.spawn_cancellable("renewal", renewer.run_as_worker(service.workers.clone()));
     stop.spawn_cancellable(
         "reports",
@@ -254,6 +267,12 @@ async fn launch(
         .register("peers", Pace::Every(CHECK_PEERS_EVERY));
     let watching = Arc::clone(&raft);
     stop.spawn_cancellable("peers", async move { watching.watch_peers(worker).await });
+    if let Some(audit) = audit {
+        let worker = service
+            .workers
+            .register("audit log", Pace::Every(CHECK_AUDIT_EVERY));
+        stop.spawn_cancellable("audit log", monitor_audit_log(audit, worker));
+    }
     let verifier = Verifier::new(
         setup.config.dir.clone(),
         server,
@@ -315,6 +334,32 @@ async fn monitor_disk_space(dir: PathBuf, worker: Worker) {
             None => worker.tick().await,
         }
     }
+}
+
+fn open_audit_log(config: &MetaserverConfig, identity: &Identity) -> Result<Option<AuditLog>> {
+    let Some(path) = &config.audit_log else {
+        return Ok(None);
+    };
+    // Operators empty that directory to rebuild a metaserver, and `check_directory` refuses other files in a new one.
+    let absolute = |path: &Path| std::path::absolute(path).ok();
+    if (absolute(path).zip(absolute(&config.dir))).is_some_and(|(log, dir)| log.starts_with(dir)) {
+        let text = format!(
+            "the audit log '{}' is inside the metaserver's directory: set 'audit_log' to a file \
+             elsewhere, such as /var/log/quarry/audit.log",
+            path.display()
+        );
+        return Err(Error::new(Code::Configuration, text));
+    }
+    let retention = Retention {
+        file_len: config.audit_log_max_mib.saturating_mul(1 << 20),
+        files: config.audit_log_keep as usize,
+    };
+    AuditLog::open(path, retention, identity.name().cluster).map(Some)
+}
+
+/// Shows a failure of the audit log in `quarry status` and in this server's log.
+async fn monitor_audit_log(audit: Arc<Queue>, worker: Worker) {
+    worker.run(|| std::future::ready(audit.check())).await;
 }
 
 /// Tells the other metaservers where this one is reached, until they know.

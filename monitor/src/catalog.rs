@@ -75,6 +75,8 @@ metrics! {
     AUDIT_WRITTEN: Counter = "quarry_audit_records_written_total";
     /// Records that the audit log has dropped.
     AUDIT_LOST: Counter = "quarry_audit_records_lost_total";
+    /// Gaps in the audit log, including those of unknown length.
+    AUDIT_GAPS: Counter = "quarry_audit_gaps_total";
     /// 1 if the audit log cannot be written.
     AUDIT_FAILING: Gauge = "quarry_audit_log_failing";
 

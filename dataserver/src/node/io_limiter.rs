@@ -5,6 +5,7 @@ use super::overload::{REQUEST_WAIT, Requester, WAITING_MAX};
 use crate::disk::Disk;
 use quarry_common::fair_queue::{Capacity, FairQueue, Refusals};
 use quarry_common::ids::DiskId;
+use quarry_common::trace::{self, Phase};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -84,6 +85,7 @@ impl DiskIoLimiter {
                 let _turn = turn;
                 work()
             };
+            let _timer = trace::phase(Phase::Disk);
             let done = tokio::task::spawn_blocking(work).await;
             done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
         };
@@ -96,6 +98,7 @@ impl DiskIoLimiter {
 /// # Errors
 /// `Overloaded` if the disk does not answer in time; those of the work.
 pub async fn wait_for<T>(disk: DiskId, working: impl Future<Output = Result<T>>) -> Result<T> {
+    let _timer = trace::phase(Phase::Disk);
     in_time(WORK_WAIT, disk, working).await
 }
 

@@ -55,6 +55,7 @@ pub async fn write(
         let durable = placed?;
         let unanswered = || Error::bug("the disk returned too few results");
         written.next().ok_or_else(unanswered)??;
+        node.metrics.written_bytes.add(durable.len.into());
         // The chunk is durable. The lease may have ended or the members changed meanwhile, and a backfill may already
         // have listed this disk without the chunk.
         let key = node

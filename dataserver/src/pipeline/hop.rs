@@ -16,6 +16,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::ids::DiskId;
 use quarry_common::limits::{FLUSHES_MAX, STREAM_SILENCE_MAX};
 use quarry_common::net::{BulkReader, BulkWriter, Peer, StreamType};
+use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::frame::{self, HEAD_LEN, Head};
 use quarry_common::wire::data::{DataRequest, WriteChunk, WriteReply};
 use quarry_common::{Code, Error, Result};
@@ -63,6 +64,7 @@ pub async fn serve(
     reader: BulkReader,
     mut writer: BulkWriter,
 ) {
+    trace::describe_write_stream(&header);
     let Ok(_permit) = node.write_streams.try_acquire() else {
         let error = Error::new(
             Code::Overloaded,
@@ -85,6 +87,7 @@ pub async fn serve(
 
 async fn answer_failure(writer: &mut BulkWriter, disk: Option<DiskId>, error: Error) {
     tracing::debug!("a chunk write failed at disk {disk:?}: {error}");
+    trace::fail(error.code);
     let reply = WriteReply::Failed { disk, error };
     let sent = async {
         writer.write_message(&reply).await?;
@@ -196,6 +199,7 @@ async fn open_next(
         let text = format!("dataserver {server} at {address} is not responding");
         Error::new(Code::Unreachable, text)
     };
+    let _timer = trace::phase(Phase::Replica);
     let connecting =
         tokio::time::timeout(CONNECT_WAIT, node.dataserver(next.server, &next.address));
     let peer = connecting.await.map_err(|_| late())??;
@@ -293,6 +297,7 @@ async fn feed_disk(
 ) {
     let mut writer = Some(writer);
     while let (Some(work), Some(open)) = (work.recv().await, writer.as_ref()) {
+        let timer = trace::phase(Phase::Disk);
         let result = match work {
             DiskWork::Append(pieces, crcs) => match open.append(pieces, &crcs).await {
                 Ok(()) => continue,
@@ -304,6 +309,7 @@ async fn feed_disk(
                 None => return,
             },
         };
+        drop(timer);
         let failed = result.is_err();
         if done.send(result).await.is_err() || failed {
             return;
@@ -468,6 +474,8 @@ impl Owner<'_> {
         match action {
             Action::Append => {
                 let frame = std::mem::take(&mut self.frame);
+                let len: usize = frame.data.iter().map(Bytes::len).sum();
+                self.node.metrics.written_bytes.add(len as u64);
                 let work = self.work.clone();
                 let append = DiskWork::Append(frame.data, frame.crcs);
                 let sending = tokio::time::timeout(SYNC_WAIT, work.send(append));
@@ -524,6 +532,7 @@ impl Owner<'_> {
         };
         // Replies are not looked at meanwhile: a member that is gone would keep us until its connection's time is over.
         let writing = peer.while_alive(DataRequest::ping(), next.write_pieces(&mut pieces));
+        let _timer = trace::phase(Phase::Replica);
         match tokio::time::timeout(SYNC_WAIT, writing).await {
             Ok(Ok(())) => {}
             Ok(Err(error)) => {

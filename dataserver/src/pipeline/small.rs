@@ -10,6 +10,7 @@ use quarry_common::ids::ChunkId;
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::token::MemberMac;
 use quarry_common::token::receipt::Durable;
+use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::{DataReply, DataRequest, WriteTarget};
 use quarry_common::{Code, Error, Result};
 
@@ -46,6 +47,7 @@ pub async fn write(
     let (written, passed_on) =
         tokio::join!(write, pass_on(node, &admitted, &target, data.clone(), crc));
     written.map_err(|error| error.context(format_args!("disk {}", place.disk)))?;
+    node.metrics.written_bytes.add(len.into());
     let words = passed_on?;
     // Durable here and on all after us; the epoch and the lease are checked again, as they may have passed.
     let key = node
@@ -92,6 +94,7 @@ async fn pass_on(
         data,
         crc,
     };
+    let _timer = trace::phase(Phase::Replica);
     let reply = node
         .call(next.server, &next.address, &request)
         .await

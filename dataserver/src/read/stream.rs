@@ -9,7 +9,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::BulkWriter;
 use quarry_common::wire::data::{ReadChunk, ReadReply};
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, trace};
 use tokio::sync::SemaphorePermit;
 
 /// Serves one QUIC stream on which a chunk is read, after its header.
@@ -17,6 +17,7 @@ pub async fn serve(node: &Node, caller: Caller, wanted: ReadChunk, mut writer: B
     let answered = answer(node, caller, &wanted, Sink::Quic(&mut writer)).await;
     if let Err(error) = answered.and_then(|()| writer.finish()) {
         tracing::debug!("a read of chunk {} ended early: {error}", wanted.chunk);
+        trace::fail(error.code);
         // A normal close would look like a complete read.
         writer.reset(false);
     }
@@ -29,6 +30,7 @@ pub(super) async fn answer(
     wanted: &ReadChunk,
     mut sink: Sink<'_>,
 ) -> Result<()> {
+    trace::describe_read_stream(wanted);
     let in_place = sink.takes_files();
     let begun = async {
         let permits = (slot(node, caller)?, node.queues.read_stream(caller).await?);
@@ -36,7 +38,10 @@ pub(super) async fn answer(
     };
     let (_permits, (readable, mut now, end)) = match begun.await {
         Ok(begun) => begun,
-        Err(error) => return sink.reply(&ReadReply::Failed(error)).await,
+        Err(error) => {
+            trace::fail(error.code);
+            return sink.reply(&ReadReply::Failed(error)).await;
+        }
     };
     let reply = ReadReply::Data {
         start: block_start(wanted.offset),

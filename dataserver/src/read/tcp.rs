@@ -13,7 +13,7 @@ use quarry_common::net::tcp::{self, TcpSender};
 use quarry_common::net::{CONNECT_TIMEOUT, Connection};
 use quarry_common::wire::data::tcp::{CONNECTIONS_PER_CLIENT_MAX, IDLE_TIMEOUT, TcpTicket};
 use quarry_common::wire::data::ticket::Secret;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, trace};
 use rustix::process::{Resource, getrlimit};
 use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
@@ -157,6 +157,11 @@ impl Issuer {
         })
     }
 
+    /// The QUIC connection whose client gets the tickets.
+    pub fn connection(&self) -> &Connection {
+        &self.quic
+    }
+
     /// Issues a ticket, and starts the task that waits for its connection and serves it.
     ///
     /// # Errors
@@ -219,7 +224,13 @@ impl Issuer {
                     request.map_err(|_| ended("it was idle"))??
                 }
             };
-            stream::answer(node, self.caller, &wanted, Sink::Tcp(&mut sender)).await?;
+            trace::scope(async {
+                let sent = stream::answer(node, self.caller, &wanted, Sink::Tcp(&mut sender)).await;
+                let sent = sent.inspect_err(|error| trace::fail(error.code));
+                node.metrics.requests.record(&trace::finish(&self.quic));
+                sent
+            })
+            .await?;
         }
     }
 }

@@ -20,7 +20,7 @@ use quarry_common::wire::data::batch::{Batch, BatchReply};
 use quarry_common::wire::data::{
     DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
-use quarry_common::{Error, Result, codec};
+use quarry_common::{Error, Result, codec, trace};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
@@ -61,14 +61,18 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
                 tasks.spawn(requests(node, caller, streams.client, issuer, send, recv));
             }
             StreamType::WriteChunk => {
-                tasks.spawn(
-                    streams.scope(async move { write_chunk(&node, caller, send, recv).await }),
-                );
+                let connection = connection.clone();
+                tasks.spawn(streams.scope(trace::scope(async move {
+                    write_chunk(&node, caller, send, recv).await;
+                    node.metrics.requests.record(&trace::finish(&connection));
+                })));
             }
             StreamType::ReadChunk => {
-                tasks.spawn(
-                    streams.scope(async move { read_chunk(&node, caller, send, recv).await }),
-                );
+                let connection = connection.clone();
+                tasks.spawn(streams.scope(trace::scope(async move {
+                    read_chunk(&node, caller, send, recv).await;
+                    node.metrics.requests.record(&trace::finish(&connection));
+                })));
             }
             StreamType::MetaRequests
             | StreamType::Raft
@@ -96,12 +100,15 @@ async fn requests(
     let requester = Requester { client, is_brief };
     let handler = move |payload: Bytes| {
         let (node, issuer) = (Arc::clone(&node), Arc::clone(&issuer));
-        async move {
+        trace::scope(async move {
             let answer = requester
                 .scope(answer(&node, caller, &issuer, &payload))
-                .await;
+                .await
+                .inspect_err(|error| trace::fail(error.code));
+            let finished = trace::finish(issuer.connection());
+            node.metrics.requests.record(&finished);
             Bytes::from(codec::encode(&answer))
-        }
+        })
     };
     if let Err(error) = net::serve(send, recv, REQUESTS_IN_FLIGHT_MAX, handler).await {
         tracing::debug!("a request stream ended: {error}");
@@ -120,7 +127,7 @@ async fn answer(
             payload.len()
         )));
     }
-    match codec::decode("a request", payload)? {
+    match codec::decode::<DataRequest>("a request", payload).inspect(trace::describe_data)? {
         DataRequest::WriteSmall { target, data, crc } => {
             let macs = small::write(node, caller, target, data, crc).await?;
             Ok(DataReply::Written { macs })
@@ -202,6 +209,7 @@ async fn write_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvSt
     match header::<WriteChunk>(&mut reader).await {
         Ok(header) => hop::serve(node, caller, header, reader, writer).await,
         Err(error) => {
+            trace::fail(error.code);
             let reply = WriteReply::Failed { disk: None, error };
             refuse(&mut reader, &mut writer, &reply).await;
         }
@@ -212,7 +220,10 @@ async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStr
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
     match header::<ReadChunk>(&mut reader).await {
         Ok(header) => read::stream::serve(node, caller, header, writer).await,
-        Err(error) => refuse(&mut reader, &mut writer, &ReadReply::Failed(error)).await,
+        Err(error) => {
+            trace::fail(error.code);
+            refuse(&mut reader, &mut writer, &ReadReply::Failed(error)).await;
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use crate::raft::Raft;
 use quarry_common::limits::REQUESTS_IN_FLIGHT_MAX;
 use quarry_common::net::{self, Connection, Endpoint, StreamType};
 use quarry_common::task::Stop;
-use quarry_common::{Code, Error};
+use quarry_common::{Code, Error, trace};
 use std::sync::Arc;
 
 /// Accepts connections until the endpoint is closed.
@@ -34,7 +34,7 @@ async fn serve(serving: Arc<Service>, raft: Arc<Raft>, connection: Connection, s
                 StreamType::MetaRequests => {
                     let handler = |bytes| {
                         let (serving, peer) = (Arc::clone(&serving), Arc::clone(&peer));
-                        async move { serving.handle(&peer, bytes).await }
+                        trace::scope(async move { serving.handle(&peer, bytes).await })
                     };
                     net::serve(send, receive, REQUESTS_IN_FLIGHT_MAX, handler).await
                 }

@@ -7,6 +7,7 @@ use crate::session::InvalidationStreamId;
 use crate::state::delegation::Tracked;
 use crate::state::session;
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::delegation::{
     DelegationReply, RECALL_POLL_WAIT, RECALL_READ_WAIT, RecallPoll,
 };
@@ -58,6 +59,7 @@ impl Service {
                 recalls.recall(&entered, now);
                 return Ok((point, result));
             }
+            let _timer = trace::phase(Phase::Recall);
             if !recalls.recall_for_read(&entered, until).await {
                 return Ok((point, result));
             }
@@ -70,6 +72,7 @@ impl Service {
         if let Some(table) = recalls.written() {
             let roots: Vec<InodeId> = table.below(dir).collect();
             let until = Instant::now() + RECALL_READ_WAIT;
+            let _timer = trace::phase(Phase::Recall);
             recalls.recall_for_read(&roots, until).await;
         }
     }

@@ -6,6 +6,7 @@
 mod accounts;
 mod admin;
 mod admission;
+mod audit;
 mod backups;
 mod balancing;
 mod caller;
@@ -69,6 +70,7 @@ use quarry_common::ids::{KeyNumber, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::{Connection, Dial, Endpoint};
 use quarry_common::token::Key;
+use quarry_common::trace::{self, Phase};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
@@ -150,6 +152,7 @@ pub struct Service {
     balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
+    audit: Option<Arc<crate::audit::Queue>>,
     /// The state that the endpoint's admission rules were last read from.
     admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
     /// Wakes the placement controller.
@@ -190,6 +193,7 @@ impl Service {
             began_at: now,
             gateways: Mutex::default(),
             recounts: Default::default(),
+            audit: None,
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),
             capability_key: RwLock::default(),
@@ -234,6 +238,7 @@ impl Service {
             self.level()?.require(action.level(), "this request")?;
         }
         let bytes = codec::encode(&Command { seen, action });
+        let _timer = trace::phase(Phase::Commit);
         let answer = self.consensus.propose(bytes.into()).await?;
         codec::decode::<Answer>("a command's reply", &answer)?
     }

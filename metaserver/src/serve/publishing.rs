@@ -13,6 +13,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{MemberMac, Receipt};
+use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::{Caller, Contents, LeaseOp, Op, Publish};
@@ -70,6 +71,7 @@ impl Service {
                 reply => return Ok(reply),
             };
             let until = *until.get_or_insert_with(|| Instant::now() + MUTATION_WAIT);
+            let _timer = trace::phase(Phase::Recall);
             let are_back = recalls.recall_all(&roots, until).await;
             match copy.filter(|_| are_back && Instant::now() < until) {
                 Some(copy) => mutation = copy,
@@ -126,6 +128,7 @@ impl Service {
         map: &Arc<ClusterMap>,
         old: Vec<Receipt>,
     ) -> Result<Vec<Receipt>> {
+        let _timer = trace::phase(Phase::Confirm);
         match tokio::time::timeout(CONFIRM_WITHIN, self.confirm(map, old)).await {
             Ok(Err(error)) if error.code != Code::BadReceipt => {
                 Err(Error::new(Code::NotYet, error.text))

@@ -13,6 +13,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{ChunkId, PoolId, ShardId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
+use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{
     AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, OpReply, RangeGrant, Read,
@@ -23,11 +24,15 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl Service {
-    /// Answers one request of a peer.
+    /// Answers one request of a peer, within a [`trace::scope`].
     pub(super) async fn handle(self: &Arc<Self>, peer: &Peer, bytes: Bytes) -> Bytes {
         // For whatever shows nothing that is kept.
         let mut watched = peer.watch().map(|_| Watched::default());
-        let result = match codec::decode::<MetaRequest>("a request", &bytes) {
+        let decode = || {
+            let request = codec::decode::<MetaRequest>("a request", &bytes);
+            request.inspect(|request| trace::describe_meta(&request.body))
+        };
+        let result = match decode() {
             Ok(MetaRequest {
                 body: MetaBody::Mutate { .. },
                 ..
@@ -46,13 +51,18 @@ impl Service {
             Ok(version) => (Version(version), result),
             Err(error) => (Version::default(), Err(error)),
         };
+        if let Err(error) = &result {
+            trace::fail(error.code);
+        }
         let answer = MetaAnswer {
             version,
             epoch: self.map().epoch,
             result,
             watched,
         };
-        answer.encode(peer.connection.revision()).into()
+        let encoded = answer.encode(peer.connection.revision());
+        self.requests.record(&trace::finish(&peer.connection));
+        encoded.into()
     }
 
     async fn answer(
@@ -91,7 +101,9 @@ impl Service {
         match request.body {
             MetaBody::Read(read) => {
                 let _admitted = self.queues.read(peer.client).await?;
+                let timer = trace::phase(Phase::Barrier);
                 self.consensus.read_barrier().await?;
+                drop(timer);
                 let caller = self.caller(peer, request.act_as, &request.opened)?;
                 let watch = peer.watch();
                 let answer = |state: &dyn KvRead| self.read(state, peer, &caller, &read);
@@ -224,6 +236,7 @@ impl Service {
         };
         let told = self.invalidations.table().told(request);
         if let Some(mut told) = told {
+            let _timer = trace::phase(Phase::Invalidate);
             while told.changed().await.is_ok() {}
         }
         let (mut shown, mut after) = (Vec::new(), Vec::new());

@@ -2,6 +2,7 @@
 
 pub use crate::deprecated::state_apply::*;
 
+use super::audit::{Journal, Position, Sink};
 use super::command::{Action, Answer, Command, Reply};
 use super::delegation;
 use super::gc;
@@ -21,7 +22,7 @@ use crate::kv::{Batch, KvRead};
 use crate::raft::Apply;
 use crate::raft::entry::{Entry, encode_answers};
 use bytes::Bytes;
-use quarry_common::ids::{RequestNumber, SessionId, Version};
+use quarry_common::ids::{Epoch, RequestNumber, SessionId, Version};
 use quarry_common::token::Receipt;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Caller, Op};
@@ -61,6 +62,9 @@ pub struct Machine {
     delegations: Mutex<delegation::Cache>,
     /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
+    audit: Option<Arc<dyn Sink>>,
+    /// Kept between entries for its caches.
+    journal: Mutex<Option<Box<Journal>>>,
 }
 
 impl Machine {
@@ -75,6 +79,34 @@ impl Machine {
             listener: Some(listener),
             ..Machine::default()
         }
+    }
+
+    /// Passes a record of every change of the namespace to `audit`, if that is set.
+    pub fn with_audit(self, audit: Option<Arc<dyn Sink>>) -> Machine {
+        Machine { audit, ..self }
+    }
+
+    fn journal(&self) -> MutexGuard<'_, Option<Box<Journal>>> {
+        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Gives the transaction of an entry a journal, if there is an audit log.
+    fn begin_audit(&self, txn: &mut Txn<'_>, last: Version) -> Result<()> {
+        if let Some(sink) = &self.audit {
+            let mut journal = self.journal().take().unwrap_or_default();
+            journal.begin_entry(position(txn, last)?, sink.resume_after());
+            txn.journal = Some(journal);
+        }
+        Ok(())
+    }
+
+    /// Passes the records of an entry on. The entry is committed, so they are true even if this server never writes it.
+    fn end_audit(&self, txn: &mut Txn<'_>, last: Version) -> Result<()> {
+        if let (Some(sink), Some(mut journal)) = (&self.audit, txn.journal.take()) {
+            sink.push(journal.finish(position(txn, last)?)?);
+            *self.journal() = Some(journal);
+        }
+        Ok(())
     }
 
     fn ran(&self) -> MutexGuard<'_, Vec<AppliedCommand>> {
@@ -105,6 +137,7 @@ impl Apply for Machine {
         if txn.level() > FeatureLevel::V1 {
             txn.delegations = self.delegations().get(base, last)?;
         }
+        self.begin_audit(&mut txn, last)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
         for bytes in &entry.commands {
@@ -119,6 +152,7 @@ impl Apply for Machine {
             // A truncation within a list goes on with a version more, and the removal of a name that was made in it.
             last = txn.version();
         }
+        self.end_audit(&mut txn, last)?;
         txn.set_number(SystemKey::LastVersion, last.0);
         *self.snapshots() = txn.known_snapshots();
         if txn.level() > FeatureLevel::V1 {
@@ -149,11 +183,20 @@ impl Apply for Machine {
 
     fn reset(&self) {
         *self.delegations() = delegation::Cache::default();
+        *self.journal() = None;
     }
 
     fn level(&self, base: &dyn KvRead, batch: &Batch) -> Result<FeatureLevel> {
         level::after(base, batch)
     }
+}
+
+fn position(txn: &Txn<'_>, version: Version) -> Result<Position> {
+    let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
+    Ok(Position {
+        incarnation,
+        version,
+    })
 }
 
 /// The version of a command: beyond its predecessor and what its asker has seen, and not
@@ -254,6 +297,9 @@ fn mutate(
         }
         Admission::AnsweredBeforeEnd(answer) => return Ok((answer, None)),
         Admission::Refused(error) => return Ok((encode_answer(&Err(error)), None)),
+    }
+    if let Some(journal) = &mut txn.journal {
+        journal.set_request(session, number, caller.uid);
     }
     if let Op::TakeSnapshot { .. } | Op::RemoveTree { .. } = op {
         // They note what is below a directory.

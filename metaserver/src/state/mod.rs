@@ -8,6 +8,7 @@ pub mod accounts;
 pub mod acls;
 pub mod apply;
 pub mod atimes;
+pub mod audit;
 pub mod certificates;
 pub mod chunks;
 pub mod command;

@@ -1,6 +1,7 @@
 //! Stores snapshot schedules and their last runs. The leader decides when they are due.
 
 use super::access::require_owner;
+use super::audit::{Target, Value};
 use super::history::SnapshotRecord;
 use super::keys;
 use super::op_error::{OpError, OpResult};
@@ -111,6 +112,11 @@ pub fn add(txn: &mut Txn<'_>, actor: &Actor<'_>, dir: InodeId, plan: &Plan) -> O
         failed: None,
     };
     txn.put(Family::Schedules, keys::snapshot(dir, number), &schedule);
+    let fields = [
+        ("schedule", Value::Number(number.0)),
+        ("keep", Value::Text(plan.keep.as_bytes())),
+    ];
+    txn.audit("schedule_add", Target::Directory(dir), &fields);
     Ok(OpReply::Schedule(schedule.told(dir, number)))
 }
 
@@ -157,6 +163,14 @@ pub fn change(
     let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
         return Err(Refusal::ScheduleMissing { number }.into());
     };
+    let op = match change {
+        ScheduleChange::Remove => "schedule_remove",
+        ScheduleChange::Pause(true) => "schedule_pause",
+        ScheduleChange::Pause(false) => "schedule_resume",
+        ScheduleChange::Run => "schedule_run",
+    };
+    let fields = [("schedule", Value::Number(number.0))];
+    txn.audit(op, Target::Directory(dir), &fields);
     match change {
         ScheduleChange::Remove => {
             txn.delete(Family::Schedules, key);

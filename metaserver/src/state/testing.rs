@@ -165,6 +165,11 @@ impl World {
         self.machine = Machine::new();
     }
 
+    /// Like [`World::restart`], with an audit log from now on.
+    pub fn restart_with_audit(&mut self, sink: std::sync::Arc<dyn super::audit::Sink>) {
+        self.machine = Machine::new().with_audit(Some(sink));
+    }
+
     pub fn act(&mut self, action: Action) -> Answer {
         self.apply(vec![action]).remove(0)
     }

@@ -2,6 +2,7 @@
 
 pub use crate::deprecated::state_txn::*;
 
+use super::audit::{Journal, JournalMark, Target, Value};
 use super::delegation::{self, Tracked};
 use super::extents::span::{Span, window_start};
 use super::extents::{ScanBudget, TooMany, unchanged_since, visible};
@@ -68,6 +69,8 @@ pub struct Txn<'a> {
     pub(super) preset: Option<(Nanos, Option<InodeId>)>,
     /// What the present command changed that others can see: whatever is written with [`Txn::put_inode`], and names.
     touched: Vec<Touched>,
+    /// The audit records of the entry, if this metaserver keeps an audit log.
+    pub(super) journal: Option<Box<Journal>>,
     version: Version,
     time: Nanos,
     /// By how many microseconds times are behind versions: see [`super::time`].
@@ -107,6 +110,7 @@ pub struct TxnMark {
     state: Mark,
     touched: usize,
     usage: usize,
+    journal: Option<JournalMark>,
 }
 
 /// A record of `family` at `key`, for readers and writers alike.
@@ -140,6 +144,7 @@ impl<'a> Txn<'a> {
             delegations: Arc::default(),
             preset: None,
             touched: Vec::new(),
+            journal: None,
             version: Version(0),
             time: Nanos(0),
             version_lead: 0,
@@ -202,6 +207,9 @@ impl<'a> Txn<'a> {
     /// A directory has another one above it, or none any more.
     pub fn handle_moved(&mut self, directory: InodeId) {
         self.state.handle_moved(directory);
+        if let Some(journal) = &mut self.journal {
+            journal.forget_paths();
+        }
         self.holders.clear();
         let above = self.above_snapshots.as_ref();
         // Else nothing in it has snapshots.
@@ -236,6 +244,17 @@ impl<'a> Txn<'a> {
         self.names_seen = 0;
         self.touched.clear();
         self.go_on(version);
+        if let Some(journal) = &mut self.journal {
+            journal.begin_command(version, self.time);
+        }
+    }
+
+    /// Records a change in the audit log, if there is one. A moved directory must have been written first.
+    pub(super) fn audit(&mut self, op: &str, target: Target<'_>, fields: &[(&str, Value<'_>)]) {
+        if let Some(journal) = &mut self.journal {
+            // Untracked reads, because the outcome of a command must not depend on whether it is audited.
+            journal.record(&*self.state.inner, op, target, fields);
+        }
     }
 
     /// The rest of a command has a version of its own.
@@ -271,6 +290,7 @@ impl<'a> Txn<'a> {
             state: self.state.inner.mark(),
             touched: self.touched.len(),
             usage: self.usage.mark(),
+            journal: self.journal.as_deref().map(Journal::mark),
         }
     }
 
@@ -284,6 +304,9 @@ impl<'a> Txn<'a> {
         self.state.inner.roll_back(mark.state);
         self.touched.truncate(mark.touched);
         self.usage.roll_back(mark.usage);
+        if let (Some(journal), Some(mark)) = (&mut self.journal, mark.journal) {
+            journal.roll_back(mark);
+        }
         self.depths.clear();
         self.periods.clear();
         self.topology = None;
@@ -319,6 +342,11 @@ impl<'a> Txn<'a> {
             Family::Snapshots => {
                 let dir = keys::parse_snapshot(key).map(|(dir, _)| Touched::Inode(dir));
                 self.touched.extend(dir);
+            }
+            Family::Users => {
+                if let Some(journal) = &mut self.journal {
+                    journal.forget_callers();
+                }
             }
             _ => {}
         }

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod acting_users;
+mod audit;
 mod backups;
 mod bad_input;
 mod balance;

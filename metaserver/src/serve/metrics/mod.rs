@@ -82,6 +82,7 @@ fn collect_own(service: &Service, leads: bool, out: &mut Series<'_>) {
     if let Some(audit) = service.audit_stats() {
         out.set(&catalog::AUDIT_WRITTEN, audit.written);
         out.set(&catalog::AUDIT_LOST, audit.lost);
+        out.set(&catalog::AUDIT_GAPS, audit.gaps);
         out.set(&catalog::AUDIT_FAILING, audit.is_failing);
     }
 }

@@ -1,5 +1,6 @@
 //! The directories that the cluster creates itself: `/`, the hidden directory, `/home` and the users' home directories.
 
+use crate::state::audit::{Target, Value};
 use crate::state::op_error::OpResult;
 use crate::state::ops::names;
 use crate::state::records::InodeRecord;
@@ -70,5 +71,7 @@ fn directory(
     names::insert(txn, parent, &mut above, name, inode, &mut record)?;
     txn.put_inode(parent, &mut above)?;
     txn.put_inode(inode, &mut record)?;
+    let target = Target::Name(names::Place { parent, name }, inode);
+    txn.audit("mkdir", target, &[("mode", Value::Mode(record.mode))]);
     Ok(inode)
 }

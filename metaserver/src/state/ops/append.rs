@@ -1,6 +1,7 @@
 //! Appends to a file. The offset is the file's size when the command is applied.
 
 use super::contents;
+use crate::state::audit::{Target, Value};
 use crate::state::extents::Edit;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::Refusal;
@@ -36,6 +37,8 @@ pub fn append(
     edit.touch();
     edit.finish()?;
     txn.put_inode(inode, &mut record)?;
+    let fields = [("size", Value::Number(record.size))];
+    txn.audit("append", Target::Inode(inode, &record), &fields);
     Ok(OpReply::Appended {
         offset: FileOffset(offset),
         attr: txn.attr(inode, &record)?,

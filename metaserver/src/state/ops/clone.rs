@@ -1,6 +1,7 @@
 //! Makes a range of one file share the chunks of another (reflink, or a copy of a whole file).
 
 use super::contents::{self, Piece};
+use crate::state::audit::{Target, Value};
 use crate::state::extents::span::Span;
 use crate::state::extents::{Edit, sole};
 use crate::state::op_error::{OpError, OpResult};
@@ -42,6 +43,11 @@ pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResu
     edit.touch();
     edit.finish()?;
     txn.put_inode(range.to, &mut target)?;
+    let fields = [
+        ("size", Value::Number(target.size)),
+        ("source", Value::Inode(range.from)),
+    ];
+    txn.audit("clone", Target::Inode(range.to, &target), &fields);
     Ok(OpReply::Attr(txn.attr(range.to, &target)?))
 }
 

@@ -1,6 +1,7 @@
 //! Commits written ranges to a file.
 
 use super::contents;
+use crate::state::audit::{Target, Value};
 use crate::state::extents::Edit;
 use crate::state::op_error::OpResult;
 use crate::state::txn::{Actor, Txn};
@@ -40,6 +41,8 @@ pub fn commit_extents(
         }
     }
     txn.put_inode(inode, &mut record)?;
+    let fields = [("size", Value::Number(record.size))];
+    txn.audit("write", Target::Inode(inode, &record), &fields);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 

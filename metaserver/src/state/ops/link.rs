@@ -1,7 +1,8 @@
 //! Creates a hard link to a file.
 
-use super::names;
+use super::names::{self, Place};
 use crate::kv::Family;
+use crate::state::audit::Target;
 use crate::state::depth;
 use crate::state::keys::{self, SessionKey};
 use crate::state::op_error::OpResult;
@@ -40,6 +41,7 @@ pub fn link(
     names::insert(txn, parent, &mut parent_record, name, inode, &mut record)?;
     txn.put_inode(parent, &mut parent_record)?;
     txn.put_inode(inode, &mut record)?;
+    txn.audit("link", Target::Name(Place { parent, name }, inode), &[]);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 

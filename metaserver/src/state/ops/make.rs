@@ -1,8 +1,9 @@
 //! The rules for creating a named inode, shared by files, directories, symbolic links and devices.
 
-use super::names;
+use super::names::{self, Place};
 use crate::state::access::ownership;
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::depth;
 use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
@@ -83,5 +84,13 @@ pub fn make_in(
     names::insert(txn, parent, &mut parent_record, name, inode, &mut record)?;
     txn.put_inode(parent, &mut parent_record)?;
     txn.put_inode(inode, &mut record)?;
+    let mode = ("mode", Value::Mode(record.mode));
+    let (op, field) = match kind {
+        FileKind::File => ("create", mode),
+        FileKind::Directory => ("mkdir", mode),
+        FileKind::Symlink => ("symlink", ("target", Value::Text(&record.target))),
+        _ => ("mknod", mode),
+    };
+    txn.audit(op, Target::Name(Place { parent, name }, inode), &[field]);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }

@@ -1,7 +1,9 @@
 //! Creates or replaces a file together with its contents, atomically.
 
-use super::{contents, make, names, xattrs};
+use super::names::{self, Place};
+use super::{contents, make, xattrs};
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::op_error::OpResult;
@@ -24,6 +26,7 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     let (mut parent_record, dentry) = names::look_up(txn, actor, *parent, name)?;
     names::check_may_add(txn, actor, *parent, &parent_record)?;
     depth::check(txn, *parent, 0)?;
+    let replaced = dentry.as_ref().map(|dentry| dentry.inode);
     if let Some(dentry) = dentry {
         if dentry.kind == FileKind::Directory {
             let name = Name::of(name);
@@ -84,6 +87,13 @@ pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpRes
     record.ctime = txn.time();
     txn.put_inode(*parent, &mut parent_record)?;
     txn.put_inode(inode, &mut record)?;
+    let fields = [
+        ("mode", Value::Mode(record.mode)),
+        ("size", Value::Number(record.size)),
+        ("replaced", Value::of(replaced, Value::Inode)),
+    ];
+    let parent = *parent;
+    txn.audit("put", Target::Name(Place { parent, name }, inode), &fields);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 

@@ -6,6 +6,7 @@
 use super::names::{self, Place};
 use crate::kv::Family;
 use crate::state::access::owns;
+use crate::state::audit::Target;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::Name;
@@ -53,6 +54,7 @@ pub fn purge_removed(
         return refuse(Code::NotEmpty, why);
     }
     undelete::release(txn, &key)?;
+    txn.audit("purge", Target::Name(place, removed.inode), &[]);
     Ok(OpReply::Nothing)
 }
 

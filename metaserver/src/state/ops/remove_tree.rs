@@ -3,6 +3,7 @@
 use super::names::{self, Place};
 use super::rmdir::check_directory;
 use super::snapshot;
+use crate::state::audit::Target;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::{Name, Refusal};
 use crate::state::txn::{Actor, HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
@@ -47,6 +48,7 @@ pub fn remove_tree(
     let to = Place { parent, name };
     names::relocate(txn, from, to, dentry.inode, &mut record)?;
     txn.put_inode(dentry.inode, &mut record)?;
+    txn.audit("remove_tree", Target::Name(from, dentry.inode), &[]);
     Ok(OpReply::Nothing)
 }
 

@@ -4,6 +4,7 @@ use super::names::{self, Place};
 use super::rmdir::{check_directory, check_empty};
 use crate::state::access::AccessMask;
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::depth;
 use crate::state::op_error::OpResult;
 use crate::state::records::{DentryRecord, InodeRecord};
@@ -60,8 +61,10 @@ pub fn rename(
     if source.record.is_directory() {
         check_may_hold(txn, to.parent, source.dentry.inode, from.name)?;
     }
-    match target {
-        Some(target) if target.dentry.inode == source.dentry.inode => Ok(OpReply::Nothing),
+    let moved = Target::Name(from, source.dentry.inode);
+    let other = Value::of(target.as_ref(), |side| Value::Inode(side.dentry.inode));
+    let reply = match target {
+        Some(target) if target.dentry.inode == source.dentry.inode => return Ok(OpReply::Nothing),
         Some(target) if mode == RenameMode::Exchange => {
             exchange(txn, actor, (from, source), (to, target))
         }
@@ -77,7 +80,13 @@ pub fn rename(
             )?;
             relocate(txn, from, to, source)
         }
-    }
+    }?;
+    let (op, other) = match mode {
+        RenameMode::Exchange => ("exchange", ("to_inode", other)),
+        RenameMode::Replace | RenameMode::NoReplace => ("rename", ("replaced", other)),
+    };
+    txn.audit(op, moved, &[("to", Value::Path(to)), other]);
+    Ok(reply)
 }
 
 /// The target loses its name to the source.

@@ -4,6 +4,7 @@ use super::xattrs::{self, CAPABILITIES};
 use crate::kv::Family;
 use crate::state::access::{self, AccessMask, ownership};
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::depth;
 use crate::state::extents::Edit;
 use crate::state::keys;
@@ -63,6 +64,22 @@ pub fn set_attr(
     }
     record.ctime = txn.time();
     txn.put_inode(inode, &mut record)?;
+    let time = |time| Value::Time(point(txn, time));
+    let fields = [
+        ("mode", Value::of(set.mode, |_| Value::Mode(record.mode))),
+        (
+            "owner",
+            Value::of(set.uid, |uid| Value::Number(uid.0.into())),
+        ),
+        (
+            "group",
+            Value::of(set.gid, |gid| Value::Number(gid.0.into())),
+        ),
+        ("size", Value::of(set.size, Value::Number)),
+        ("mtime", Value::of(set.mtime, time)),
+        ("atime", Value::of(set.atime, time)),
+    ];
+    txn.audit("setattr", Target::Inode(inode, &record), &fields);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 

@@ -3,6 +3,7 @@
 use super::names::check_name;
 use crate::kv::Family;
 use crate::state::access::require_owner;
+use crate::state::audit::{Target, Value};
 use crate::state::data_records::Present;
 use crate::state::history::{self, SnapshotRecord, Table};
 use crate::state::keys::{self, SystemKey};
@@ -85,6 +86,8 @@ fn put(
         &snapshot,
     );
     txn.handle_snapshot(dir, txn.version(), true)?;
+    let fields = [("snapshot", Value::Text(name))];
+    txn.audit("snapshot_create", Target::Directory(dir), &fields);
     Ok(snapshot)
 }
 
@@ -120,18 +123,21 @@ pub fn change(
         let dir = Subject::of(&record);
         return Err(Refusal::SnapshotMissing { dir }.into());
     };
-    match change {
+    let old_name = snapshot.name.clone();
+    let (op, field) = match change {
         SnapshotChange::Rename(name) => {
             check_name(name)?;
             if *name != snapshot.name {
                 check_free(&record, &all(txn, dir)?, name)?;
             }
             snapshot.name = name.clone();
+            ("snapshot_rename", ("name", Value::Text(name)))
         }
         SnapshotChange::Hold(word) => {
             if !snapshot.holds.contains(word) {
                 hold(&mut snapshot, word)?;
             }
+            ("snapshot_hold", ("name", Value::Text(word.as_bytes())))
         }
         SnapshotChange::LetGo(word) => {
             if !snapshot.holds.contains(word) {
@@ -140,6 +146,7 @@ pub fn change(
                 return Err(Refusal::HoldMissing { name, hold }.into());
             }
             snapshot.holds.retain(|known| known != word);
+            ("snapshot_release", ("name", Value::Text(word.as_bytes())))
         }
         SnapshotChange::LockUntil(until) => {
             if *until < snapshot.locked_until {
@@ -148,14 +155,17 @@ pub fn change(
             }
             check_may_lock(txn, actor, *until)?;
             snapshot.locked_until = *until;
+            ("snapshot_lock", ("until", Value::Time(*until)))
         }
         SnapshotChange::Delete => {
             check_may_go(txn, &snapshot)?;
-            delete(txn, dir, at)?;
+            delete(txn, dir, at, &old_name)?;
             return Ok(OpReply::Nothing);
         }
-    }
+    };
     txn.put(Family::Snapshots, key, &snapshot);
+    let fields = [("snapshot", Value::Text(&old_name)), field];
+    txn.audit(op, Target::Directory(dir), &fields);
     Ok(OpReply::Nothing)
 }
 
@@ -202,13 +212,15 @@ pub fn drop_scheduled(
     old: &SnapshotRecord,
 ) -> OpResult<()> {
     match check_may_go(txn, old) {
-        Ok(()) => delete(txn, dir, at),
+        Ok(()) => delete(txn, dir, at, &old.name),
         Err(_) => Ok(()),
     }
 }
 
-/// What it alone shows goes little by little ([`history::release`]).
-fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
+/// Deletes a snapshot. The records that only it needs are released in the background ([`history::release`]).
+fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version, name: &[u8]) -> OpResult<()> {
+    let fields = [("snapshot", Value::Text(name))];
+    txn.audit("snapshot_delete", Target::Directory(dir), &fields);
     txn.delete(Family::Snapshots, keys::snapshot(dir, at));
     let key = keys::system(SystemKey::Released(at));
     txn.put(Family::System, key, &Present);
@@ -226,7 +238,7 @@ pub fn leave_tree(txn: &mut Txn<'_>, top: InodeId, with_snapshots: bool) -> OpRe
         }
         for (at, snapshot) in snapshots {
             check_may_go(txn, &snapshot)?;
-            delete(txn, dir, at)?;
+            delete(txn, dir, at, &snapshot.name)?;
         }
     }
     Ok(())

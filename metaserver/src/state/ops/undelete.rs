@@ -4,6 +4,7 @@ use super::names::{self, Place};
 use super::rename::{check_may_hold, check_may_move};
 use crate::kv::Family;
 use crate::state::access::require_owner;
+use crate::state::audit::{Target, Value};
 use crate::state::depth;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
@@ -59,6 +60,8 @@ pub fn undelete(
         txn.put_inode(to.parent, &mut target)?;
     }
     txn.put_inode(inode, &mut record)?;
+    let fields = [("from", Value::Path(from))];
+    txn.audit("undelete", Target::Name(to, inode), &fields);
     Ok(OpReply::Attr(txn.attr(inode, &record)?))
 }
 
@@ -77,6 +80,12 @@ pub fn set_period(
     undelete::set_period(txn, dir, &mut record, seconds);
     record.ctime = txn.time();
     txn.put_inode(dir, &mut record)?;
+    let period = Value::of(seconds, |seconds| Value::Number(seconds.into()));
+    txn.audit(
+        "set_undelete",
+        Target::Directory(dir),
+        &[("seconds", period)],
+    );
     Ok(OpReply::Attr(txn.attr(dir, &record)?))
 }
 

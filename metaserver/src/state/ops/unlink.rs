@@ -1,6 +1,7 @@
 //! Removes a name that is not a directory.
 
-use super::names;
+use super::names::{self, Place};
+use crate::state::audit::Target;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
@@ -32,6 +33,8 @@ pub fn unlink(
     )?;
     txn.put_inode(parent, &mut parent_record)?;
     txn.put_inode(dentry.inode, &mut record)?;
+    let target = Target::Name(Place { parent, name }, dentry.inode);
+    txn.audit("unlink", target, &[]);
     Ok(OpReply::Nothing)
 }
 

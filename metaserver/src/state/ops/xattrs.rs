@@ -3,6 +3,7 @@
 use crate::kv::Family;
 use crate::state::access::{self, AccessMask, owns};
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::history::{self, Holders, Old};
 use crate::state::keys;
 use crate::state::op_error::{OpError, OpResult};
@@ -30,6 +31,8 @@ pub fn set_xattr(
     let mut record = txn.inode(inode)?;
     set(txn, actor, inode, &mut record, name, value, mode)?;
     txn.put_inode(inode, &mut record)?;
+    let fields = [("name", Value::Text(name))];
+    txn.audit("setxattr", Target::Inode(inode, &record), &fields);
     Ok(OpReply::Nothing)
 }
 
@@ -193,6 +196,8 @@ pub fn remove_xattr(
     }
     record.ctime = txn.time();
     txn.put_inode(inode, &mut record)?;
+    let fields = [("name", Value::Text(name))];
+    txn.audit("removexattr", Target::Inode(inode, &record), &fields);
     Ok(OpReply::Nothing)
 }
 

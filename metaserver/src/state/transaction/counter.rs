@@ -3,6 +3,7 @@
 use super::Run;
 use crate::state::access::AccessMask;
 use crate::state::acls;
+use crate::state::audit::{Target, Value};
 use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
 use crate::state::op_error::OpResult;
@@ -49,6 +50,9 @@ impl Run<'_, '_> {
         edit.touch();
         edit.finish()?;
         self.txn.put_inode(inode, &mut record)?;
+        let fields = [("size", Value::Number(record.size))];
+        self.txn
+            .audit("write", Target::Inode(inode, &record), &fields);
         Ok(new)
     }
 
