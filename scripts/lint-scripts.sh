@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs shellcheck on shell scripts, ruff on Python files, and mypy on Python files that are not tests.
+# Runs shellcheck on shell scripts, ruff on Python files, mypy on Python files that are not tests, and Biome and tsc
+# on the dashboard's pages and their tests.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
@@ -13,12 +14,22 @@ exempt=(
   third_party
 )
 files() { git ls-files --cached --others --exclude-standard -- "$@" "${exempt[@]/#/:!}"; }
-mapfile -t shell < <(files '*.sh' .ci/run)
+mapfile -t shell < <(files '*.sh' .ci/run 'packaging/debian/p*')
 mapfile -t python < <(files '*.py')
 mapfile -t python_source < <(files '*.py' ':!tests/' ':!*/tests/*')
 
 quarry_install shellcheck
 shellcheck --external-sources "${shell[@]}"
+
+web=$(scripts/web-tools.sh)
+"$web/.bin/biome" check --error-on-warnings dashboard/assets tests/browser
+"$web/.bin/tsc" --project tests/browser --baseUrl "$web" --typeRoots "$web/@types"
+for pair in uplot.js:dist/uPlot.esm.js uplot.css:dist/uPlot.min.css uplot.d.ts:dist/uPlot.d.ts uplot-license.txt:LICENSE; do
+  cmp "dashboard/assets/vendor/${pair%:*}" "$web/uplot/${pair#*:}"
+done
+# The server embeds only the files that files.in lists.
+diff --label files.in <(sed -n 's/.*include_bytes!("\(.*\)").*/\1/p' dashboard/assets/files.in | sort) \
+  --label dashboard/assets <(find dashboard/assets -regex '.*\.\(html\|js\|css\|svg\|txt\)' -printf '%P\n' | sort) -u
 
 [ ${#python[@]} -gt 0 ] || exit 0
 linters=$quarry_cache/python-linters

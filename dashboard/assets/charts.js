@@ -121,7 +121,11 @@ class Chart {
   /** @returns {uPlot.Options} */
   options() {
     const { format, leastTop, lines, steps } = this.kind;
-    const axis = { stroke: () => cssVariable("--muted"), font: `11px ${cssVariable("--font")}`, ticks: { show: false } };
+    const axis = {
+      stroke: () => cssVariable("--muted"),
+      font: `11px ${cssVariable("--font")}`,
+      ticks: { show: false },
+    };
     /** @type {uPlot.Axis} */
     const timeAxis = {
       ...axis,
@@ -135,7 +139,7 @@ class Chart {
     const valueAxis = {
       ...axis,
       ...(steps && { incrs: steps }),
-      size: 66,
+      size: steps ? 70 : 50,
       space: 28,
       grid: { stroke: () => cssVariable("--line"), width: 1 },
       values: (_plot, ticks) => ticks.map((value) => (value === 0 ? "0" : format(value))),
@@ -150,7 +154,7 @@ class Chart {
     return {
       width: 300,
       height: HEIGHT,
-      padding: [8, 12, 0, 0],
+      padding: [8, 24, 0, 0],
       legend: { show: false },
       cursor: { y: false, drag: { x: false, y: false }, sync: { key: "charts" } },
       scales: {

@@ -137,6 +137,14 @@ export function capitalized(text) {
 }
 
 /**
+ * An error message with a capital and a full stop.
+ * @param {string} text
+ */
+export function sentence(text) {
+  return capitalized(text).replace(/\.?$/, ".");
+}
+
+/**
  * Splits a line of `quarry status` after its last colon outside parentheses. The second part is usually the remedy.
  * This only decides which words are emphasized.
  * @param {string} line

@@ -5,7 +5,7 @@
 /** @import { Overview } from "./types.js" */
 /** @import { Tone } from "./widgets.js" */
 import { el, elWith } from "./dom.js";
-import { capitalized, clock, reasonAndRemedy } from "./format.js";
+import { capitalized, clock, reasonAndRemedy, sentence } from "./format.js";
 import { link, message } from "./widgets.js";
 
 /** Further lines are folded, so that a failed rack does not push everything else off the screen. */
@@ -16,12 +16,12 @@ const TONES = { ok: "good", notice: "good", warning: "warning", critical: "criti
 
 /**
  * @param {Tone} tone
- * @param {string} sentence
+ * @param {string} headline
  * @param {...Child} details
  */
-function banner(tone, sentence, ...details) {
+function banner(tone, headline, ...details) {
   const symbol = elWith("span.symbol", { "aria-hidden": "true" });
-  return el(`section.health.${tone}`, symbol, el("div", el("h1", message(sentence)), ...details));
+  return el(`section.health.${tone}`, symbol, el("div", el("h1", message(headline)), ...details));
 }
 
 /**
@@ -68,6 +68,6 @@ export function shortBanner({ health }) {
 export function unknownBanner(error, last) {
   const advice = " If this lasts, run 'quarry status', or 'quarry dashboard' for a link to another metaserver.";
   const age = last && ` The figures below are from ${clock(last.at)}.`;
-  const cause = capitalized(error.message).replace(/\.?$/, ".");
+  const cause = sentence(error.message);
   return banner("neutral", "The cluster's health is unknown.", el("p", message(cause), age, message(advice)));
 }

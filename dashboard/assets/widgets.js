@@ -4,7 +4,7 @@
 /** @import { ApiError } from "./api.js" */
 /** @import { Name, Overview } from "./types.js" */
 import { el, elWith } from "./dom.js";
-import { ago, capitalized, clock, dateTime } from "./format.js";
+import { ago, clock, dateTime, sentence } from "./format.js";
 
 /** @typedef {"good" | "busy" | "warning" | "critical" | "neutral"} Tone */
 
@@ -114,11 +114,14 @@ export function empty(text) {
   return el("p.empty", message(text));
 }
 
-/** @param {ApiError} error */
+/**
+ * A failed request. Its text may contain a file name, so nothing in it is presented as a command.
+ * @param {ApiError} error
+ */
 export function failure(error) {
   const retry = error.transient && el("span.muted", " Trying again…");
-  const text = capitalized(error.message).replace(/\.?$/, ".");
-  return elWith("p.failure", { role: "alert" }, message(text), retry);
+  const text = sentence(error.message);
+  return elWith("p.failure", { role: "alert" }, text, retry);
 }
 
 /**
@@ -131,12 +134,12 @@ export function since(at, now) {
 }
 
 /**
- * Marks figures that only a leader can refresh, while there is none.
+ * Marks figures that come from the leader's status, while the server cannot refresh it.
  * @param {Overview} overview
  * @param {...HTMLElement} elements
  */
 export function lastKnown(overview, ...elements) {
-  for (const element of elements) element.classList.toggle("stale", !overview.has_leader);
+  for (const element of elements) element.classList.toggle("stale", overview.status_at !== overview.at);
   return elements;
 }
 
@@ -144,15 +147,15 @@ export function lastKnown(overview, ...elements) {
  * Says from when the figures that {@link lastKnown} marks are.
  * @param {Overview} overview
  */
-export function lastKnownNote({ has_leader, status_at }) {
-  return !has_leader && status_at !== null && `Last known state, from ${clock(status_at)}`;
+export function lastKnownNote({ at, status_at }) {
+  return status_at !== at && status_at !== null && `Last known state, from ${clock(status_at)}`;
 }
 
 /**
  * A table. A heading may be followed by classes for its column: `.number` aligns it right, `.wide` hides it on narrow
  * screens, and `.grow` gives it the spare width.
  * @param {string[]} headings
- * @param {(Child | Child[])[][]} rows
+ * @param {((Child | Child[])[] | { group: Child[] })[]} rows The cells of each row, or the heading of a group of rows.
  */
 export function table(headings, rows) {
   const columns = headings.map((heading) => {
@@ -162,7 +165,9 @@ export function table(headings, rows) {
   const head = columns.map(({ title, classes }) => elWith(`th${classes}`, { scope: "col" }, title));
   /** @param {(Child | Child[])[]} cells */
   const row = (cells) => columns.map(({ classes }, index) => el(`td${classes}`, cells[index]));
-  const body = rows.map((cells) => el("tr", row(cells)));
+  const body = rows.map((cells) =>
+    el("tr", "group" in cells ? elWith("th", { colspan: columns.length }, cells.group) : row(cells)),
+  );
   return el("div.table", el("table", el("thead", el("tr", head)), el("tbody", body)));
 }
 

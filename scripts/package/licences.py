@@ -38,7 +38,8 @@ def licence_files(directory: Path) -> list[Path]:
 def main() -> None:
     """Lists the components, and then prints each distinct text once."""
     components = {"web dashboard": REPOSITORY / "dashboard/assets"}
-    print("The quarry binary contains the web dashboard's chart library and these crates:\n")
+    print("The quarry binary contains the web dashboard's chart library and the crates below.")
+    print("All licence files of their sources follow, also alternatives and those of unused parts.\n")
     for package in linked_packages(json.load(sys.stdin)):
         title = f"{package['name']} {package['version']}"
         components[title] = Path(package["manifest_path"]).parent

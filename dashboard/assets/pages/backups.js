@@ -67,7 +67,7 @@ function scheduleItem(schedule, now) {
   return el(
     "li",
     el("h3", pathLink(schedule.path), badge(failed ? "failed" : schedule.paused ? "paused" : "active")),
-    failed && el("p.alarm", message(capitalized(failed))),
+    failed && el("p.alarm", capitalized(failed)),
     facts([
       ["Snapshots", when],
       ["Snapshots kept", schedule.keep],

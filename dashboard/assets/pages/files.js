@@ -39,7 +39,7 @@ export function filesPage(root, signal, rest) {
     show(listing) {
       patch(crumbs, crumbLinks(listing));
       const directory = listing.entry.kind === "directory";
-      patch(details, summaryCard(listing), directory && [entriesCard(listing, later), snapshotsCard(listing)]);
+      patch(details, summaryCard(listing), directory && [snapshotsCard(listing), entriesCard(listing, later)]);
       if (listing.entry.kind === "file") loadChunks(listing);
     },
     fail: (error) => patch(details, card("Cannot show this path", null, failure(error))),
@@ -71,11 +71,12 @@ function pathForm() {
 
 /** @param {Listing} listing */
 function crumbLinks({ crumbs, in_snapshot }) {
-  const links = crumbs.flatMap(({ name, path }, index) => [
-    index > 1 && el("span.muted", "/"),
-    /\/\.snapshot\/[^/]+$/.test(path.raw) && el("span.muted", ".snapshot /"),
-    pathLink(path, name),
-  ]);
+  const links = crumbs.flatMap(({ name, path }, index) => {
+    // The server omits `.snapshot`, and the first directories of a very deep path.
+    const omitted = path.raw.slice(crumbs[index - 1]?.path.raw.length ?? 1, -name.raw.length).replaceAll("/", "");
+    const between = omitted && `${omitted === ".snapshot" ? omitted : "…"} /`;
+    return [index > 1 && el("span.muted", "/"), between && el("span.muted", between), pathLink(path, name)];
+  });
   return [...links, in_snapshot && badge("snapshot", "busy")];
 }
 
@@ -155,9 +156,9 @@ function snapshotRow(snapshot) {
 /** @param {Listing} listing */
 function snapshotsCard({ snapshots, more_snapshots }) {
   if (snapshots.length === 0) return null;
-  return card(
-    "Snapshots",
-    null,
+  return el(
+    "details.card.snapshots",
+    el("summary", `Snapshots (${snapshots.length}${more_snapshots ? "+" : ""})`),
     table(["Name.grow", "Size.number", "Files.number.wide", "Taken.wide"], snapshots.map(snapshotRow)),
     more_snapshots && el("p.note", "There are more snapshots: ", el("code", "quarry snapshot list"), " shows all."),
   );

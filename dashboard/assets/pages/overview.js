@@ -10,7 +10,7 @@ import { badge, bar, card, empty, fillTone, lastKnown, lastKnownNote, link, mess
 import { watchEvents } from "./events.js";
 import { noServers, rackName, raftCard } from "./servers.js";
 
-const RECENT_EVENTS = 5;
+const RECENT_EVENTS = 4;
 
 /** In a larger cluster, the overview shows this many hosts, those with problems first. */
 const MOST_HOSTS = 24;
@@ -20,7 +20,7 @@ export function overviewPage(root, signal) {
   const tiles = el("div.tiles");
   const charts = liveCharts(signal);
   const [disks, work, raft, events] = [el("div.slot"), el("div.slot"), el("div.slot"), el("div.slot")];
-  root.append(tiles, charts.element, el("div.columns", disks, work, raft, events));
+  root.append(tiles, charts.element, work, disks, el("div.columns", raft, events));
   const updateEvents = watchEvents(signal, RECENT_EVENTS, (list) => {
     patch(events, card("Recent events", link("#/events", "All events"), list));
   });
@@ -63,7 +63,7 @@ function capacityTile({ capacity }) {
     bytes(capacity.used),
     `of ${bytes(capacity.total)} used`,
     bar(percent, fillTone(percent), "Used capacity"),
-    el("p.muted", `${percent}% full. ${bytes(capacity.writable)} of files still fit.`),
+    el("p.muted", `${percent}% full, space for ${bytes(capacity.writable)} of files.`),
   );
 }
 
@@ -74,8 +74,8 @@ function filesTile({ capacity }) {
   const detail =
     files === 0
       ? message("Store the first with 'quarry put'.")
-      : `In ${counted(directories, "directory", "directories")}.`;
-  return tile("Files", bytes(file_bytes), `in ${counted(files, "file")}`, el("p.muted", detail));
+      : `${bytes(file_bytes)} in ${counted(directories, "directory", "directories")}.`;
+  return tile("Files", count(files), "", el("p.muted", detail));
 }
 
 /** @param {Overview} overview */
@@ -125,7 +125,7 @@ function serversTile({ racks, status }) {
   return tile(
     "Dataservers",
     `${servers.filter(({ state }) => state === "up").length} of ${servers.length}`,
-    "up",
+    "servers up",
     shares(parts),
     el("p.muted", `${count(disks.filter(serves).length)} of ${counted(disks.length, "disk")} up.`),
   );

@@ -61,14 +61,14 @@ export function raftCard({ raft }, detailed) {
  * @param {Host} host
  * @param {Server} server
  */
-function serverCell(host, server) {
+function serverHeading(host, server) {
   const silence = server.heard_ms_ago === null ? "" : ` for ${duration(server.heard_ms_ago / 1000)}`;
   const details = [`dataserver ${server.server}`, server.address, server.version].filter(Boolean);
   return [
     el("strong", host.host),
     server.maintenance && badge("maintenance"),
-    el("p.remark.wide", details.join(" · ")),
-    server.state !== "up" && el("p.remark.alarm", `No heartbeat${silence}`),
+    el("span.muted", details.join(" · ")),
+    server.state !== "up" && el("span.alarm", `No heartbeat${silence}`),
   ];
 }
 
@@ -77,7 +77,7 @@ function diskCells(disk) {
   const percent = fill(disk);
   const tone = disk.state === "up" || disk.state === "draining" ? fillTone(percent) : "neutral";
   return [
-    String(disk.disk),
+    `Disk ${disk.disk}`,
     [
       badge(disk.state),
       disk.out_in_ms !== null && el("p.remark", `Rebuild in ${duration(disk.out_in_ms / 1000)}`),
@@ -97,13 +97,10 @@ function diskCells(disk) {
  */
 function rackCard(rack, overview) {
   const rows = rack.hosts.flatMap((host) =>
-    host.servers.flatMap((server) => {
-      const disks = server.disks.length > 0 ? server.disks.map(diskCells) : [[NONE, badge(server.state)]];
-      return disks.map((cells, index) => [index === 0 && serverCell(host, server), ...cells]);
-    }),
+    host.servers.flatMap((server) => [{ group: serverHeading(host, server) }, ...server.disks.map(diskCells)]),
   );
   const sizes = ["Used.number.wide", "Chunks.number.wide", "PGs.number.wide"];
-  const disks = table(["Host", "Disk", "State", "Fill", ...sizes, "Directory.wide"], rows);
+  const disks = table(["Disk", "State", "Fill", ...sizes, "Directory.wide"], rows);
   disks.classList.add("disks");
   const summary = `${counted(rack.hosts.length, "host")}, ${bytes(rack.used)} of ${bytes(rack.total)} used`;
   return card(rackName(rack), lastKnownNote(overview) || summary, disks);
@@ -117,6 +114,6 @@ function poolCards(overview) {
     ...[pool.replicas, pool.pg_count, pool.clean, pool.filling, pool.degraded, pool.unwritable].map(count),
   ]);
   const states = ["Clean.number", "Backfilling.number", "Degraded.number.wide", "Unwritable.number.wide"];
-  const pools = table(["Pool.grow", "Replicas.number.wide", "PGs.number", ...states], rows);
+  const pools = table(["Pool", "Replicas.number.wide", "PGs.number", ...states], rows);
   return [card("Pools and placement groups", lastKnownNote(overview), pools)];
 }

@@ -6,6 +6,7 @@ mod audit;
 mod backups;
 mod bad_input;
 mod balance;
+mod browser;
 mod certificates;
 mod checkpoints;
 mod clocks;
