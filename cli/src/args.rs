@@ -124,6 +124,7 @@ subcommands! {
     #[cfg(feature = "hdfs")]
     gateway::Gateway => std::convert::identity,
     status::Status => run_client,
+    dashboard::Dashboard => run_client,
     doctor::Doctor => run_client,
     user::User => run_client,
     group::Group => run_client,

@@ -1,1 +1,38 @@
 //! The read-only web dashboard that metaservers serve.
+//!
+//! A dashboard is a client of the cluster that holds the CA's key. It polls the leader for what all users may see, and
+//! reads everything else with a certificate of the user who has logged in, so the leader checks every permission.
+//! `docs/design/dashboard.md` has the reasons.
+//!
+//! | Module | Responsibility |
+//! | --- | --- |
+//! | `server` | [`Dashboard`]: start-up, and the state that requests share |
+//! | `api` | The HTTP interface: access checks, the JSON API and the embedded pages |
+//! | `observer` | Polling the cluster, and what is kept of it |
+//! | `overview` | Health, hardware, background work and events, derived without IO |
+//! | `connections` | Connections to the cluster on behalf of users |
+//! | `logins`, `tls` | Links and sessions, and the certificate that browsers see |
+
+mod api;
+mod connections;
+mod logins;
+mod observer;
+mod overview;
+mod server;
+mod tls;
+
+pub use overview::Report;
+pub use server::{Access, Config, Dashboard, Reporter};
+pub use tls::{CertificateFiles, CertificateSource};
+
+use quarry_common::time::Nanos;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Milliseconds since 1970, which is how the API states times.
+fn unix_millis(time: Nanos) -> i64 {
+    time.0.div_euclid(1_000_000)
+}

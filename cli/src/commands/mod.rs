@@ -19,6 +19,7 @@ pub mod completions;
 pub mod config;
 pub mod counter;
 pub mod cp;
+pub mod dashboard;
 #[cfg(feature = "servers")]
 pub mod dataserver;
 #[cfg(feature = "servers")]

@@ -2,7 +2,9 @@
 
 pub mod bootstrap;
 pub mod config_dir;
+pub mod dashboard;
 pub mod enrolment;
+pub mod metrics;
 
 pub use crate::context::runtime::service::{Stopped, run};
 

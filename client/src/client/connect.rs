@@ -18,6 +18,7 @@ use crate::meta::session::Sessions;
 use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::map::ClusterMap;
+use quarry_common::net::Endpoint;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -58,7 +59,8 @@ impl Client {
             address: server.address.clone(),
         });
         let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
-        let renewal = match transport.endpoint() {
+        let renews = |endpoint: &Endpoint| !endpoint.identity().credential().is_delegated();
+        let renewal = match transport.endpoint().filter(renews) {
             Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
             None => None,
         };

@@ -9,6 +9,7 @@ mod by_inode;
 mod certificate;
 mod connect;
 mod counter;
+mod dashboard;
 pub mod dir;
 pub mod escape;
 mod files;

@@ -43,7 +43,8 @@ fn storable(mut places: Vec<u64>, copies: usize) -> u64 {
 }
 
 impl Space {
-    fn of(status: &Status) -> Space {
+    /// Computes the space from the disks in a status.
+    pub fn of(status: &Status) -> Space {
         // New chunks go to the first pool, with one replica per member.
         let copies = status.pools.first();
         let copies = copies.map_or(1, |(_, pool, _)| pool.redundancy.members().max(1));

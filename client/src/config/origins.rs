@@ -20,7 +20,13 @@ struct Origin {
 fn with_origin<T>(identity: &Identity, access: impl FnOnce(&mut Origin) -> T) -> T {
     static ORIGINS: Mutex<BTreeMap<[u8; 32], Origin>> = Mutex::new(BTreeMap::new());
     let mut origins = ORIGINS.lock().unwrap_or_else(PoisonError::into_inner);
-    access(origins.entry(identity.hash()).or_default())
+    let origin = origins.entry(identity.hash()).or_default();
+    let result = access(origin);
+    // A dashboard connects with ever new identities, of which there is nothing to remember.
+    if origin.files.is_empty() && origin.successor.is_none() && origin.status.is_none() {
+        origins.remove(&identity.hash());
+    }
+    result
 }
 
 /// Whether `new` is a renewal of `old`, or an identity that was issued to replace it.

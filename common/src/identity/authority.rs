@@ -162,8 +162,57 @@ impl Authority {
     ) -> Result<Identity> {
         let earliest = revoked_until.map_or(0, |until| until.0.saturating_add(1));
         let issued = Nanos::from(now).max(Nanos(earliest));
+        self.certify(name, issued_name(issued, valid), valid, now)
+    }
+
+    /// A certificate with which the holder of this authority acts for a user who has authenticated with a certificate
+    /// that was `issued` then. Revoking that certificate revokes this one too. It cannot be renewed.
+    ///
+    /// # Errors
+    /// As [`Authority::issue`].
+    pub fn delegate(
+        &self,
+        name: &PeerName,
+        issued: Nanos,
+        valid: Duration,
+        now: SystemTime,
+    ) -> Result<Identity> {
+        self.certify(name, issued_name(issued, Duration::ZERO), valid, now)
+    }
+
+    /// A certificate and its **private key** in PEM, for a web server at `host`, which is a DNS name or an IP address.
+    /// It has no peer name, so no server or client of the cluster accepts it.
+    ///
+    /// # Errors
+    /// `Configuration`: `host` is not ASCII, or the validity is beyond the calendar.
+    pub fn issue_for_web(&self, host: &str, valid: Duration, now: SystemTime) -> Result<String> {
         let key = KeyPair::generate().map_err(can_not_make)?;
-        let mut params = peer_params(name, vec![issued_name(issued, valid)])?;
+        let mut params = CertificateParams::new(vec![host.to_owned()]).map_err(|_| {
+            let text = format!("invalid host '{}' for a certificate", host.escape_debug());
+            Error::new(Code::Configuration, text)
+        })?;
+        params.distinguished_name = DistinguishedName::new();
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "Quarry dashboard");
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
+        params.use_authority_key_identifier_extension = true;
+        set_validity(&mut params, backdated(now), now, valid)?;
+        let issuer = Issuer::new(authority_params(self.cluster)?, &self.key);
+        let certificate = params.signed_by(&key, &issuer).map_err(can_not_make)?;
+        Ok(format!("{}{}", certificate.pem(), key.serialize_pem()))
+    }
+
+    fn certify(
+        &self,
+        name: &PeerName,
+        issued_name: String,
+        valid: Duration,
+        now: SystemTime,
+    ) -> Result<Identity> {
+        let key = KeyPair::generate().map_err(can_not_make)?;
+        let mut params = peer_params(name, vec![issued_name])?;
         set_validity(&mut params, backdated(now), now, valid)?;
         Identity::from_pem(&format!(
             "{}{}{}",

@@ -75,6 +75,12 @@ impl Credential {
             .map_err(|refusal| Error::new(Code::Configuration, refusal.to_string()))
     }
 
+    /// Whether a metaserver has issued it to itself with [`Authority::delegate`](super::Authority::delegate). Such a
+    /// certificate states a lifetime of zero, and is neither recorded nor renewed.
+    pub fn is_delegated(&self) -> bool {
+        self.lifetime.is_zero()
+    }
+
     /// When two thirds of the lifetime have passed.
     pub fn renew_at(&self) -> SystemTime {
         let at = self.not_after.checked_sub(self.lifetime / 3);
@@ -181,6 +187,33 @@ mod tests {
             assert_eq!(identity.credential(), &expected);
             assert_eq!(identity.credential().renew_at(), at + 60 * DAY);
             identity.check_valid(at + 89 * DAY).unwrap();
+        }
+    }
+
+    #[test]
+    fn a_delegated_certificate_is_revoked_with_the_one_that_it_stands_for() {
+        let (authority, first, now) = issued();
+        let (own, later) = (first.credential(), now + 30 * DAY);
+        let identity = authority
+            .delegate(&own.name, own.issued, DAY, later)
+            .unwrap();
+        identity.check_valid(later).unwrap();
+        assert!(identity.check_valid(later + 2 * DAY).is_err());
+        assert!(identity.credential().is_delegated() && !own.is_delegated());
+        let mut revocations = crate::identity::Revocations::default();
+        revocations.insert(own.name.role, "anna", Nanos(own.issued.0 - 1));
+        revocations.check(identity.credential()).unwrap();
+        revocations.insert(own.name.role, "anna", own.issued);
+        assert!(revocations.check(identity.credential()).is_err());
+    }
+
+    #[test]
+    fn a_web_certificate_is_no_peer() {
+        let (authority, _, now) = issued();
+        for host in ["meta-1.example", "192.0.2.1", "::1"] {
+            let pem = authority.issue_for_web(host, DAY, now).unwrap();
+            assert!(CertificateDer::from_pem_slice(pem.as_bytes()).is_ok());
+            assert!(Credential::from_pem(&pem).is_err());
         }
     }
 

@@ -1,20 +1,66 @@
-//! Reports this dataserver's background work to the leader, whose reply says what the other dataservers are doing.
+//! Reports this dataserver's background work and traffic to the leader, whose reply says what the other dataservers are doing.
 
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use quarry_common::trace::Class;
 use quarry_common::wire::meta::admin::AdminReply;
-use quarry_common::wire::meta::workers::{REPORT_EVERY, ServerReport, WorkersOp, WorkersReply};
+use quarry_common::wire::meta::workers::{
+    REPORT_EVERY, ServerReport, Traffic, WorkersOp, WorkersReply, millis,
+};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
+use quarry_monitor::Histogram;
 use std::sync::Arc;
+use std::time::Instant;
+
+/// What this dataserver has served since its start.
+struct Counters {
+    at: Instant,
+    read_bytes: u64,
+    written_bytes: u64,
+    /// Whole chunks. Their duration depends on the client, so it is no latency.
+    streams: u64,
+    small: Histogram,
+}
+
+impl Counters {
+    fn of(node: &Node) -> Counters {
+        let metrics = &node.metrics;
+        let mut small = metrics.requests.latency(Class::Read);
+        small.add(&metrics.requests.latency(Class::Write));
+        Counters {
+            at: Instant::now(),
+            // Of a read on this host, the server knows only the size of the chunk that it handed out.
+            read_bytes: metrics.read_bytes.get() + metrics.local_open_bytes.get(),
+            written_bytes: metrics.written_bytes.get(),
+            streams: metrics.requests.latency(Class::Stream).count(),
+            small,
+        }
+    }
+
+    fn since(&self, earlier: &Counters) -> Traffic {
+        let small = self.small.since(&earlier.small);
+        Traffic {
+            interval_ms: millis(self.at.saturating_duration_since(earlier.at)),
+            read_bytes: self.read_bytes.saturating_sub(earlier.read_bytes),
+            written_bytes: self.written_bytes.saturating_sub(earlier.written_bytes),
+            requests: self.streams.saturating_sub(earlier.streams) + small.count(),
+            latency: small.counts(),
+        }
+    }
+}
 
 /// Reports until it is dropped. A leader of the first release refuses the reports, which does no harm.
 pub(super) async fn run(node: Arc<Node>, metaservers: Metaservers) {
+    let mut previous = Counters::of(&node);
     loop {
+        let current = Counters::of(&node);
         let report = ServerReport {
             workers: node.workers.reports(),
             has_clients: node.pace.has_clients(),
             refusals: node.turns.refusals().report(),
+            traffic: current.since(&previous),
         };
+        previous = current;
         let body = MetaBody::Admin(AdminOp::Workers(WorkersOp::Report(report)));
         match metaservers.call(body, REPORT_EVERY).await {
             Ok(MetaReply::Admin(AdminReply::Workers(WorkersReply::Noted(activity)))) => {

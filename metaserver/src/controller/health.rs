@@ -556,6 +556,14 @@ impl Health {
         map.topology.servers.iter().map(status).collect()
     }
 
+    /// The bytes per second that repair copies to all disks that are up.
+    pub(crate) fn copy_rate(&self, map: &ClusterMap) -> u64 {
+        let disks = map.topology.disks.iter();
+        let up = disks.filter(|(id, disk)| self.is_read(**id, disk));
+        up.map(|(id, disk)| self.copies_per_second(disk.server, *id))
+            .fold(0, u64::saturating_add)
+    }
+
     fn copies_per_second(&self, server: ServerId, disk: DiskId) -> u64 {
         let heard = self.heard.get(&server);
         let rate = heard.and_then(|heard| heard.copying.get(&disk));

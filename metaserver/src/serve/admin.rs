@@ -35,6 +35,7 @@ impl Service {
             AdminOp::Join(op) => self.join(peer, op).await.map(AdminReply::Join),
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
+            AdminOp::Dashboard(op) => self.dashboard_op(peer, op).await.map(AdminReply::Dashboard),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),

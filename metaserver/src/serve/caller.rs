@@ -33,6 +33,8 @@ pub struct Peer {
     holder: AtomicU64,
     /// The incarnation that a dataserver has agreed to follow on this connection.
     pub(super) incarnation: std::sync::atomic::AtomicU16,
+    /// The requests that the leader has admitted on this connection.
+    requests: AtomicU64,
     /// The account as it was last read.
     account: RwLock<Option<Arc<Account>>>,
 }
@@ -82,8 +84,17 @@ impl Peer {
             watch: AtomicU64::new(0),
             holder: AtomicU64::new(SessionId::NONE.0),
             incarnation: 0.into(),
+            requests: AtomicU64::new(0),
             account: RwLock::default(),
         }
+    }
+
+    pub(super) fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
     }
 
     /// The watch on the connection, which may have ended.

@@ -40,6 +40,9 @@ impl Service {
 
     async fn renew_certificate(&self, peer: &Peer, expires_at: Nanos) -> Result<CertificateReply> {
         self.check_not_revoked(peer)?;
+        if peer.connection.peer_credential().is_delegated() {
+            return Ok(CertificateReply::NotDue);
+        }
         match peer.name.role {
             Role::Dataserver => {}
             Role::User => {
@@ -96,7 +99,7 @@ impl Service {
 
     fn recording(&self, credential: &Credential) -> Result<Option<Action>> {
         let is_recorded = matches!(credential.name.role, Role::User | Role::Dataserver);
-        if !is_recorded || self.level()? < FeatureLevel::V2 {
+        if !is_recorded || credential.is_delegated() || self.level()? < FeatureLevel::V2 {
             return Ok(None);
         }
         Ok(change_for(&*self.kv, credential)?.map(Action::Certificate))

@@ -13,6 +13,7 @@ mod caller;
 mod certificates;
 mod clock;
 mod connection;
+mod dashboard;
 mod dataservers;
 mod delegations;
 mod fsck;
@@ -47,6 +48,7 @@ pub use crate::deprecated::serve::*;
 pub use admission::follow_admission;
 pub use clock::keep_time;
 pub use connection::accept_loop;
+pub(crate) use dashboard::DashboardSlot;
 pub use gc::collect_garbage;
 pub use invalidation::Invalidations;
 pub use leadership::{BootstrapOptions, LeaderStatus, lead};
@@ -152,6 +154,7 @@ pub struct Service {
     balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
+    dashboard: dashboard::DashboardState,
     audit: Option<Arc<crate::audit::Queue>>,
     /// The state that the endpoint's admission rules were last read from.
     admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
@@ -193,6 +196,7 @@ impl Service {
             began_at: now,
             gateways: Mutex::default(),
             recounts: Default::default(),
+            dashboard: Default::default(),
             audit: None,
             is_serving: AtomicBool::new(false),
             map: RwLock::default(),

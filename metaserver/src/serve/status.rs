@@ -46,14 +46,26 @@ impl Service {
     pub(super) async fn status(&self) -> Result<Status> {
         // Concurrent requests wait here, and then find the work done.
         let mut cache = self.status_cache.lock().await;
-        blocking(|| self.status_with(&mut cache))
+        blocking(|| {
+            let totals = cache.totals(&*self.kv.view(), Instant::now())?;
+            self.status_with(&mut cache, totals)
+        })
     }
 
-    fn status_with(&self, cache: &mut StatusCache) -> Result<Status> {
+    /// The status for those who poll it, from counters and memory alone. Its `orphans` is 0.
+    pub(super) async fn status_without_scans(&self) -> Result<Status> {
+        let mut cache = self.status_cache.lock().await;
+        blocking(|| {
+            let mut totals = usage::stored_totals(&*self.kv.view())?;
+            totals.sessions = self.leases().session_count() as u64;
+            self.status_with(&mut cache, totals)
+        })
+    }
+
+    fn status_with(&self, cache: &mut StatusCache, totals: Totals) -> Result<Status> {
         let map = self.map();
         cache.summary.update(&map);
         let now = Instant::now();
-        let totals = cache.totals(&*self.kv.view(), now)?;
         let health = self.health();
         let disks = map.topology.disks.iter();
         let up = disks.filter(|(id, disk)| health.is_read(**id, disk));

@@ -8,8 +8,8 @@ use quarry_common::ids::ServerId;
 use quarry_common::net::MetaCall;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{
-    ClusterActivity, REPORT_EVERY, ServerReport, ServerWorkers, TEXT_LEN_MAX, WorkerReport,
-    WorkersOp, WorkersReply, millis,
+    ClusterActivity, REPORT_EVERY, ServerReport, ServerWorkers, TEXT_LEN_MAX, Traffic,
+    WorkerReport, WorkersOp, WorkersReply, millis,
 };
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Error, Result};
@@ -24,6 +24,9 @@ const PAGE_WORKERS: usize = 1_024;
 /// A server whose report is older than this no longer counts as busy.
 const BUSY_FOR: Duration = Duration::from_secs(10);
 
+/// The traffic in a report counts for this long, so that one late report leaves no gap.
+const TRAFFIC_FOR: Duration = Duration::from_secs(5);
+
 type Key = (ServerRole, ServerId);
 
 /// The latest report of each server.
@@ -35,6 +38,12 @@ pub(super) struct Reports {
 }
 
 impl Reports {
+    fn current_traffic(&self) -> Vec<Traffic> {
+        let reports = self.servers.values();
+        let current = reports.filter(|(at, _)| at.elapsed() < TRAFFIC_FOR);
+        current.map(|(_, report)| report.traffic.clone()).collect()
+    }
+
     fn page(&self, after: Option<Key>, now: Instant) -> WorkersReply {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let mut rest = self.servers.range((from, Bound::Unbounded));
@@ -61,7 +70,10 @@ pub(crate) async fn report_workers(service: Arc<Service>) {
         tokio::time::sleep(REPORT_EVERY).await;
         if service.is_serving() {
             service.refresh_reports();
+            let traffic = service.reports().current_traffic();
+            service.sample_load(&traffic);
         } else {
+            service.forget_load();
             *service.reports() = Reports::default();
             if let Err(error) = service.report_to_leader().await {
                 tracing::debug!(%error, "cannot report the workers to the leader");
@@ -81,6 +93,7 @@ impl Service {
             workers: self.workers.reports(),
             has_clients: false,
             refusals: self.queues.refusals.report(),
+            traffic: Traffic::default(),
         }
     }
 

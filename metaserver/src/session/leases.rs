@@ -143,6 +143,11 @@ impl Leases {
         lease.is_some_and(|lease| lease.certificate == certificate)
     }
 
+    /// The number of open sessions.
+    pub(crate) fn session_count(&self) -> usize {
+        self.sessions.len()
+    }
+
     /// Stops counting a session that could not be opened, or has ended.
     pub fn handle_not_opened(&mut self, certificate: Certificate) {
         self.refused_since.remove(&certificate);

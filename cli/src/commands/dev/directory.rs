@@ -48,6 +48,7 @@ const OUT_AFTER_SECONDS: u64 = 20;
 /// seed.toml           cluster seed for the metaservers (--processes)
 /// seed.toml.begun-1   bootstrap marker: prevents a second bootstrap if the state is missing
 /// hdfs-address        address of the running HDFS gateway (--hdfs)
+/// dashboard-port      port of the running dashboard
 /// making              exists while the directory is being created
 /// authority.pem       the cluster's certificate authority
 /// client.toml         the admin's client file
@@ -117,6 +118,11 @@ impl DevDir {
     /// The lock file.
     pub fn lock(&self) -> PathBuf {
         self.dir.join("lock")
+    }
+
+    /// Holds the port of the running dashboard.
+    pub fn dashboard_port(&self) -> PathBuf {
+        self.dir.join("dashboard-port")
     }
 
     /// Exists from the start of creation until `dev.toml` is written.
@@ -401,6 +407,9 @@ impl DevDir {
         let config = MetaserverConfig {
             cache_mib: CACHE_MIB,
             out_after_seconds: OUT_AFTER_SECONDS,
+            audit_log: std::env::var_os("QUARRY_AUDIT_LOG")
+                .filter(|path| !path.is_empty() && server == ServerId(1))
+                .map(Into::into),
             program: std::env::current_exe().ok(),
             ..MetaserverConfig::new(listen, dir)
         };

@@ -2,6 +2,7 @@
 
 mod actions;
 mod control;
+mod dashboard;
 mod directory;
 mod hdfs;
 mod lock;
@@ -12,12 +13,14 @@ mod run;
 mod servers;
 mod stop;
 
+pub use dashboard::running_dashboard;
+
 use crate::context::Context;
 use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use directory::DevDir;
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
 /// Run a local cluster for development and testing
@@ -75,6 +78,18 @@ pub struct Start {
     /// created on first use and becomes the owner of /.
     #[arg(long, value_name = "PORT", verbatim_doc_comment)]
     hdfs: Option<u16>,
+    /// Serve the web dashboard on this port of 127.0.0.1 [default: 7480, or any port if that is taken]
+    ///
+    /// It is read-only and needs no login, so every user of this machine can see
+    /// the names and sizes of all files.
+    #[arg(long, value_name = "PORT", verbatim_doc_comment)]
+    dashboard: Option<u16>,
+    /// Do not serve the web dashboard
+    #[arg(long, conflicts_with = "dashboard")]
+    no_dashboard: bool,
+    /// Serve /metrics, /healthz and /readyz of all servers over HTTP, such as on 127.0.0.1:9410
+    #[arg(long, value_name = "IP:PORT", value_parser = quarry_monitor::http::parse_listen, conflicts_with = "processes")]
+    metrics_listen: Option<SocketAddr>,
     /// Run in the background, logging to DIR/log, and return when the cluster is ready
     #[arg(long)]
     detach: bool,
@@ -172,6 +187,12 @@ impl Dev {
                         .start
                         .hdfs
                         .map(|port| (Ipv4Addr::LOCALHOST, port).into()),
+                    dashboard: match (self.start.no_dashboard, self.start.dashboard) {
+                        (true, _) => dashboard::Port::Off,
+                        (false, None) => dashboard::Port::Default,
+                        (false, Some(port)) => dashboard::Port::Given(port),
+                    },
+                    metrics: self.start.metrics_listen,
                 };
                 match self.start.detach {
                     true => run::detach(context, &dev_dir, wanted, mode),

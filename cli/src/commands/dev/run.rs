@@ -1,6 +1,7 @@
 //! Starts a development cluster, in the foreground or detached, and announces that it is ready.
 
 use super::control::{Request, ask};
+use super::dashboard::{self, Port};
 use super::directory::{DevDir, RequestedTopology, Topology};
 use super::hdfs;
 use super::lock::{Holder, Lock, holder};
@@ -16,8 +17,10 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::ClientFile;
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::net::Endpoint;
+use quarry_dashboard::Dashboard;
 use quarry_dataserver::Dataserver;
 use quarry_metaserver::Metaserver;
+use quarry_monitor::Exporter;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -40,6 +43,10 @@ pub struct RunMode {
     pub detached: bool,
     /// The address of the HDFS gateway, if there is one.
     pub hdfs: Option<SocketAddr>,
+    /// The port of the dashboard.
+    pub dashboard: Port,
+    /// The address of the metrics endpoint, if there is one.
+    pub metrics: Option<SocketAddr>,
 }
 
 /// Runs the cluster until SIGTERM or Ctrl-C.
@@ -63,9 +70,11 @@ pub fn foreground(
     let topology = dev_dir.load_or_create(wanted)?;
     processes::wait_for_orphans(dev_dir, &topology)?;
     hdfs::record_address(dev_dir, None)?;
+    dashboard::record_port(dev_dir, Port::Off)?;
     // Held until everything has ended.
     let lock = &mut lock;
     server::run(async move |stopped: Stopped| {
+        let _exporter = mode.metrics.map(Exporter::start).transpose()?;
         let authority = dev_dir.authority(&topology)?;
         let file = dev_dir.renewed_client_file(&authority, &topology)?;
         // Nobody may run a command for a year, so the admin's files are renewed from here.
@@ -79,8 +88,10 @@ pub fn foreground(
         }
         // The gateway stops first, while the servers can still answer its last calls.
         let (started, mut gateway) = tokio::sync::oneshot::channel::<Stopped>();
+        let (serving, running_dashboard) = tokio::sync::oneshot::channel::<Option<Dashboard>>();
         let stopped: Stopped = Box::pin(async move {
             stopped.await;
+            drop(running_dashboard);
             if let Ok(stop_gateway) = gateway.try_recv() {
                 stop_gateway.await;
             }
@@ -93,6 +104,11 @@ pub fn foreground(
                 mode.hdfs = Some(address);
                 hdfs::record_address(dev_dir, mode.hdfs)?;
             }
+            let (running, port) =
+                dashboard::start(mode.dashboard, dev_dir.authority(&topology)?, &file)?;
+            serving.send(running).ok();
+            mode.dashboard = port;
+            dashboard::record_port(dev_dir, port)?;
             let place = publish(dev_dir, &file)?;
             lock.set_ready()?;
             let pid = std::process::id();
@@ -254,6 +270,7 @@ fn announcement_json(
         "found_without_name": matches!(found, ClientFileLocation::Default(_)),
         "log": mode.detached.then(|| dev_dir.log()),
         "hdfs": mode.hdfs.map(|address| format!("hdfs://{address}")),
+        "dashboard": mode.dashboard.url(),
     })
 }
 
@@ -308,6 +325,11 @@ fn announcement(
     text.push_str(&format!(
         "  try          echo hello | {command} put - /hello.txt && {command} cat /hello.txt\n"
     ));
+    text.extend(
+        mode.dashboard
+            .url()
+            .map(|url| format!("  dashboard    {url}\n")),
+    );
     text.extend(mode.hdfs.map(hdfs::announcement));
     let place = dev_dir.dir_flag();
     if mode.processes {
@@ -366,7 +388,15 @@ pub fn detach(
                     processes: ask(dev_dir, &Request::Status)?.is_some(),
                     detached: true,
                     hdfs: hdfs::recorded_address(dev_dir),
+                    dashboard: dashboard::recorded_port(dev_dir),
+                    metrics: asked.metrics,
                 };
+                dashboard::check_running(dev_dir, asked.dashboard, mode.dashboard)?;
+                if asked.metrics.is_some() && child.is_none() {
+                    eprintln!(
+                        "quarry: the cluster is already running, so --metrics-listen has no effect"
+                    );
+                }
                 hdfs::check_running(dev_dir, asked.hdfs, mode.hdfs)?;
                 if asked.processes && !mode.processes {
                     bail!(
@@ -433,10 +463,17 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, mode: RunMode) -> Result<C
     if let Some(address) = mode.hdfs {
         command.arg("--hdfs").arg(address.port().to_string());
     }
+    command.args(mode.dashboard.flags());
+    if let Some(address) = mode.metrics {
+        command.arg("--metrics-listen").arg(address.to_string());
+    }
     command
         .stdin(Stdio::null())
         .stdout(log.try_clone()?)
         .stderr(log);
+    if let Some(Ok(log)) = std::env::var_os("QUARRY_AUDIT_LOG").map(std::path::absolute) {
+        command.env("QUARRY_AUDIT_LOG", log);
+    }
     // Do not keep the caller's working directory busy: it may need to be unmounted.
     command.current_dir("/");
     command.spawn().context("cannot start the cluster process")
@@ -477,6 +514,8 @@ mod tests {
             processes: true,
             detached: true,
             hdfs: Some(([127, 0, 0, 1], 8020).into()),
+            dashboard: Port::Given(7480),
+            metrics: None,
         };
         let object = announcement_json(&dev_dir, &topology(), &found, 7, mode);
         assert_eq!(object["pid"], 7);
@@ -492,6 +531,7 @@ mod tests {
             "dev stop --dir /d",
             "/d/log",
             "process 7",
+            "http://127.0.0.1:7480/",
             "fs.defaultFS=hdfs://127.0.0.1:8020",
         ] {
             assert!(text.contains(part), "{part} in {text}");

@@ -80,6 +80,7 @@ pub fn status(context: &Context, dev_dir: &DevDir) -> Result<()> {
         context.print_json(&json!({
             "running": true, "ready": ready, "pid": pid, "dir": dev_dir.dir(), "client_file": dev_dir.client_file(),
             "processes": processes, "servers": servers, "cluster": cluster,
+            "dashboard": super::dashboard::recorded_port(dev_dir).url(),
         }))?;
         return match leads {
             true => Ok(()),

@@ -134,10 +134,21 @@ impl ClusterReport {
     /// # Errors
     /// A request fails.
     pub async fn of(client: &Client) -> Result<ClusterReport> {
+        Ok(Box::pin(ClusterReport::fetch(client, false)).await?)
+    }
+
+    /// If it `is_polled`, the report lacks what the leader would have to count.
+    async fn fetch(client: &Client, is_polled: bool) -> quarry_common::Result<ClusterReport> {
+        let status = async {
+            match is_polled {
+                true => Box::pin(client.polled_status()).await,
+                false => client.status().await,
+            }
+        };
         let sections = async { Ok(Box::pin(sections::fetch_all(client)).await) };
         let (sections, report, metaservers, versions, warnings, settings) = tokio::try_join!(
             sections,
-            client.status(),
+            status,
             client.metaservers(),
             Box::pin(client.versions()),
             client.warnings(),
@@ -152,6 +163,23 @@ impl ClusterReport {
             sections,
         })
     }
+}
+
+/// Fetches the status for the dashboard.
+#[cfg(feature = "servers")]
+pub fn dashboard_report(
+    client: Client,
+) -> std::pin::Pin<Box<dyn Future<Output = quarry_common::Result<quarry_dashboard::Report>>>> {
+    Box::pin(async move {
+        let cluster = Box::pin(ClusterReport::fetch(&client, true)).await?;
+        let summary =
+            json(&cluster).map_err(|error| quarry_common::Error::bug(error.to_string()))?;
+        Ok(quarry_dashboard::Report {
+            summary,
+            status: cluster.report,
+            metaservers: cluster.metaservers,
+        })
+    })
 }
 
 /// Renders the status screen.

@@ -446,7 +446,7 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
         if counts.unwritable > 0 {
             found.push(groups(
                 counts.unwritable,
-                "accept no writes: too few of their disks are up",
+                "accept no writes: too few of their disks are up; restart the servers that are down",
             ));
         }
         if pool.in_use && counts.copies[0] > 0 {
@@ -458,14 +458,16 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
         if pool.in_use && counts.copies[1] > 0 && pool.redundancy.members() > 1 {
             found.push(groups(
                 counts.copies[1],
-                "have chunks with one replica left",
+                "have chunks with one replica left: restart the servers that are down, and stop no others",
             ));
         }
         let whole = pool.redundancy.members();
         let fewer: u32 = counts.copies.iter().take(whole).skip(2).sum();
         // PGs for which there are too few disks are reported below.
         if pool.in_use && fewer > counts.degraded {
-            let what = format!("have chunks with fewer than {whole} replicas up");
+            let what = format!(
+                "have chunks with fewer than {whole} replicas up: restart the servers that are down, or wait for the rebuild"
+            );
             found.push(groups(fewer, &what));
         }
         if counts.degraded > 0 {

@@ -473,7 +473,9 @@ fn a_cluster_that_lacks_copies_is_not_healthy() {
     let found = problems(&cluster);
     assert_eq!(
         found,
-        ["pool 1 'main': 30 of 64 PGs have chunks with fewer than 3 replicas up"]
+        [
+            "pool 1 'main': 30 of 64 PGs have chunks with fewer than 3 replicas up: restart the servers that are down, or wait for the rebuild"
+        ]
     );
     assert_eq!(json(&cluster)["healthy"], false);
     cluster.report.pools[0].2.degraded = 30;

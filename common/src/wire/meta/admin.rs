@@ -84,6 +84,8 @@ pub enum AdminOp {
     },
     /// A request about the encryption of reads over TCP. → `ReadEncryption`
     ReadEncryption(super::read_encryption::ReadEncryptionOp),
+    /// A request of the web dashboard. → `Dashboard`
+    Dashboard(super::dashboard::DashboardOp),
 }
 
 impl AdminOp {
@@ -105,6 +107,7 @@ impl AdminOp {
             | AdminOp::Workers(_)
             | AdminOp::Fsck(_)
             | AdminOp::ReadEncryption(_)
+            | AdminOp::Dashboard(_)
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -167,6 +170,8 @@ pub enum AdminReply {
     Fsck(super::fsck::FsckReply),
     /// Whether reads over TCP are encrypted.
     ReadEncryption(bool),
+    /// To `Dashboard`.
+    Dashboard(super::dashboard::DashboardReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -5,6 +5,7 @@ pub mod admin;
 pub mod attr;
 pub mod balance;
 pub mod certificate;
+pub mod dashboard;
 pub mod delegation;
 pub mod files;
 pub mod fsck;

@@ -16,6 +16,9 @@ pub const WORKERS_MAX: usize = 2_048;
 /// The length of a worker's name or error text in a report, in bytes.
 pub const TEXT_LEN_MAX: usize = 512;
 
+/// Buckets in the latency histogram of a report.
+pub const LATENCY_BUCKETS_MAX: usize = 64;
+
 /// A request about background work.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum WorkersOp {
@@ -63,6 +66,24 @@ pub struct ServerReport {
     pub has_clients: bool,
     /// The requests that it has refused as overloaded.
     pub refusals: RefusalCount,
+    /// What a dataserver has served since its previous report.
+    pub traffic: Traffic,
+}
+
+/// What a dataserver has served in one interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The length of the interval.
+    pub interval_ms: u64,
+    /// Bytes that were read.
+    pub read_bytes: u64,
+    /// Bytes that were written.
+    pub written_bytes: u64,
+    /// Reads and writes of any size.
+    pub requests: u64,
+    /// The small ones among them, counted in the buckets of the request duration metric.
+    #[serde(deserialize_with = "bounds::at_most::<_, _, LATENCY_BUCKETS_MAX>")]
+    pub latency: Vec<u64>,
 }
 
 /// The requests that a server has refused as overloaded since it started.

@@ -62,7 +62,7 @@ pub fn read(
 
 /// What [`resolve`] looks for at the end of a path.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum PathEnd {
+pub(crate) enum PathEnd {
     /// An inode that exists. `follow` applies to a final symbolic link.
     Existing { follow: bool },
     /// The last name, which need not exist, and its directory.
@@ -70,7 +70,7 @@ pub(super) enum PathEnd {
 }
 
 /// Resolves an absolute path in the live tree.
-pub(super) fn resolve(
+pub(crate) fn resolve(
     state: &dyn KvRead,
     caller: &Caller,
     path: &[u8],

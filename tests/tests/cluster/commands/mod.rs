@@ -2,6 +2,7 @@
 
 mod bench;
 mod copies;
+mod dashboard;
 mod find;
 mod paths;
 mod reading;
