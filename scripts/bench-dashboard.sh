@@ -45,4 +45,4 @@ for request in overview series events clients schedules 'files?path=/' 'files?pa
     END { printf "%-44s %9.1f %9.1f\n", request, median * 1000, slowest * 1000; exit NR != 51 || slowest > 0.2 }' ||
     status=1
 done
-exit $status
+[ "$status" = 0 ]

@@ -166,7 +166,7 @@ export function table(headings, rows) {
   /** @param {(Child | Child[])[]} cells */
   const row = (cells) => columns.map(({ classes }, index) => el(`td${classes}`, cells[index]));
   const body = rows.map((cells) =>
-    el("tr", "group" in cells ? elWith("th", { colspan: columns.length }, cells.group) : row(cells)),
+    el("tr", "group" in cells ? elWith("th", { colspan: columns.length }, el("div", cells.group)) : row(cells)),
   );
   return el("div.table", el("table", el("thead", el("tr", head)), el("tbody", body)));
 }

@@ -8,7 +8,7 @@
 //! | --- | --- |
 //! | `server` | [`Dashboard`]: start-up, and the state that requests share |
 //! | `api` | The HTTP interface: access checks, the JSON API and the embedded pages |
-//! | `observer` | Polling the cluster, and what is kept of it |
+//! | `observer` | Polling the cluster, and the cached results |
 //! | `overview` | Health, hardware, background work and events, derived without IO |
 //! | `connections` | Connections to the cluster on behalf of users |
 //! | `logins`, `tls` | Links and sessions, and the certificate that browsers see |

@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
-/// The interval between polls while nobody looks. They only feed the events.
+/// The interval between polls while no page is open. They only feed the events.
 const UNWATCHED_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The dashboard counts as watched for this long after a request.
@@ -45,7 +45,7 @@ struct History {
     accounts: Option<(u64, Arc<Accounts>)>,
 }
 
-/// What the dashboard knows about the cluster.
+/// The cached state of the cluster.
 pub struct Observer {
     reporter: Reporter,
     snapshot: watch::Sender<Option<Arc<Snapshot>>>,
@@ -55,7 +55,7 @@ pub struct Observer {
     visitor: Notify,
 }
 
-/// What the polling loop carries from one round to the next.
+/// The state of the polling loop.
 struct Rounds {
     user: Principal,
     overview: Option<Overview>,

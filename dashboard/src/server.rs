@@ -40,11 +40,11 @@ pub struct Config {
     pub metaservers: Vec<(ServerId, String)>,
     /// Fetches the status.
     pub reporter: Reporter,
-    /// Who may use it.
+    /// Its access control.
     pub access: Access,
 }
 
-/// Who may use a dashboard.
+/// The access control of a dashboard.
 pub enum Access {
     /// Everybody on this machine, over plain HTTP, as the user of this certificate. For development clusters.
     Loopback(Box<Credential>),
@@ -87,7 +87,7 @@ impl LinkIssuer for LoginGate {
     }
 }
 
-/// What all requests share.
+/// The state that all requests share.
 pub(crate) struct Shared {
     pub cluster: ClusterId,
     pub gate: Gate,
@@ -199,7 +199,7 @@ impl Dashboard {
         })
     }
 
-    /// What the metaserver needs to answer `quarry dashboard`. `None` if there is no login.
+    /// The hook with which the metaserver answers `quarry dashboard`. `None` if there is no login.
     pub fn link_issuer(&self) -> Option<Arc<dyn LinkIssuer>> {
         self.links.clone().map(|gate| gate as Arc<dyn LinkIssuer>)
     }

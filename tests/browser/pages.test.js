@@ -64,7 +64,7 @@ test("the dashboard of quarry dev", async (t) => {
     await checkLayout(page, "chunks");
   });
 
-  await t.test("a snapshot shows what was removed since", async () => {
+  await t.test("a snapshot contains a link that was removed later", async () => {
     await page.goto(`${url}#/files/tree`);
     await page.getByText("Snapshots (1)").click();
     assert.equal(await page.getByRole("link", { name: "link", exact: true }).count(), 0);

@@ -352,8 +352,8 @@ impl MetaLink {
                         text.push_str(&format!("; metaserver {server}: {reason}"));
                     }
                 }
-                text.push_str("; 'quarry doctor' tests the network path");
-                format!("{text}; {START_ADVICE}, or {CLIENT_FILE_ADVICE}")
+                let network = "if it is running, 'quarry doctor' tests the network path";
+                format!("{text}; {START_ADVICE}, or {CLIENT_FILE_ADVICE}; {network}")
             }
         };
         Error::new(failure.code, text)

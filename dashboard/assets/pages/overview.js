@@ -20,7 +20,8 @@ export function overviewPage(root, signal) {
   const tiles = el("div.tiles");
   const charts = liveCharts(signal);
   const [disks, work, raft, events] = [el("div.slot"), el("div.slot"), el("div.slot"), el("div.slot")];
-  root.append(tiles, charts.element, work, disks, el("div.columns", raft, events));
+  const columns = el("div.columns", raft, events);
+  root.append(tiles, charts.element, work, disks, columns);
   const updateEvents = watchEvents(signal, RECENT_EVENTS, (list) => {
     patch(events, card("Recent events", link("#/events", "All events"), list));
   });
@@ -32,6 +33,8 @@ export function overviewPage(root, signal) {
     patch(work, lastKnown(overview, workCard(overview)));
     patch(raft, raftCard(overview, false));
     updateEvents(overview);
+    // Without a leader, only these two are current.
+    columns.classList.toggle("first", !overview.has_leader);
   };
 }
 

@@ -41,7 +41,7 @@ impl Work {
     }
 }
 
-/// What earlier polls have shown. The leader knows only how much is left of a repair or a balancing.
+/// The progress that earlier polls have shown. The leader knows only how much is left of a repair or a balancing.
 #[derive(Debug, Default)]
 pub struct Progress {
     repair: Countdown,

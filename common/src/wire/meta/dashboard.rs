@@ -24,7 +24,7 @@ pub enum DashboardOp {
     Link,
     /// The status without the number of orphans, which only a scan finds. → `Status`
     Status,
-    /// What has changed since the last poll. → `Poll`
+    /// The samples and accounts that are new since the last poll. → `Poll`
     Poll {
         /// The time of the newest sample that the caller has.
         after: Nanos,

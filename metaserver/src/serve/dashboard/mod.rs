@@ -23,7 +23,7 @@ const SCHEDULES_LEN_MAX: usize = 1 << 20;
 /// Holds the dashboard of this process once it has started. It outlives a restart of the [`Service`].
 pub(crate) type DashboardSlot = Arc<OnceLock<Arc<dyn LinkIssuer>>>;
 
-/// What a metaserver keeps in memory for dashboards.
+/// A metaserver's in-memory state for dashboards.
 #[derive(Default)]
 pub(super) struct DashboardState {
     local: DashboardSlot,
