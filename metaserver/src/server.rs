@@ -30,6 +30,7 @@ use quarry_common::ids::{Epoch, ServerId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::Revision;
+use quarry_common::wire::meta::dashboard::LinkIssuer;
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -63,6 +64,7 @@ const WARN_AGAIN_AFTER: Duration = Duration::from_secs(60);
 pub struct Metaserver {
     address: SocketAddr,
     supervisor: Supervisor,
+    dashboard: crate::serve::DashboardSlot,
 }
 
 impl Metaserver {
@@ -107,12 +109,20 @@ impl Metaserver {
             seed,
             server,
             has_run: false,
+            dashboard: Arc::default(),
         };
+        let dashboard = Arc::clone(&setup.dashboard);
         let (supervisor, address) = Supervisor::start(setup).await?;
         Ok(Metaserver {
             address,
             supervisor,
+            dashboard,
         })
+    }
+
+    /// Lets `quarry dashboard` get links to the dashboard in this process. Only the first call has an effect.
+    pub fn set_dashboard(&self, links: Arc<dyn LinkIssuer>) {
+        self.dashboard.get_or_init(|| links);
     }
 
     /// Where it listens.
@@ -135,6 +145,7 @@ struct Setup {
     server: ServerId,
     /// Whether it has run in this process. An empty directory then means lost files, not a new metaserver.
     has_run: bool,
+    dashboard: crate::serve::DashboardSlot,
     /// It stays open while the metaserver restarts within the process.
     audit: Option<AuditLog>,
 }
@@ -229,6 +240,7 @@ async fn launch(
         settings,
         invalidations,
     );
+    let service = service.with_dashboard(Arc::clone(&setup.dashboard));
     let service = Arc::new(service.with_clock(clock).with_audit(audit.clone()));
     service.update_admission()?;
     let stop = running.stop.clone();

@@ -19,6 +19,7 @@ pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpo
 
 async fn serve(serving: Arc<Service>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
     let peer = Arc::new(Peer::new(connection.clone()));
+    let _listed = serving.dashboard.clients.add(&peer);
     loop {
         let (kind, send, receive) = match connection.accept().await {
             Ok(stream) => stream,

@@ -14,6 +14,7 @@ use quarry_common::ids::{ChunkId, PoolId, ShardId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
+use quarry_common::wire::meta::dashboard::DashboardOp;
 use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{
     AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, OpReply, RangeGrant, Read,
@@ -89,10 +90,15 @@ impl Service {
         // The requests that followers serve too.
         if !matches!(
             request.body,
-            MetaBody::Admin(AdminOp::Members | AdminOp::Recovery(RecoveryOp::Supersede(_)))
+            MetaBody::Admin(
+                AdminOp::Members
+                    | AdminOp::Recovery(RecoveryOp::Supersede(_))
+                    | AdminOp::Dashboard(DashboardOp::Link)
+            )
         ) {
             self.check_leading()?;
             self.check_follows(peer, &request.body)?;
+            peer.count_request();
         }
         // The first request of a client and of a dataserver.
         if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_)) {
