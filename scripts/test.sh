@@ -31,7 +31,7 @@ if $one_crate; then packages=(-p quarry-features); else packages=(--workspace) n
 
 # Network namespaces, packet filters, loop file systems that lose power, skewed clocks, and tools that run on a mount.
 quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procps faketime acl attr libcap2-bin rsync fuse3 \
-  exfatprogs exfat-fuse tzdata
+  exfatprogs exfat-fuse tzdata curl
 quarry_tool cargo-nextest 0.9.132
 if $needs_binary; then
   # An S3 server, and a second implementation of restore.

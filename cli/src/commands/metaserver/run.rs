@@ -36,6 +36,10 @@ pub const KEYS: &[&str] = &[
     "audit_log_keep",
     "heartbeat_interval_ms",
     "election_timeout_ms",
+    "dashboard_listen",
+    "dashboard_url",
+    "dashboard_cert",
+    "dashboard_key",
     "metrics_listen",
 ];
 
@@ -111,6 +115,8 @@ pub struct Run {
     /// Serve /metrics, /healthz and /readyz over HTTP, such as on 127.0.0.1:9410 [default: off]
     #[arg(long, value_name = "IP:PORT", env = "QUARRY_METRICS_LISTEN")]
     metrics_listen: Option<String>,
+    #[command(flatten)]
+    dashboard: server::dashboard::Flags,
 }
 
 /// The resolved settings of a metaserver.
@@ -119,6 +125,7 @@ pub struct Settings {
     pub authority: PathBuf,
     pub seed: Option<PathBuf>,
     pub metrics_listen: Option<SocketAddr>,
+    pub dashboard: Option<server::dashboard::Settings>,
     pub server: MetaserverConfig,
 }
 
@@ -180,6 +187,10 @@ impl Run {
         }
         server::run(async move |mut stopped| {
             let _exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
+            let dashboard = settings.dashboard.map(|dashboard| {
+                dashboard.bind(&settings.server, &identity, &authority, seed.as_ref())
+            });
+            let dashboard = dashboard.transpose()?;
             let starting =
                 quarry_metaserver::Metaserver::start(settings.server, identity, authority, seed);
             let server = tokio::select! {
@@ -190,8 +201,14 @@ impl Run {
             if let Some(marker) = marker {
                 marker.write();
             }
-            crate::server::announce_ready(&format!("metaserver at {}", server.local_addr()?))?;
+            let address = server.local_addr()?;
+            let dashboard = dashboard.map(|bound| bound.start(address)).transpose()?;
+            if let Some(links) = dashboard.as_ref().and_then(|running| running.link_issuer()) {
+                server.set_dashboard(links);
+            }
+            crate::server::announce_ready(&format!("metaserver at {address}"))?;
             stopped.await;
+            drop(dashboard);
             Ok(server.stop().await?)
         })
     }
@@ -227,6 +244,7 @@ impl Run {
         file.set("dir", Some(server::text(&dir)?));
         let metrics_listen =
             server::metrics::take_address(&mut file, self.metrics_listen.as_deref())?;
+        let dashboard = self.dashboard.take(&mut file)?;
         let server = MetaserverConfig {
             program: std::env::current_exe().ok(),
             ..file.decode()?
@@ -237,6 +255,7 @@ impl Run {
             authority: server::needed(&file, "authority", authority)?,
             seed,
             metrics_listen,
+            dashboard,
             server,
         })
     }
@@ -329,6 +348,10 @@ mod tests {
             "authority",
             "seed",
             "metrics_listen",
+            "dashboard_listen",
+            "dashboard_url",
+            "dashboard_cert",
+            "dashboard_key",
         ]) {
             assert!(KEYS.contains(&key), "{key}");
             let flag = command.get_arguments().find(|arg| arg.get_id() == key);
@@ -338,6 +361,6 @@ mod tests {
                 format!("QUARRY_{}", key.to_uppercase()).as_str()
             );
         }
-        assert_eq!(KEYS.len(), table.len() + 4);
+        assert_eq!(KEYS.len(), table.len() + 8);
     }
 }

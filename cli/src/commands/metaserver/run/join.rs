@@ -106,6 +106,7 @@ impl Run {
         let Settings {
             mut server,
             metrics_listen,
+            dashboard,
             ..
         } = flags.settings()?;
         if server.listen.port() == 0 {
@@ -123,6 +124,9 @@ impl Run {
             matches!(key, "listen" | "dir") || defaults.get(key) != Some(value)
         });
         metrics::store_address(&mut settings, metrics_listen);
+        if let Some(dashboard) = dashboard {
+            dashboard.store(&mut settings)?;
+        }
         Ok((address, settings))
     }
 }
