@@ -1,7 +1,7 @@
 //! Bulk data streams. Headers are small and read whole. Data is returned in the buffers in which it arrived, or
 //! gathered into an aligned buffer for a caller that would have to copy it anyway.
 
-use super::connection::{EndCode, refuse};
+use super::connection::{EndCode, refuse, stream_failure};
 use crate::error::{Code, Error, Result};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use quinn::{RecvStream, SendStream};
@@ -113,7 +113,7 @@ impl BulkReader {
             match self.recv.read_buf(&mut rest).await {
                 Ok(0) => return Err(ended_early(missing)),
                 Ok(_) => {}
-                Err(error) => return Err(broke(&error).with_source(error)),
+                Err(error) => return Err(failed(error)),
             }
         }
         Ok(bytes.freeze())
@@ -149,13 +149,7 @@ impl BulkReader {
                     return Ok(true);
                 }
                 Ok(None) => return Ok(false),
-                Err(error) => {
-                    return Err(Error::new(
-                        Code::Disconnected,
-                        format!("the data stream failed ({error})"),
-                    )
-                    .with_source(error));
-                }
+                Err(error) => return Err(failed(error)),
             }
         }
     }
@@ -189,10 +183,7 @@ impl BulkWriter {
     /// # Errors
     /// `Disconnected`: the peer stopped the stream, or the connection broke.
     pub async fn write_pieces(&mut self, pieces: &mut [Bytes]) -> Result<()> {
-        self.send
-            .write_all_chunks(pieces)
-            .await
-            .map_err(|error| broke(&error).with_source(error))
+        self.send.write_all_chunks(pieces).await.map_err(failed)
     }
 
     /// Writes one piece; see [`BulkWriter::write_pieces`].
@@ -208,9 +199,7 @@ impl BulkWriter {
     /// # Errors
     /// `Disconnected`: the stream had been ended before.
     pub fn finish(&mut self) -> Result<()> {
-        self.send
-            .finish()
-            .map_err(|error| broke(&error).with_source(error))
+        self.send.finish().map_err(failed)
     }
 
     /// Waits until the peer has all bytes (after [`BulkWriter::finish`]) or has stopped reading.
@@ -222,7 +211,7 @@ impl BulkWriter {
             Ok(None) => Ok(()),
             Ok(Some(code)) if code == EndCode::Done.into() => Ok(()),
             Ok(Some(code)) => Err(broke(&format!("stopped by the peer with code {code}"))),
-            Err(error) => Err(broke(&error).with_source(error)),
+            Err(error) => Err(failed(error)),
         }
     }
 
@@ -233,7 +222,11 @@ impl BulkWriter {
     }
 }
 
-fn broke(error: &dyn std::fmt::Display) -> Error {
+fn failed(error: impl std::error::Error + Send + Sync + 'static) -> Error {
+    broke(&stream_failure(&error)).with_source(error)
+}
+
+fn broke(error: &str) -> Error {
     Error::new(
         Code::Disconnected,
         format!("the data stream failed ({error})"),

@@ -368,7 +368,15 @@ pub(super) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
-/// The other end's own words where there are some.
+/// Describes a failed stream operation. quinn's own text for a lost connection omits the cause.
+pub(super) fn stream_failure(error: &dyn std::error::Error) -> String {
+    match error.source().and_then(|cause| cause.downcast_ref()) {
+        Some(cause) => format!("{error}: {}", why(cause)),
+        None => error.to_string(),
+    }
+}
+
+/// Why a connection ended, with the peer's reason if it gave one.
 pub(super) fn why(error: &ConnectionError) -> String {
     match error {
         ConnectionError::ApplicationClosed(close) => {

@@ -1,6 +1,6 @@
 //! The client side of a request stream: many concurrent calls, with replies in any order.
 
-use super::connection::{Connection, EndCode, StreamType, refuse};
+use super::connection::{Connection, EndCode, StreamType, refuse, stream_failure};
 use super::frames::{Frame, FrameReader, FrameWriter, check_len};
 use crate::error::{Code, Error, Result};
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
@@ -235,7 +235,7 @@ async fn write_frames(
         }
         send.write_all_chunks(&mut writer.take())
             .await
-            .map_err(|error| Error::new(Code::Disconnected, error.to_string()))?;
+            .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
     }
     Ok(())
 }
@@ -248,7 +248,7 @@ async fn read_answers(recv: &mut RecvStream, waiting: &Mutex<Waiting>) -> Result
         let piece = recv
             .read_chunk(PIECE_LEN_MAX, true)
             .await
-            .map_err(|error| lost(error.to_string()))?
+            .map_err(|error| lost(stream_failure(&error)))?
             .ok_or_else(|| lost("the peer closed it".to_owned()))?;
         reader.push(piece.bytes);
         while let Some(frame) = reader.take()? {

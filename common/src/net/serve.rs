@@ -1,6 +1,6 @@
 //! The server side of a request stream.
 
-use super::connection::{EndCode, refuse};
+use super::connection::{EndCode, refuse, stream_failure};
 use super::frames::{Frame, FrameReader, FrameWriter};
 use super::request::{GATHERED_LEN_MAX, MANY, PIECE_LEN_MAX};
 use crate::error::{Code, Error, Result};
@@ -89,7 +89,7 @@ where
         let piece = recv
             .read_chunk(PIECE_LEN_MAX, true)
             .await
-            .map_err(|error| Error::new(Code::Disconnected, error.to_string()))?;
+            .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
         let Some(piece) = piece else {
             return match reader.is_between_frames() {
                 true => Ok(()),
@@ -149,7 +149,7 @@ async fn write_answers(
         // Only now: answers that the peer does not read must stop its requests, not fill memory.
         send.write_all_chunks(&mut writer.take())
             .await
-            .map_err(|error| Error::new(Code::Disconnected, error.to_string()))?;
+            .map_err(|error| Error::new(Code::Disconnected, stream_failure(&error)))?;
         places.clear();
     }
     Ok(())

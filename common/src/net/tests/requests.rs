@@ -202,6 +202,17 @@ async fn when_the_stream_dies_every_waiting_call_is_told() {
 }
 
 #[tokio::test]
+async fn a_waiting_call_learns_why_the_connection_ended() {
+    let pair = pair().await;
+    let requests = Requests::new(&pair.ours, StreamType::MetaRequests);
+    let call = tokio::spawn(async move { requests.call("a".into(), SOON * 10).await });
+    let _stream = soon(pair.theirs.accept()).await.unwrap();
+    pair.theirs.close("maintenance");
+    let error = soon(call).await.unwrap().unwrap_err();
+    assert!(error.text.contains("closed it: maintenance"), "{error}");
+}
+
+#[tokio::test]
 async fn dropping_the_last_handle_ends_the_stream() {
     let pair = pair().await;
     let requests = Requests::new(&pair.ours, StreamType::MetaRequests);
