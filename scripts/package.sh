@@ -55,6 +55,7 @@ install_tree() {
   completions fish "$tree/share/fish/vendor_completions.d/quarry.fish"
 
   cp -r --no-preserve=mode packaging/prometheus packaging/grafana "$tree/share/quarry"
+  rm "$tree/share/quarry/prometheus/alerts.test.yml"
   cp -r --no-preserve=mode README.md docs "$tree/share/doc/$name"
   gzip -9n <"$work/licences" >"$tree/share/doc/$name/third-party-licences.gz"
 }

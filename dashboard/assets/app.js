@@ -141,6 +141,18 @@ function loginToken() {
   return /^#login=(.*)$/.exec(location.hash)?.[1];
 }
 
+/** @param {string} token */
+async function logIn(token) {
+  try {
+    await post("login", { token });
+  } catch (error) {
+    if (!(error instanceof ApiError) || error.status !== 401) throw error;
+    // This browser may be the one that has used the link.
+    return get("session").catch(() => Promise.reject(error));
+  }
+  return get("session");
+}
+
 function start() {
   clear();
   sessionTasks = new AbortController();
@@ -150,10 +162,7 @@ function start() {
     signal: sessionTasks.signal,
     everyMs: REFRESH_MS,
     once: true,
-    async load() {
-      if (token !== undefined) await post("login", { token });
-      return get("session");
-    },
+    load: () => (token === undefined ? get("session") : logIn(token)),
     show: showDashboard,
     fail(error) {
       if (error.transient) patch(byId("page"), failure(error));

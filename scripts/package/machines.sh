@@ -18,7 +18,7 @@ make_base() {
   [ -n "$mirror" ] || { echo "apt knows no Debian mirror for $codename: run 'apt-get update'" >&2 && return 1; }
   rm -rf --one-file-system "$1.new"
   unshare --mount debootstrap --variant=minbase \
-    --include=systemd,systemd-sysv,dbus,fuse3,man-db,curl,ca-certificates,iproute2,openssh-server,openssh-client \
+    --include=systemd,systemd-sysv,dbus,fuse3,man-db,curl,ca-certificates,iproute2,procps,openssh-server,openssh-client \
     "$codename" "$1.new" "$mirror" >&2
   # The machines have no network, so apt must not know of packages to download.
   rm -f "$1.new"/var/lib/apt/lists/*_* "$1.new"/var/cache/apt/archives/*.deb

@@ -8,7 +8,7 @@
 set -euo pipefail
 base=$(realpath "$1") packages=$(realpath "$2")
 cd "$(dirname "$0")/../.."
-if [ "$(ip -o link | wc -l)" != 1 ] || [ "$(readlink /proc/$$/ns/mnt)" = "$(readlink /proc/$PPID/ns/mnt)" ]; then
+if [ /proc/$$/ns/net -ef /proc/$PPID/ns/net ] || [ /proc/$$/ns/mnt -ef /proc/$PPID/ns/mnt ]; then
   echo "walkthrough: needs private mount and network namespaces: use scripts/test-package.sh" >&2
   exit 2
 fi
@@ -90,11 +90,11 @@ for name in node1 node2 node3; do
   on "$name" 'mkdir /srv/checkpoints; chown -R quarry-metaserver: /srv/backup /srv/checkpoints'
 done
 admin 'quarry metaserver checkpoint /srv/checkpoints --every 1h
-  quarry mkdir /home; quarry put /etc/os-release /home
-  quarry schedule add /home --every 1d --backup /srv/backup; quarry schedule run /home'
+  quarry mkdir /projects; quarry put /etc/os-release /projects
+  quarry schedule add /projects --every 1d --backup /srv/backup; quarry schedule run /projects'
 on_any_server() { on node1 "$1" || on node2 "$1" || on node3 "$1"; }
 eventually on_any_server 'find /srv/checkpoints -type f ! -name ".*" | grep .'
-eventually on_any_server 'quarry backup list /srv/backup | grep /home'
+eventually on_any_server 'quarry backup list /srv/backup | grep /projects'
 
 step "a gateway runs as a service"
 admin 'quarry user add hdfs-gateway --gateway --out gateway.toml

@@ -120,8 +120,9 @@ test("the dashboard of a deployed cluster", async (t) => {
       await shows(page, ".host", /data3\s*out\s*out/);
       await checkLayout(page, "rebuilding");
     });
-    await shows(page, ".events", /Dataserver 3/);
     await shows(page, ".tile", /Redundancy\s*3 of 3/);
+    await openTab(page, "Events");
+    await shows(page, ".events", /Dataserver 3 on data3 is (down|out)/);
     await openTab(page, "Servers");
     await shows(page, ".disks", /data3.*No heartbeat/);
     await checkLayout(page, "servers-out");
@@ -143,7 +144,7 @@ test("the dashboard of a deployed cluster", async (t) => {
     await cluster.startMetaserver(2);
     await shows(page, ".entry", "dataset");
     await openTab(page, "Events");
-    await shows(page, ".events", /leader/);
+    await shows(page, ".events", /Metaserver \d leads/);
     await checkLayout(page, "events");
   });
 

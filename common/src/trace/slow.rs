@@ -7,7 +7,6 @@ use crate::typed::clean;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant};
-use tracing::field::display;
 
 /// The environment variable with the duration from which a request is slow, such as `250ms`, or `off`.
 pub const SLOW_REQUEST_VARIABLE: &str = "QUARRY_SLOW_REQUEST";
@@ -119,9 +118,9 @@ pub(super) fn log_if_slow(trace: &Trace, elapsed: Duration, connection: &Connect
         request = %id,
         peer = %format_args!("{}/{}", peer.role, peer.id()),
         address = %connection.remote_address(),
-        inode = request.inode.map(display),
-        disk = request.disk.map(display),
-        chunk = request.chunk.map(display),
+        inode = request.inode.map(tracing::field::display),
+        disk = request.disk.map(tracing::field::display),
+        chunk = request.chunk.map(tracing::field::display),
         error = trace.error.map(tracing::field::debug),
         suppressed = (suppressed > 0).then_some(suppressed),
         "slow request: {} took {:.1} ms ({})",

@@ -39,12 +39,8 @@ function countOrNone(value) {
 export function raftCard({ raft }, detailed) {
   const rows = raft.members.map((member) => [
     String(member.server),
-    [
-      badge(member.role),
-      !member.votes && el("span.muted", " does not vote"),
-      detailed && member.error && el("p.remark", capitalized(member.error)),
-    ],
-    member.address,
+    [badge(member.role), !member.votes && el("p.remark", "Does not vote")],
+    [member.address, detailed && member.error && el("p.remark", capitalized(member.error))],
     countOrNone(member.term),
     countOrNone(member.applied),
     countOrNone(member.lag),
