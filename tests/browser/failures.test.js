@@ -85,7 +85,7 @@ test("the dashboard of a deployed cluster", async (t) => {
     await shows(anna, "#account", "anna");
     await openTab(anna, "Files");
     await anna.getByRole("link", { name: "private" }).click();
-    await shows(anna, ".failure", /permission/i);
+    await shows(anna, ".failure", /may not read/);
     assert.doesNotMatch(await anna.locator("body").innerText(), /secret/);
     await openTab(anna, "Clients");
     await shows(anna, "h2", "Your clients");
@@ -144,7 +144,7 @@ test("the dashboard of a deployed cluster", async (t) => {
     await cluster.startMetaserver(2);
     await shows(page, ".entry", "dataset");
     await openTab(page, "Events");
-    await shows(page, ".events", /Metaserver \d leads/);
+    await shows(page, ".events", "Metaserver 2 is up");
     await checkLayout(page, "events");
   });
 

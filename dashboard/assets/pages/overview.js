@@ -83,8 +83,9 @@ function filesTile({ capacity }) {
 
 /** @param {Overview} overview */
 function redundancyTile({ status, capacity }) {
-  const pools = status?.pools.filter((pool) => pool.in_use) ?? [];
-  const groups = pools.flatMap((pool) =>
+  const pools = status?.pools ?? [];
+  const used = pools.filter((pool) => pool.in_use);
+  const groups = (used.length > 0 ? used : pools).flatMap((pool) =>
     pool.groups_by_copies.map((value, copies) => ({ value, copies, wanted: pool.replicas })),
   );
   const present = groups.filter(({ value }) => value > 0).sort((a, b) => b.copies - a.copies);

@@ -103,7 +103,11 @@ fn every_query_of_the_grafana_dashboard_finds_data() -> Result<()> {
     site.work()?;
     let hadoop = Hadoop::new(&site.scratch.path().join("hadoop"), &[GATEWAY_ADDRESS])?;
     hadoop.dfs(&["-cp", "/private-name", "/copy"])?;
-    ensure!(hadoop.dfs(&["-chown", "root", "/private-name"]).is_err());
+    ensure!(
+        hadoop
+            .dfs(&["-chown", "no-such-user", "/private-name"])
+            .is_err()
+    );
     for metric in ["read", "written"].map(|what| format!("quarry_gateway_{what}_bytes_total")) {
         wait_for_total(GATEWAY_PORT, &metric, &[], FILE_LEN)?;
     }
