@@ -42,7 +42,9 @@ pub async fn keep_time(service: Arc<Service>) {
     loop {
         let round = async {
             let recorded = service.record_version();
-            if service.clock.tick() {
+            // Until a sole metaserver has replayed its log, it may know no dataserver and would confirm its own clock.
+            let knows_peers = service.is_serving() || service.consensus.members().len() > 1;
+            if service.clock.tick() && knows_peers {
                 service.poll_clocks(POLL_WAIT).await?;
             }
             recorded
