@@ -75,8 +75,7 @@ measure() {
     scrape &
     pids+=($!)
   fi
-  # The same client for both, so that only the servers differ.
-  "$QUARRY" bench meta --cluster "$run/cluster/client.toml" --clients 8 --callers 16 --count "$count" --json \
+  "$binary" bench meta --cluster "$run/cluster/client.toml" --clients 8 --callers 16 --count "$count" --json \
     >"$run/figures.json" 2>"$run/bench.out" || fail "the benchmark failed"
   stop_all
   if [ "$mode" = on ]; then
