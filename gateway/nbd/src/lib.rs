@@ -1,0 +1,1 @@
+//! The NBD gateway. It serves volumes as block devices.
