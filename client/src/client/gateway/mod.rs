@@ -1,5 +1,6 @@
 //! Support for gateways that keep no state of their own. All of it needs feature level 2.
 
+mod key_listing;
 mod leases;
 mod locations;
 mod writer;

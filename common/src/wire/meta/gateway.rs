@@ -5,6 +5,7 @@
     reason = "the doc of a variant or type explains its fields"
 )]
 
+use super::key_listing::{KeyPage, KeyQuery};
 use super::{NewExtent, NewMode};
 use crate::ids::{ChunkId, InodeId, PoolId, Uid, Version};
 use crate::limits::EXTENTS_PER_COMMAND_MAX;
@@ -128,6 +129,8 @@ pub enum GatewayRead {
     Chunks(
         #[serde(deserialize_with = "bounds::at_most::<_, _, GATEWAY_READS_MAX>")] Vec<FileRange>,
     ),
+    /// A page of a tree, in the order of an object store.
+    Keys(Box<KeyQuery>),
 }
 
 /// The answer to a [`GatewayRead`].
@@ -137,6 +140,7 @@ pub enum GatewayAnswer {
     Applied(bool),
     Layouts(Vec<Option<Layout>>),
     Chunks(Vec<crate::Result<Vec<(PoolId, ChunkId, u64)>>>),
+    Keys(Box<KeyPage>),
 }
 
 /// A running gateway.

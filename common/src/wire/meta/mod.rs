@@ -11,6 +11,7 @@ pub mod files;
 pub mod fsck;
 pub mod gateway;
 pub mod join;
+pub mod key_listing;
 pub mod keys;
 mod leader;
 pub mod lock;

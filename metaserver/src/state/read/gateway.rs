@@ -35,6 +35,7 @@ impl Reader<'_> {
             GatewayRead::Chunks(ranges) => {
                 GatewayAnswer::Chunks(ranges.iter().map(|range| self.chunks_of(range)).collect())
             }
+            GatewayRead::Keys(query) => GatewayAnswer::Keys(Box::new(self.list_keys(query)?)),
         })
     }
 

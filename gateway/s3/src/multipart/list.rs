@@ -1,0 +1,197 @@
+//! Lists a user's uploads by key. They are stored by id, so each page scans them all and keeps the first ones.
+
+use super::checksums::Scheme;
+use super::names::{self, UploadId};
+use super::staging;
+use super::upload::{Record, UPLOAD_XATTR};
+use crate::context::Context;
+use crate::listing::{Encoding, Selection, owner, page_size};
+use crate::{buckets, error};
+use quarry_common::Code;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::key_listing::{KEY_LEN_MAX, KeyQuery, LISTED_KEYS_MAX};
+use s3s::dto::{
+    ListMultipartUploadsInput, ListMultipartUploadsOutput, MultipartUpload, StorageClass,
+};
+use s3s::{S3Request, S3Response, S3Result};
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+/// What a listing shows of an upload besides its key and id.
+type Details = (Nanos, Option<Scheme>);
+
+/// The first uploads and common prefixes of a selection, and one more if there is one.
+struct FirstUploads<'a> {
+    selection: Selection<'a>,
+    /// Uploads whose key is `selection.after` are listed if their id is greater than this.
+    after_id: Option<&'a str>,
+    /// A common prefix has neither an id nor details.
+    items: BTreeMap<(String, Option<UploadId>), Option<Details>>,
+}
+
+impl FirstUploads<'_> {
+    fn offer(&mut self, key: &str, id: UploadId, details: Details) {
+        let Selection {
+            prefix,
+            after,
+            limit,
+            ..
+        } = self.selection;
+        if !key.starts_with(prefix) {
+            return;
+        }
+        if let Some(common) = self.selection.common_prefix(key) {
+            if common > after {
+                self.items.insert((common.to_owned(), None), None);
+            }
+        } else if key > after
+            || (key == after
+                && self
+                    .after_id
+                    .is_some_and(|marker| id.to_string().as_str() > marker))
+        {
+            self.items.insert((key.to_owned(), Some(id)), Some(details));
+        }
+        if self.items.len() > limit + 1 {
+            self.items.pop_last();
+        }
+    }
+
+    /// Offers the uploads that are staged in one directory of a bucket.
+    async fn scan(&mut self, context: &Context, bucket: &str, dir: &str) -> S3Result<()> {
+        let uid = context.user.uid;
+        let dir = format!("{dir}{}", names::staging_name(uid));
+        let mut next = Some(Vec::new());
+        while let Some(from) = next {
+            let query = KeyQuery {
+                from,
+                limit: LISTED_KEYS_MAX as u32,
+                xattr: UPLOAD_XATTR.to_vec(),
+                ..buckets::query(context, bucket, &dir)
+            };
+            let page = match context.client.list_keys(query).await {
+                Ok(page) => page,
+                Err(error) if matches!(error.code, Code::NotFound | Code::NameTooLong) => break,
+                Err(error) => return Err(error::from_cluster(error)),
+            };
+            for entry in &page.entries {
+                let name = entry.key.strip_suffix(b"/").unwrap_or_default();
+                if let Some((id, false)) = UploadId::of_directory(name)
+                    && staging::is_own_directory(&entry.attr, uid)
+                    && let Some(record) = Record::of(entry)
+                {
+                    self.offer(&record.key, id, (entry.attr.btime, record.checksum));
+                }
+            }
+            next = page.next;
+        }
+        Ok(())
+    }
+}
+
+pub(crate) async fn list_multipart_uploads(
+    context: &Context,
+    request: S3Request<ListMultipartUploadsInput>,
+) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
+    let input = request.input;
+    let encoding = Encoding::parse(input.encoding_type.as_ref())?;
+    let selection = Selection {
+        prefix: input.prefix.as_deref().unwrap_or_default(),
+        delimiter: input.delimiter.as_deref().unwrap_or_default(),
+        after: input.key_marker.as_deref().unwrap_or_default(),
+        limit: page_size("max-uploads", input.max_uploads)?,
+    };
+    buckets::find(context, &input.bucket).await?;
+    let mut first = FirstUploads {
+        selection,
+        after_id: input
+            .upload_id_marker
+            .as_deref()
+            .filter(|id| !id.is_empty()),
+        items: BTreeMap::new(),
+    };
+    let is_key = |dir: &&str| dir.len() <= KEY_LEN_MAX;
+    let dirs: Vec<&str> = names::directories(selection.prefix)
+        .take_while(is_key)
+        .collect();
+    for dir in dirs {
+        first.scan(context, &input.bucket, dir).await?;
+    }
+    let mut items = first.items;
+    let has_more = items.len() > selection.limit && items.pop_last().is_some();
+    let last = items.last_key_value().map(|(item, _)| item.clone());
+    let last = last.filter(|_| has_more);
+    let (mut uploads, mut prefixes) = (Vec::new(), Vec::new());
+    for ((key, id), details) in items {
+        let Some((id, (initiated, scheme))) = id.zip(details) else {
+            prefixes.push(key);
+            continue;
+        };
+        uploads.push(MultipartUpload {
+            key: Some(encoding.encode(&key)),
+            upload_id: Some(id.to_string()),
+            initiated: Some(SystemTime::from(initiated).into()),
+            initiator: Some(super::initiator(context)),
+            owner: Some(owner(context, context.user.uid)),
+            storage_class: Some(StorageClass::from_static(StorageClass::STANDARD)),
+            checksum_algorithm: scheme.map(Scheme::name),
+            checksum_type: scheme.map(Scheme::kind),
+        });
+    }
+    Ok(S3Response::new(ListMultipartUploadsOutput {
+        bucket: Some(input.bucket),
+        prefix: Some(encoding.encode(selection.prefix)),
+        delimiter: encoding.optional(selection.delimiter),
+        key_marker: Some(encoding.encode(selection.after)),
+        upload_id_marker: Some(input.upload_id_marker.unwrap_or_default()),
+        max_uploads: Some(selection.limit as i32),
+        is_truncated: Some(last.is_some()),
+        next_key_marker: last.as_ref().map(|(key, _)| encoding.encode(key)),
+        next_upload_id_marker: last.map(|(_, id)| id.map(|id| id.to_string()).unwrap_or_default()),
+        uploads: Some(uploads),
+        common_prefixes: encoding.common_prefixes(&prefixes),
+        encoding_type: input.encoding_type,
+        request_charged: None,
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn uploads_are_listed_by_key_and_then_by_age() {
+        let id = |second: i64| UploadId::new(Nanos::from_parts(second, 0), 0, 0);
+        let stored = [
+            ("z", 1),
+            ("d/x", 2),
+            ("a", 3),
+            ("d/y", 4),
+            ("a", 5),
+            ("b", 6),
+        ];
+        let marker = id(3).to_string();
+        let mut first = FirstUploads {
+            selection: Selection {
+                prefix: "",
+                delimiter: "/",
+                after: "a",
+                limit: 2,
+            },
+            after_id: Some(marker.as_str()),
+            items: BTreeMap::new(),
+        };
+        for (key, second) in stored {
+            first.offer(key, id(second), (Nanos(0), None));
+        }
+        let listed: Vec<_> = first
+            .items
+            .keys()
+            .map(|(key, id)| (key.as_str(), *id))
+            .collect();
+        assert_eq!(
+            listed,
+            [("a", Some(id(5))), ("b", Some(id(6))), ("d/", None)]
+        );
+    }
+}

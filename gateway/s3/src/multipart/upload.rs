@@ -1,0 +1,172 @@
+//! An upload in progress. All of its state is in the cluster, so any gateway can continue it.
+
+use super::checksums::Scheme;
+use super::names::{self, UploadId};
+use super::staging::{self, UploadDir};
+use crate::context::Context;
+use crate::object::{Digest, Metadata};
+use crate::{buckets, error, key};
+use quarry_client::Client;
+use quarry_common::Error;
+use quarry_common::wire::meta::key_listing::{KeyEntry, KeyQuery};
+use quarry_common::wire::meta::object::{OBJECT_XATTR, ObjectPath};
+use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
+use s3s::{S3Error, S3Result, s3_error};
+use serde::{Deserialize, Serialize};
+
+/// The extended attribute of an upload's directory that holds its [`Record`] as JSON.
+pub(super) const UPLOAD_XATTR: &[u8] = b"user.s3.upload";
+
+/// What the request that created an upload asked for.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct Record {
+    pub key: String,
+    pub checksum: Option<Scheme>,
+    pub metadata: Metadata,
+}
+
+impl Record {
+    /// Reads the record of a listed directory. There is none if a gateway died while it created the upload.
+    pub(super) fn of(entry: &KeyEntry) -> Option<Record> {
+        serde_json::from_slice(entry.xattr.as_deref()?).ok()
+    }
+}
+
+/// A part that was uploaded.
+pub(super) struct Part {
+    pub number: u16,
+    pub attr: Attr,
+    pub digest: Option<Digest>,
+}
+
+/// An upload that had not ended when it was looked up.
+pub(super) struct Upload {
+    pub dir: UploadDir,
+    pub record: Record,
+    /// The absolute path of the directory.
+    path: Vec<u8>,
+}
+
+impl Upload {
+    /// Starts an upload.
+    pub(super) async fn create(
+        context: &Context,
+        bucket: &str,
+        record: &Record,
+    ) -> S3Result<UploadId> {
+        let value = serde_json::to_vec(record).map_err(S3Error::internal_error)?;
+        let (client, top) = (&context.client, buckets::find(context, bucket).await?);
+        let failed = |error| error::in_bucket(error, bucket);
+        let dir = UploadDir::create(client, context.user.uid, top.inode, &record.key);
+        let dir = dir.await.map_err(failed)?;
+        let set = client.set_xattr_inode(dir.inode, UPLOAD_XATTR, &value, XattrMode::Set);
+        set.await.map_err(failed)?;
+        Ok(dir.id)
+    }
+
+    /// Looks up one of the user's uploads.
+    pub(super) async fn find(
+        context: &Context,
+        bucket: &str,
+        key: &str,
+        id: &str,
+    ) -> S3Result<Option<Upload>> {
+        key::check(key)?;
+        let uid = context.user.uid;
+        let place = UploadId::parse(id).and_then(|id| Some((id, id.directory(key, uid)?)));
+        if let Some((id, directory)) = place {
+            let query = KeyQuery {
+                xattr: UPLOAD_XATTR.to_vec(),
+                ..buckets::query(context, bucket, &directory)
+            };
+            let top = match context.client.list_keys(query).await {
+                Ok(page) => Some(page.top),
+                Err(error) if staging::is_gone(&error) => None,
+                Err(error) => return Err(error::from_cluster(error)),
+            };
+            if let Some(top) = top.filter(|top| staging::is_own_directory(&top.attr, uid))
+                && let Some(record) = Record::of(&top).filter(|record| record.key == key)
+            {
+                let mut path = key::bucket_path(context.root(), bucket)?;
+                path.push(b'/');
+                path.extend_from_slice(directory.as_bytes());
+                let dir = UploadDir {
+                    id,
+                    inode: top.attr.inode,
+                    staging: top.attr.parent,
+                };
+                return Ok(Some(Upload { dir, record, path }));
+            }
+        }
+        buckets::find(context, bucket).await?;
+        Ok(None)
+    }
+
+    /// Like [`Upload::find`], but fails with `NoSuchUpload`.
+    pub(super) async fn open(
+        context: &Context,
+        bucket: &str,
+        key: &str,
+        id: &str,
+    ) -> S3Result<Upload> {
+        let found = Upload::find(context, bucket, key, id).await?;
+        found.ok_or_else(no_such_upload)
+    }
+
+    /// Where a part is stored. The path stops leading anywhere when the upload ends.
+    pub(super) fn part_path(&self, number: u16) -> ObjectPath {
+        ObjectPath {
+            bucket: self.path.clone(),
+            key: names::part_name(number).into_bytes(),
+        }
+    }
+
+    /// Returns up to `count` parts whose numbers are greater than `after`, in ascending order.
+    pub(super) async fn parts(
+        &self,
+        client: &Client,
+        after: u16,
+        count: usize,
+    ) -> S3Result<Vec<Part>> {
+        let mut parts = Vec::new();
+        let mut next = Some(names::part_name(after.saturating_add(1)).into_bytes());
+        while let Some(from) = next.take().filter(|_| parts.len() < count) {
+            let query = KeyQuery {
+                base: self.dir.inode,
+                path: Vec::new(),
+                below: Vec::new(),
+                name_prefix: Vec::new(),
+                from,
+                is_recursive: false,
+                limit: (count - parts.len()) as u32,
+                xattr: OBJECT_XATTR.to_vec(),
+            };
+            let page = client.list_keys(query).await.map_err(in_upload)?;
+            parts.extend(page.entries.into_iter().filter_map(|entry| {
+                let is_file = entry.attr.kind == FileKind::File;
+                Some(Part {
+                    number: names::parse_part_name(&entry.key).filter(|_| is_file)?,
+                    digest: Digest::of(&entry.attr, entry.xattr.as_deref()),
+                    attr: entry.attr,
+                })
+            }));
+            next = page.next;
+        }
+        Ok(parts)
+    }
+}
+
+pub(super) fn no_such_upload() -> S3Error {
+    s3_error!(
+        NoSuchUpload,
+        "you have no upload with this id and key: it may have been completed or aborted, or have expired"
+    )
+}
+
+/// Converts the error of an operation on an upload's directory.
+pub(super) fn in_upload(error: Error) -> S3Error {
+    match staging::is_gone(&error) {
+        true => no_such_upload(),
+        false => error::from_cluster(error),
+    }
+}
