@@ -93,6 +93,7 @@ pub use client::fsck::{
 pub use client::gateway::{Commit, HostShare, LeasedWriter};
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::lock::{LockLease, LockOptions, PathLock};
+pub use client::objects::{ObjectReader, ObjectWriter, StagedObject};
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;

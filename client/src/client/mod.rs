@@ -22,6 +22,7 @@ mod leadership;
 pub mod locate;
 pub mod lock;
 pub mod namespace;
+pub mod objects;
 pub mod publish;
 mod read_encryption;
 mod recovery;

@@ -8,6 +8,7 @@ use super::RequestContext;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::limits::{INLINE_LEN_MAX, LIST_OPS_MAX, MUTATION_LEN_MAX, PATH_LEN_MAX};
+use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Caller, Contents, Op, OpReply};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -55,20 +56,27 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+fn has_few_extents(contents: &Contents) -> bool {
+    match contents {
+        Contents::Extents { extents, .. } => extents.len() <= EXTENTS_MAX,
+        Contents::Shared(_) => true,
+        Contents::Unnamed(_) => false,
+    }
+}
+
 /// Whether a mutation is small, and does not depend on the client's locks.
 pub(super) fn is_groupable(op: &Op) -> bool {
     match op {
         Op::Publish(file) | Op::PublishPath(file) => {
             let xattrs = file.xattrs.iter();
             let xattrs_len: usize = xattrs.map(|(name, value)| name.len() + value.len()).sum();
-            let has_few_extents = match &file.contents {
-                Contents::Extents { extents, .. } => extents.len() <= EXTENTS_MAX,
-                Contents::Shared(_) => true,
-                Contents::Unnamed(_) => false,
-            };
-            has_few_extents && xattrs_len <= XATTRS_LEN_MAX
+            has_few_extents(&file.contents) && xattrs_len <= XATTRS_LEN_MAX
         }
-        Op::Symlink { .. } | Op::MakeNode { .. } => true,
+        Op::Object(ObjectOp::Put(put)) => {
+            let xattrs_len = put.digest.len() + put.metadata.len() + put.tags.len();
+            has_few_extents(&put.contents) && xattrs_len <= XATTRS_LEN_MAX
+        }
+        Op::Symlink { .. } | Op::MakeNode { .. } | Op::Object(ObjectOp::Delete { .. }) => true,
         Op::SetAttr { set, .. } => set.size.is_none(),
         _ => false,
     }

@@ -4,6 +4,7 @@ use super::{Class, Request, update};
 use crate::ids::{ChunkId, DiskId, InodeId};
 use crate::wire::data::batch::Batch;
 use crate::wire::data::{DataRequest, ReadChunk, WriteChunk};
+use crate::wire::meta::object::ObjectOp;
 use crate::wire::meta::{MetaBody, Op, Read};
 
 /// Notes that the current request is this one, to a metaserver.
@@ -129,7 +130,8 @@ fn of_op(op: &Op) -> (&'static str, Option<InodeId>) {
         Op::SetXattr { inode, .. } => ("setxattr", Some(*inode)),
         Op::RemoveXattr { inode, .. } => ("removexattr", Some(*inode)),
         Op::Publish(publish) => ("put", Some(publish.parent)),
-        Op::PublishPath(_) => ("put", None),
+        Op::PublishPath(_) | Op::Object(ObjectOp::Put(_)) => ("put", None),
+        Op::Object(ObjectOp::Delete { .. }) => ("unlink", None),
         Op::CommitExtents { inode, .. } => ("write", Some(*inode)),
         Op::Append { inode, .. } => ("append", Some(*inode)),
         Op::Clone(range) => ("clone", Some(range.to)),

@@ -16,6 +16,7 @@ use quarry_common::token::{MemberMac, Receipt};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::delegation::DelegationOp;
+use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Caller, Contents, LeaseOp, Op, Publish};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeSet;
@@ -365,6 +366,10 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::CommitExtents { receipts, .. }
         | Op::Lease(LeaseOp::Write { receipts, .. })
         | Op::Append { receipts, .. } => Box::new(receipts.iter()),
+        Op::Object(ObjectOp::Put(put)) => match &put.contents {
+            Contents::Extents { receipts, .. } => Box::new(receipts.iter()),
+            Contents::Unnamed(_) | Contents::Shared(_) => Box::new(std::iter::empty()),
+        },
         Op::Delegation(DelegationOp::Batch(batch)) => {
             Box::new(batch.steps.iter().flat_map(|step| receipts_of(&step.op)))
         }
@@ -405,6 +410,7 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }
         | Op::PurgeRemoved { .. }
+        | Op::Object(ObjectOp::Delete { .. })
         | Op::Transact(_)
         | Op::Lease(_)
         | Op::Delegation(_)

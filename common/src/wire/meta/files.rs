@@ -6,6 +6,7 @@
 )]
 
 use super::attr::Attr;
+use super::object::{ObjectLookup, ObjectPath};
 use super::read::{ExtentPage, Page, View};
 use crate::ids::{InodeId, Version};
 use crate::limits::{MESSAGE_LEN_MAX, PATH_LEN_MAX};
@@ -34,6 +35,8 @@ pub enum FileRead {
     },
     /// Like [`Read::Resolve`](super::Read::Resolve), following a final symbolic link. → `File`
     Resolve { base: InodeId, path: Vec<u8> },
+    /// Looks for an object by bucket and key. → `Object`
+    Object(ObjectPath),
 }
 
 /// The reply to a [`FileRead`].
@@ -49,6 +52,8 @@ pub enum FileReply {
         attr: Attr,
         extents: Option<ExtentPage>,
     },
+    /// An object with its metadata, if it exists.
+    Object(Box<ObjectLookup>),
 }
 
 /// The contents of a listed entry, from the same state as its attributes.

@@ -15,6 +15,7 @@ pub mod key_listing;
 pub mod keys;
 mod leader;
 pub mod lock;
+pub mod object;
 pub mod op;
 pub mod push;
 pub mod read;

@@ -215,6 +215,8 @@ pub enum Op {
     },
     /// Like `Publish`, but `parent` is the root and `name` an absolute path. A final symbolic link is followed. → `Attr`
     PublishPath(Publish),
+    /// Puts or deletes an object by bucket and key. → `Attr` or `Nothing`
+    Object(super::object::ObjectOp),
 }
 
 impl Op {
@@ -224,6 +226,7 @@ impl Op {
             Op::ReleaseUnnamed { .. }
             | Op::PurgeRemoved { .. }
             | Op::PublishPath(_)
+            | Op::Object(_)
             | Op::Publish(Publish {
                 contents: Contents::Shared(_),
                 ..

@@ -96,6 +96,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
         Op::RemoveXattr { inode, name } => xattrs::remove_xattr(txn, actor, *inode, name),
         Op::Publish(publish) => publish::publish(txn, actor, publish),
         Op::PublishPath(publish) => super::transaction::publish_path(txn, actor, publish),
+        Op::Object(op) => super::transaction::change_object(txn, actor, op),
         Op::CreateUnnamed { parent, mode } => {
             create_unnamed::create_unnamed(txn, actor, *parent, *mode)
         }

@@ -47,11 +47,14 @@ impl Reader<'_> {
                 let extents = self.small_file(attr.inode, &self.found(attr.inode)?, capability)?;
                 Ok(FileReply::File { attr, extents })
             }
+            FileRead::Object(path) => {
+                Ok(FileReply::Object(Box::new(self.object(path, capability)?)))
+            }
         }
     }
 
     /// All extents of an inode, if it is a small file that the caller may read.
-    fn small_file(
+    pub(super) fn small_file(
         &self,
         inode: InodeId,
         file: &InodeRecord,

@@ -4,6 +4,8 @@ mod directory;
 pub mod extents;
 mod files;
 mod gateway;
+mod key_listing;
+pub(crate) mod object;
 mod open;
 mod path;
 mod removed;

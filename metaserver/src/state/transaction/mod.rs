@@ -5,6 +5,7 @@
 
 mod conditions;
 mod counter;
+mod object;
 mod paths;
 mod publish_path;
 mod remove;
@@ -12,6 +13,7 @@ mod steps;
 #[cfg(test)]
 mod tests;
 
+pub use object::change_object;
 pub use publish_path::publish_path;
 
 use super::op_error::{OpError, OpResult};

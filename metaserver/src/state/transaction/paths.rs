@@ -6,7 +6,7 @@ use crate::state::op_error::{OpError, OpResult};
 use crate::state::read;
 use crate::state::text::quoted;
 use bytes::Bytes;
-use quarry_common::wire::meta::{Attr, Destination, FileKind, Resolved};
+use quarry_common::wire::meta::{Attr, Caller, Destination, FileKind, Resolved};
 use quarry_common::{Code, Error, Result};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -93,12 +93,20 @@ impl Run<'_, '_> {
             let text = format!("'{}': the path must start with '/'", quoted(path));
             return Err(Error::new(Code::Invalid, text).into());
         }
+        self.metered(|state, caller| read::resolve(state, caller, path, end))
+    }
+
+    /// Runs a walk that reads share, counts its effort, and tells refusals from failures of the store.
+    pub(super) fn metered<T>(
+        &mut self,
+        walk: impl FnOnce(&dyn KvRead, &Caller) -> Result<T>,
+    ) -> OpResult<T> {
         let state = Metered {
             state: self.txn.state(),
             reads: AtomicU64::new(0),
             has_failed: AtomicBool::new(false),
         };
-        let resolved = read::resolve(&state, self.actor.caller, path, end);
+        let resolved = walk(&state, self.actor.caller);
         let (reads, has_failed) = (state.reads.into_inner(), state.has_failed.into_inner());
         self.txn.see_names(reads);
         resolved.map_err(

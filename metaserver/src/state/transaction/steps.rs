@@ -111,7 +111,7 @@ impl Run<'_, '_> {
     }
 
     /// Gives a staged file the group of a new file in `parent`. It was created elsewhere if `parent` did not exist yet.
-    fn inherit_group(&mut self, inode: InodeId, parent: InodeId) -> OpResult<()> {
+    pub(super) fn inherit_group(&mut self, inode: InodeId, parent: InodeId) -> OpResult<()> {
         if !session::holds(self.txn, self.actor.session, inode)? {
             let text = "the uploaded data was discarded when its session ended: run the \
                         transaction again";

@@ -1,0 +1,315 @@
+//! The headers, user metadata and tags of an object, their limits, and their stored form.
+//!
+//! Headers and tags are each stored as a JSON object of strings. Anybody who may write the file can also write these
+//! attributes, so whatever cannot be sent is left out when they are read.
+
+use crate::error::not_implemented;
+use http::{HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
+use s3s::dto::{HeadObjectOutput, ObjectCannedACL, StorageClass, Timestamp, TimestampFormat};
+use s3s::{S3Error, S3Result, s3_error};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+
+/// The start of the header names of user metadata.
+const USER_PREFIX: &str = "x-amz-meta-";
+
+/// The content type of an object that was stored without one.
+const DEFAULT_CONTENT_TYPE: &str = "application/octet-stream";
+
+/// The limits of S3: bytes of user metadata and of all stored headers, tags, and characters of a tag.
+const USER_LEN_MAX: usize = 2 << 10;
+const HEADERS_LEN_MAX: usize = 8 << 10;
+const TAGS_MAX: usize = 10;
+const TAG_KEY_LEN_MAX: usize = 128;
+const TAG_VALUE_LEN_MAX: usize = 256;
+
+/// Names and values.
+pub(super) type Pairs = BTreeMap<String, String>;
+
+/// What a client stores with an object.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Metadata {
+    /// By lower-case header name, including user metadata.
+    pub headers: Pairs,
+    pub tags: Pairs,
+}
+
+/// The fields that all requests to create an object share.
+#[derive(Default)]
+pub(crate) struct Requested {
+    pub cache_control: Option<String>,
+    pub content_disposition: Option<String>,
+    pub content_encoding: Option<String>,
+    pub content_language: Option<String>,
+    pub content_type: Option<String>,
+    pub expires: Option<Timestamp>,
+    pub user: Option<HashMap<String, String>>,
+    pub tagging: Option<String>,
+    pub acl: Option<ObjectCannedACL>,
+    pub storage_class: Option<StorageClass>,
+    pub has_grants: bool,
+    pub has_encryption: bool,
+    pub has_lock: bool,
+    pub has_redirect: bool,
+}
+
+/// Takes the [`Metadata`] out of the input of a put, a copy or the start of a multipart upload.
+macro_rules! take_metadata {
+    ($input:expr) => {
+        $crate::object::Metadata::new($crate::object::Requested {
+            cache_control: $input.cache_control.take(),
+            content_disposition: $input.content_disposition.take(),
+            content_encoding: $input.content_encoding.take(),
+            content_language: $input.content_language.take(),
+            content_type: $input.content_type.take(),
+            expires: $input.expires.take(),
+            user: $input.metadata.take(),
+            tagging: $input.tagging.take(),
+            acl: $input.acl.take(),
+            storage_class: $input.storage_class.take(),
+            has_grants: $input.grant_full_control.is_some()
+                || $input.grant_read.is_some()
+                || $input.grant_read_acp.is_some()
+                || $input.grant_write_acp.is_some(),
+            has_encryption: $input.server_side_encryption.is_some()
+                || $input.sse_customer_algorithm.is_some()
+                || $input.sse_customer_key.is_some()
+                || $input.ssekms_key_id.is_some(),
+            has_lock: $input.object_lock_mode.is_some()
+                || $input.object_lock_retain_until_date.is_some()
+                || $input.object_lock_legal_hold_status.is_some(),
+            has_redirect: $input.website_redirect_location.is_some(),
+        })
+    };
+}
+
+pub(crate) use take_metadata;
+
+impl Requested {
+    fn check_supported(&self) -> S3Result<()> {
+        // Clients send these by default. Access is decided by the file's permissions in any case.
+        let is_default_acl = self.acl.as_ref().is_none_or(|acl| {
+            matches!(
+                acl.as_str(),
+                ObjectCannedACL::PRIVATE | ObjectCannedACL::BUCKET_OWNER_FULL_CONTROL
+            )
+        });
+        let class = self.storage_class.as_ref();
+        let is_standard = class.is_none_or(|class| class.as_str() == StorageClass::STANDARD);
+        let features = [
+            (self.has_grants || !is_default_acl, "an S3 ACL"),
+            (!is_standard, "a storage class other than STANDARD"),
+            (self.has_encryption, "server-side encryption"),
+            (self.has_lock, "object lock"),
+            (self.has_redirect, "a website redirect"),
+        ];
+        match features.into_iter().find(|(is_used, _)| *is_used) {
+            Some((_, what)) => Err(not_implemented(what)),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Metadata {
+    /// Checks the fields of a request.
+    pub(crate) fn new(requested: Requested) -> S3Result<Metadata> {
+        requested.check_supported()?;
+        let encoding = requested.content_encoding.and_then(stored_encoding);
+        let standard = [
+            ("cache-control", requested.cache_control),
+            ("content-disposition", requested.content_disposition),
+            ("content-encoding", encoding),
+            ("content-language", requested.content_language),
+            ("content-type", requested.content_type),
+            ("expires", requested.expires.as_ref().and_then(http_date)),
+        ];
+        let mut headers: Pairs = standard
+            .into_iter()
+            .filter_map(|(name, value)| Some((name.to_owned(), value?)))
+            .collect();
+        let user: Pairs = requested.user.into_iter().flatten().collect();
+        let user_len = pairs_len(&user);
+        if user_len > USER_LEN_MAX || user_len + pairs_len(&headers) > HEADERS_LEN_MAX {
+            return Err(s3_error!(
+                MetadataTooLarge,
+                "user metadata is limited to {USER_LEN_MAX} bytes, and all stored headers to \
+                 {HEADERS_LEN_MAX}"
+            ));
+        }
+        for (name, value) in user {
+            headers.insert(format!("{USER_PREFIX}{name}"), value);
+        }
+        let tags = parse_tagging(&requested.tagging.unwrap_or_default())?;
+        Ok(Metadata { headers, tags })
+    }
+
+    /// Parses the values of `METADATA_XATTR` and `TAGS_XATTR`.
+    pub(super) fn decode(headers: &[u8], tags: &[u8]) -> Metadata {
+        let mut headers = decode(headers);
+        // s3s encodes the values of user metadata that a header cannot hold.
+        headers.retain(|name, value| {
+            HeaderName::from_bytes(name.as_bytes()).is_ok()
+                && (name.starts_with(USER_PREFIX) || HeaderValue::from_str(value).is_ok())
+        });
+        let tags = decode(tags);
+        Metadata { headers, tags }
+    }
+
+    /// A response with the stored headers.
+    pub(super) fn to_output(&self) -> HeadObjectOutput {
+        let header = |name: &str| self.headers.get(name).cloned();
+        let user = self.headers.iter().filter_map(|(name, value)| {
+            Some((name.strip_prefix(USER_PREFIX)?.to_owned(), value.clone()))
+        });
+        let content_type = header("content-type");
+        let expires = header("expires");
+        HeadObjectOutput {
+            cache_control: header("cache-control"),
+            content_disposition: header("content-disposition"),
+            content_encoding: header("content-encoding"),
+            content_language: header("content-language"),
+            content_type: Some(content_type.unwrap_or_else(|| DEFAULT_CONTENT_TYPE.to_owned())),
+            expires: expires
+                .and_then(|text| Timestamp::parse(TimestampFormat::HttpDate, &text).ok()),
+            metadata: Some(user.collect()),
+            ..HeadObjectOutput::default()
+        }
+    }
+}
+
+fn pairs_len(pairs: &Pairs) -> usize {
+    let lens = pairs.iter().map(|(name, value)| name.len() + value.len());
+    lens.sum()
+}
+
+/// The stored form of headers or tags. It is empty if there are none.
+pub(super) fn encode(pairs: &Pairs) -> Vec<u8> {
+    match pairs.is_empty() {
+        true => Vec::new(),
+        false => serde_json::to_vec(pairs).expect("a map of strings is valid JSON"),
+    }
+}
+
+fn decode(value: &[u8]) -> Pairs {
+    match value.is_empty() {
+        true => Pairs::new(),
+        false => serde_json::from_slice(value).unwrap_or_default(),
+    }
+}
+
+/// Removes `aws-chunked`, which describes the request and not the object.
+fn stored_encoding(encoding: String) -> Option<String> {
+    if !encoding.contains("aws-chunked") {
+        return Some(encoding);
+    }
+    let codings = encoding.split(',').map(str::trim);
+    let codings: Vec<&str> = codings.filter(|coding| *coding != "aws-chunked").collect();
+    (!codings.is_empty()).then(|| codings.join(", "))
+}
+
+/// Formats a time for a header.
+pub(super) fn http_date(time: &Timestamp) -> Option<String> {
+    let mut text = Vec::new();
+    time.format(TimestampFormat::HttpDate, &mut text).ok()?;
+    String::from_utf8(text).ok()
+}
+
+fn invalid_tag(why: &str) -> S3Error {
+    s3_error!(InvalidTag, "invalid tags: {why}")
+}
+
+/// Parses the header `x-amz-tagging`, which is encoded like a query string.
+fn parse_tagging(header: &str) -> S3Result<Pairs> {
+    let unescape = |text: &str| -> S3Result<String> {
+        let bytes: Vec<u8> = percent_decode_str(&text.replace('+', " ")).collect();
+        String::from_utf8(bytes).map_err(|_| invalid_tag("x-amz-tagging is not encoded UTF-8"))
+    };
+    let mut tags = Vec::new();
+    for tag in header.split('&').filter(|tag| !tag.is_empty()) {
+        let (key, value) = tag.split_once('=').unwrap_or((tag, ""));
+        tags.push((unescape(key)?, unescape(value)?));
+    }
+    check_tags(tags)
+}
+
+/// Checks the limits of a set of tags.
+pub(super) fn check_tags(given: Vec<(String, String)>) -> S3Result<Pairs> {
+    if given.len() > TAGS_MAX {
+        return Err(invalid_tag(&format!("an object has at most {TAGS_MAX}")));
+    }
+    let mut tags = Pairs::new();
+    for (key, value) in given {
+        if !(1..=TAG_KEY_LEN_MAX).contains(&key.chars().count())
+            || value.chars().count() > TAG_VALUE_LEN_MAX
+        {
+            return Err(invalid_tag(&format!(
+                "a key has 1 to {TAG_KEY_LEN_MAX} characters, and a value at most {TAG_VALUE_LEN_MAX}"
+            )));
+        }
+        if key.chars().chain(value.chars()).any(char::is_control) {
+            return Err(invalid_tag("control characters are not allowed"));
+        }
+        if tags.insert(key, value).is_some() {
+            return Err(invalid_tag("a key occurs twice"));
+        }
+    }
+    Ok(tags)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use s3s::S3ErrorCode;
+
+    fn refusal(requested: Requested) -> S3ErrorCode {
+        Metadata::new(requested).unwrap_err().code().clone()
+    }
+
+    #[test]
+    fn headers_and_tags_come_back_as_they_were_sent() {
+        let user = HashMap::from([("color".to_owned(), "grün".to_owned())]);
+        let metadata = Metadata::new(Requested {
+            content_encoding: Some("aws-chunked,gzip".to_owned()),
+            content_type: Some("text/plain".to_owned()),
+            expires: Some(Timestamp::default()),
+            user: Some(user.clone()),
+            tagging: Some("a+b=c%26d&flag".to_owned()),
+            ..Requested::default()
+        });
+        let metadata = metadata.unwrap();
+        let tags = encode(&metadata.tags);
+        assert_eq!(tags, br#"{"a b":"c&d","flag":""}"#);
+        let stored = Metadata::decode(&encode(&metadata.headers), &tags);
+        assert_eq!(stored, metadata);
+        let output = stored.to_output();
+        assert_eq!(output.content_encoding.as_deref(), Some("gzip"));
+        assert_eq!(output.content_type.as_deref(), Some("text/plain"));
+        assert_eq!(output.expires, Some(Timestamp::default()));
+        assert_eq!(output.metadata, Some(user));
+    }
+
+    #[test]
+    fn what_cannot_be_kept_is_refused() {
+        let encrypted = Requested {
+            has_encryption: true,
+            ..Requested::default()
+        };
+        assert_eq!(refusal(encrypted), S3ErrorCode::NotImplemented);
+        let long = Requested {
+            user: Some(HashMap::from([("a".to_owned(), "v".repeat(USER_LEN_MAX))])),
+            ..Requested::default()
+        };
+        assert_eq!(refusal(long), S3ErrorCode::MetadataTooLarge);
+        for header in ["a=1&a=2", "=1", "a=%ff", "a=%00", "a&b&c&d&e&f&g&h&i&j&k"] {
+            let error = parse_tagging(header).unwrap_err();
+            assert_eq!(*error.code(), S3ErrorCode::InvalidTag, "{header}");
+        }
+    }
+
+    #[test]
+    fn a_malformed_attribute_does_not_make_the_object_unreadable() {
+        let headers = br#"{"content-type":"a\r\nb: c","x-amz-meta-a b":"c"}"#;
+        assert_eq!(Metadata::decode(headers, b"[1"), Metadata::default());
+    }
+}
