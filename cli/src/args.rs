@@ -106,6 +106,7 @@ subcommands! {
     schedule::Schedule => run_client,
     undelete::Undelete => run_client,
     policy::Policy => run_client,
+    volume::Volume => run_client,
     backup::Backup => run_client,
     #[cfg(feature = "mount")]
     mount::Mount => std::convert::identity,

@@ -52,6 +52,7 @@
 //!
 //! | Module | Responsibility |
 //! | --- | --- |
+//! | `volume` | [`Volume`]: a file as a block device with one writer |
 //! | `sync` | Comparison and synchronization of two trees |
 //! | `snapshots` | Snapshot diff, restore and schedules |
 //! | `transaction` | [`Transaction`]: staging files, and committing them with other changes |
@@ -81,6 +82,7 @@ mod sync;
 mod transaction;
 pub mod transport;
 mod tree;
+mod volume;
 
 pub use client::Client;
 pub use client::acls::{AclChange, AclEntry, Acls};
@@ -123,3 +125,4 @@ pub use tree::{
     CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
     get_file, get_tree, local, put_file, put_stream, put_tree,
 };
+pub use volume::{VOLUME_SECTOR_LEN, Volume, VolumeAccess, VolumeExtent};

@@ -29,6 +29,10 @@ use tokio::task::JoinSet;
 /// Limit on concurrent reads of parts.
 const READS_AT_ONCE: usize = 16;
 
+/// The bytes that are gathered at once, a multiple of the frame length. A small chunk with writes from all over this
+/// range is read once, not once per frame.
+const BATCH_LEN: usize = if cfg!(test) { 2 } else { 16 } * FRAME_LEN_MAX;
+
 /// Parts of one chunk at most this far apart are read together, since reads cover whole blocks
 /// anyway.
 const GAP_MAX: u32 = BLOCK_LEN as u32;
@@ -70,9 +74,13 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
     let capabilities: Arc<[Capability]> = capabilities.into();
     let mut parts = VecDeque::from(parts);
     let (mut at, mut crc) = (0, Crc::default());
-    while !parts.is_empty() {
-        let data = gather(node, &next_frame(&mut parts), &capabilities).await?;
-        // Nobody waits for it.
+    let mut batch = Bytes::new();
+    while at < len {
+        if batch.is_empty() {
+            batch = gather(node, &next_batch(&mut parts), &capabilities).await?;
+        }
+        let data = batch.split_to(batch.len().min(FRAME_LEN_MAX));
+        // Merging is background work, and shares the rate of repair.
         node.pace.take(data.len()).await;
         let (data_len, pieces) = (data.len() as u32, vec![data]);
         let crcs = frame::compute_crcs(at, &pieces);
@@ -118,22 +126,22 @@ fn checked_len(parts: &[MergePart]) -> Result<u32> {
     }
 }
 
-/// Takes the parts of the next frame from the front.
-fn next_frame(parts: &mut VecDeque<MergePart>) -> Vec<MergePart> {
-    let mut frame = Vec::new();
-    let mut room = FRAME_LEN_MAX as u32;
-    while room > 0
+/// Takes the parts of the next batch from the front.
+fn next_batch(parts: &mut VecDeque<MergePart>) -> Vec<MergePart> {
+    let mut batch = Vec::new();
+    let mut space = BATCH_LEN as u32;
+    while space > 0
         && let Some(part) = parts.pop_front()
     {
-        let taken = part.len().min(u64::from(room)) as u32;
-        room -= taken;
+        let taken = part.len().min(u64::from(space)) as u32;
+        space -= taken;
         let (first, rest) = split(part, taken);
-        frame.push(first);
+        batch.push(first);
         if !rest.is_empty() {
             parts.push_front(rest);
         }
     }
-    frame
+    batch
 }
 
 /// The first `at` bytes of a part, and the others.
@@ -170,7 +178,7 @@ struct SourceRead {
     pieces: Vec<Piece>,
 }
 
-/// A slice of a source read, and its offset in the frame.
+/// A slice of a source read, and its offset in the batch.
 #[derive(Debug, PartialEq, Eq)]
 struct Piece {
     from: u32,
@@ -178,11 +186,11 @@ struct Piece {
     to: u32,
 }
 
-/// What is to be read for a frame: parts that are close together in one.
-fn reads(frame: &[MergePart]) -> Vec<SourceRead> {
+/// Plans the reads for a batch. Parts that are close together in a chunk share one read.
+fn reads(batch: &[MergePart]) -> Vec<SourceRead> {
     let mut ranges = Vec::new();
     let mut to = 0;
-    for part in frame {
+    for part in batch {
         if let MergePart::Chunk {
             pool,
             chunk,
@@ -224,22 +232,22 @@ fn reads(frame: &[MergePart]) -> Vec<SourceRead> {
     reads
 }
 
-/// The bytes of a frame.
+/// Reads the bytes of a batch.
 async fn gather(
     node: &Arc<Node>,
-    frame: &[MergePart],
+    batch: &[MergePart],
     capabilities: &Arc<[Capability]>,
 ) -> Result<Bytes> {
-    let len: u64 = frame.iter().map(MergePart::len).sum();
+    let len: u64 = batch.iter().map(MergePart::len).sum();
     let mut data = BytesMut::zeroed(len as usize);
     let mut at = 0;
-    for part in frame {
+    for part in batch {
         if let MergePart::Inline(bytes) = part {
             data[at..at + bytes.len()].copy_from_slice(bytes);
         }
         at += part.len() as usize;
     }
-    let mut rest = reads(frame).into_iter();
+    let mut rest = reads(batch).into_iter();
     let mut under_way = JoinSet::new();
     loop {
         while under_way.len() < READS_AT_ONCE
@@ -405,23 +413,23 @@ mod tests {
         parts.iter().flat_map(of).collect()
     }
 
-    /// The same bytes by way of frames and reads.
+    /// The same bytes by way of batches and reads.
     fn gathered(parts: Vec<MergePart>) -> (Vec<u8>, usize) {
         let (mut all, mut count) = (Vec::new(), 0);
         let mut parts = VecDeque::from(parts);
         while !parts.is_empty() {
-            let frame = next_frame(&mut parts);
-            let mut data = bytes(&frame);
-            assert!(data.len() == FRAME_LEN_MAX || parts.is_empty());
+            let batch = next_batch(&mut parts);
+            let mut data = bytes(&batch);
+            assert!(data.len() == BATCH_LEN || parts.is_empty());
             let mut at = 0;
-            for part in &frame {
+            for part in &batch {
                 let len = part.len() as usize;
                 if matches!(part, MergePart::Chunk { .. }) {
                     data[at..at + len].fill(0);
                 }
                 at += len;
             }
-            for read in reads(&frame) {
+            for read in reads(&batch) {
                 assert!(read.len <= READ_LEN_MAX);
                 count += 1;
                 for piece in read.pieces {

@@ -74,6 +74,7 @@ pub mod umount;
 pub mod undelete;
 pub mod upgrade;
 pub mod user;
+pub mod volume;
 pub mod what_if;
 pub mod whoami;
 pub mod xattr;

@@ -1,12 +1,12 @@
 //! Assembles the contents of a file: splits writes into ranges at multiples of 64 MiB, keeps several ranges in flight,
-//! and collects their extents in order.
+//! and collects their extents in order. It can also pack short, scattered writes into shared chunks.
 
 use super::writer::{RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::FileOffset;
-use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX};
+use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
@@ -17,11 +17,15 @@ use std::sync::Arc;
 const ENDED_MAX: usize = 32;
 const ENDED_LEN_MAX: u64 = 3 * CHUNK_LEN_MAX as u64;
 
+/// The longest write that is worth packing: at least two fit in one small chunk.
+pub const PACKED_LEN_MAX: u64 = SMALL_CHUNK_LEN_MAX as u64 / 2;
+
 /// Accepts writes at any offsets, and collects the extents in the order of the writes.
 pub struct Assembler {
     link: Arc<DataLink>,
     current: Option<Current>,
-    ended: VecDeque<(u64, u64, RangeWriter)>,
+    pack: Pack,
+    ended: VecDeque<(Layout, u64, RangeWriter)>,
     ended_len: u64,
     done: Vec<Written>,
 }
@@ -35,6 +39,59 @@ struct Current {
     writer: Option<RangeWriter>,
 }
 
+/// Where the bytes of one [`RangeWriter`] belong in the file.
+enum Layout {
+    /// In one piece, at this offset.
+    At(u64),
+    /// In these ranges, one after the other.
+    Packed(Vec<Range<u64>>),
+}
+
+/// Short writes that will share one small chunk.
+///
+/// They all lie in the same 64 MiB of the file, so merging that window frees the whole chunk.
+#[derive(Default)]
+struct Pack {
+    data: Vec<u8>,
+    ranges: Vec<Range<u64>>,
+}
+
+impl Pack {
+    fn accepts(&self, offset: u64, len: usize) -> bool {
+        let first = self.ranges.first();
+        self.data.len() + len <= SMALL_CHUNK_LEN_MAX
+            && first.is_none_or(|first| window_of(first.start) == window_of(offset))
+    }
+
+    fn add(&mut self, offset: u64, bytes: &[u8]) {
+        let end = offset + bytes.len() as u64;
+        self.data.extend_from_slice(bytes);
+        match self.ranges.last_mut() {
+            Some(last) if last.end == offset => last.end = end,
+            _ => self.ranges.push(offset..end),
+        }
+    }
+}
+
+fn window_of(offset: u64) -> u64 {
+    offset / u64::from(CHUNK_LEN_MAX)
+}
+
+/// Returns the file ranges in a chunk that holds the bytes `stored` of a pack, each with its offset in that chunk.
+fn unpack(ranges: &[Range<u64>], stored: Range<u64>) -> Vec<(Range<u64>, u32)> {
+    let (mut found, mut at) = (Vec::new(), 0);
+    for range in ranges {
+        let next = at + (range.end - range.start);
+        let (from, to) = (stored.start.max(at), stored.end.min(next));
+        if from < to {
+            let start = range.start + (from - at);
+            found.push((start..start + (to - from), (from - stored.start) as u32));
+        }
+        at = next;
+    }
+    found
+}
+
 /// A range of the file that is durable or will be stored inline.
 #[derive(Debug)]
 pub enum Written {
@@ -42,6 +99,8 @@ pub enum Written {
     Inline(u64, Vec<u8>),
     /// Data in a chunk, and its file offset.
     Part(u64, WrittenPart),
+    /// A range of the file, and its offset in a chunk that it shares with other ranges.
+    Packed(Range<u64>, u32, Arc<WrittenPart>),
 }
 
 impl Written {
@@ -53,6 +112,7 @@ impl Written {
                 let start = base + part.offset;
                 start..start + u64::from(part.receipt.len)
             }
+            Written::Packed(range, ..) => range.clone(),
         }
     }
 }
@@ -62,6 +122,7 @@ pub fn any_lost(written: &[Written]) -> bool {
     written.iter().any(|range| match range {
         Written::Inline(..) => false,
         Written::Part(_, part) => part.is_lost(),
+        Written::Packed(.., part) => part.is_lost(),
     })
 }
 
@@ -92,6 +153,16 @@ impl Batch {
                     };
                     (base + part.offset, u64::from(part.receipt.len), source)
                 }
+                Written::Packed(range, chunk_offset, part) => {
+                    if batch.receipts.last() != Some(&part.receipt) {
+                        batch.receipts.push(part.receipt.clone());
+                    }
+                    let source = Source::Chunk {
+                        receipt: batch.receipts.len() as u32 - 1,
+                        chunk_offset: *chunk_offset,
+                    };
+                    (range.start, range.end - range.start, source)
+                }
             };
             batch.extents.push(NewExtent {
                 offset: FileOffset(offset),
@@ -109,6 +180,7 @@ impl Assembler {
         Assembler {
             link,
             current: None,
+            pack: Pack::default(),
             ended: VecDeque::new(),
             ended_len: 0,
             done: Vec::new(),
@@ -154,6 +226,44 @@ impl Assembler {
         Ok(())
     }
 
+    /// Like [`Assembler::write`], but lets a short write share a chunk with others. Its extent is collected out of
+    /// order, so it must not overlap another write that has not been taken yet.
+    ///
+    /// # Errors
+    /// Same as [`Assembler::write`].
+    pub async fn write_packed(&mut self, offset: u64, bytes: Bytes) -> Result<()> {
+        let len = bytes.len() as u64;
+        let end = offset.saturating_add(len);
+        let current = self.current.as_ref();
+        let is_packable = (1..=PACKED_LEN_MAX).contains(&len)
+            && end <= FILE_LEN_MAX
+            && window_of(offset) == window_of(end - 1)
+            && current.is_none_or(|current| current.base + current.len != offset);
+        if !is_packable {
+            return self.write(offset, bytes).await;
+        }
+        if !self.pack.accepts(offset, bytes.len()) {
+            self.end_pack().await?;
+        }
+        self.pack.add(offset, &bytes);
+        Ok(())
+    }
+
+    /// Sends the current pack in the background.
+    async fn end_pack(&mut self) -> Result<()> {
+        let Pack { data, ranges } = std::mem::take(&mut self.pack);
+        if data.is_empty() {
+            return Ok(());
+        }
+        let len = data.len() as u64;
+        let writer = RangeWriter::start(self.link.clone());
+        writer.push(&Bytes::from(data)).await;
+        writer.end();
+        self.ended_len += len;
+        self.ended.push_back((Layout::Packed(ranges), len, writer));
+        self.settle(ENDED_MAX, ENDED_LEN_MAX).await
+    }
+
     /// Seals the current range in the background.
     ///
     /// # Errors
@@ -166,7 +276,8 @@ impl Assembler {
             Some(writer) => {
                 writer.end();
                 self.ended_len += current.len;
-                self.ended.push_back((current.base, current.len, writer));
+                self.ended
+                    .push_back((Layout::At(current.base), current.len, writer));
             }
             None => {
                 // Keep the order of writes: earlier ranges may overlap this one.
@@ -181,13 +292,22 @@ impl Assembler {
     /// Waits for the oldest ranges until at most `count` ranges and `len` bytes are in flight.
     async fn settle(&mut self, count: usize, len: u64) -> Result<()> {
         while self.ended.len() > count || (self.ended_len > len && !self.ended.is_empty()) {
-            let Some((base, range_len, writer)) = self.ended.pop_front() else {
+            let Some((layout, range_len, writer)) = self.ended.pop_front() else {
                 break;
             };
             self.ended_len -= range_len;
-            let parts = writer.finish().await?;
-            let parts = parts.into_iter().map(|part| Written::Part(base, part));
-            self.done.extend(parts);
+            for part in writer.finish().await? {
+                match &layout {
+                    Layout::At(base) => self.done.push(Written::Part(*base, part)),
+                    Layout::Packed(ranges) => {
+                        let stored = part.offset..part.offset + u64::from(part.receipt.len);
+                        let part = Arc::new(part);
+                        for (range, at) in unpack(ranges, stored) {
+                            self.done.push(Written::Packed(range, at, part.clone()));
+                        }
+                    }
+                }
+            }
         }
         Ok(())
     }
@@ -212,6 +332,7 @@ impl Assembler {
     /// # Errors
     /// The failure of any range. The other ranges are then lost too.
     pub async fn take(&mut self) -> Result<Vec<Written>> {
+        self.end_pack().await?;
         self.end_range().await?;
         self.settle(0, 0).await?;
         Ok(self.take_done())
@@ -237,5 +358,32 @@ impl Current {
             }
         };
         writer.push(&bytes).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_pack_is_one_small_chunk_within_one_window() {
+        let (mut pack, window) = (Pack::default(), u64::from(CHUNK_LEN_MAX));
+        assert!(pack.accepts(5 * window, 10));
+        pack.add(100, &[1; 10]);
+        pack.add(110, &[2; 10]);
+        pack.add(500, &[3; 5]);
+        assert_eq!(pack.ranges, [100..120, 500..505]);
+        assert!(pack.accepts(window - 10, 10) && !pack.accepts(window, 10));
+        assert!(pack.accepts(600, SMALL_CHUNK_LEN_MAX - 25));
+        assert!(!pack.accepts(600, SMALL_CHUNK_LEN_MAX - 24));
+    }
+
+    #[test]
+    fn packed_ranges_are_found_in_whichever_chunk_stored_them() {
+        let ranges = [100..120, 500..505, 900..910];
+        let whole = [(100..120, 0), (500..505, 20), (900..910, 25)];
+        assert_eq!(unpack(&ranges, 0..35), whole);
+        assert_eq!(unpack(&ranges, 0..22), [(100..120, 0), (500..502, 20)]);
+        assert_eq!(unpack(&ranges, 22..35), [(502..505, 0), (900..910, 3)]);
     }
 }

@@ -9,11 +9,12 @@ use quarry_common::error::Result;
 use quarry_common::ids::{FileOffset, InodeId, Version};
 use quarry_common::limits::DELETE_GRACE;
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource, Read, ReadReply};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// How far ahead of a read extents are fetched: sixteen chunks.
-const AHEAD: u64 = 1 << 30;
+/// How far ahead of a read extents are fetched at most: sixteen chunks.
+pub const AHEAD: u64 = 1 << 30;
 
 /// How long a window is used without an invalidation stream, since other clients may write to the file.
 pub const TTL: Duration = Duration::from_secs(2);
@@ -61,14 +62,20 @@ pub struct Window {
 }
 
 impl Window {
-    /// Fetches the extents starting at `offset`.
+    /// Fetches the extents of `len` bytes at `offset`, or of [`AHEAD`] bytes if that is less.
     ///
     /// # Errors
     /// Same as any read request.
-    pub async fn fetch(context: &RequestContext, inode: InodeId, offset: u64) -> Result<Window> {
-        let near = Window::fetch_to(context, inode, offset, offset.saturating_add(AHEAD)).await?;
+    pub async fn fetch(
+        context: &RequestContext,
+        inode: InodeId,
+        offset: u64,
+        len: u64,
+    ) -> Result<Window> {
+        let to = offset.saturating_add(len.min(AHEAD));
+        let near = Window::fetch_to(context, inode, offset, to).await?;
         // One more request finds the end of a hole of any length.
-        match near.extents.is_empty() && near.to < near.size {
+        match len >= AHEAD && near.extents.is_empty() && near.to < near.size {
             true => Window::fetch_to(context, inode, offset, near.size).await,
             false => Ok(near),
         }
@@ -113,7 +120,8 @@ impl Window {
         }
     }
 
-    fn of(page: ExtentPage, offset: u64, mut to: u64) -> Window {
+    /// Returns the window for the reply to a request for the range from `offset` to `to`.
+    pub(super) fn of(page: ExtentPage, offset: u64, mut to: u64) -> Window {
         if page.more {
             let last = page.extents.last();
             to = last.map_or(offset, |last| last.offset.0.saturating_add(last.len));
@@ -129,6 +137,11 @@ impl Window {
         }
     }
 
+    /// Returns the offsets that the window describes, which may extend beyond the end of the file.
+    pub fn range(&self) -> Range<u64> {
+        self.from..self.to
+    }
+
     /// Returns whether the window is still valid and contains `offset`.
     pub fn covers(&self, context: &RequestContext, inode: InodeId, offset: u64) -> bool {
         let ttl = || match context
@@ -141,7 +154,7 @@ impl Window {
             Some(false) => Duration::ZERO,
             None => TTL,
         };
-        offset >= self.from && offset < self.to && self.fetched_at.elapsed() < ttl()
+        self.range().contains(&offset) && self.fetched_at.elapsed() < ttl()
     }
 
     /// Returns whether the invalidation stream guarantees that the file has not changed since the window was fetched.

@@ -1,5 +1,6 @@
 //! File contents, addressed by inode: readers with read-ahead and prefetch, and open files with write-back and locks.
 
+mod extent_cache;
 pub mod extents;
 pub mod handle;
 mod prefetch;

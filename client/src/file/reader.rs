@@ -1,5 +1,6 @@
 //! File readers: random access, and sequential access with read-ahead.
 
+use super::extent_cache::ExtentCache;
 use super::extents::{Segment, TTL, Window};
 use super::prefetch::Prefetcher;
 use super::read_window::{ReadWindow, WINDOW_LEN};
@@ -24,9 +25,6 @@ const UNIT_LEN: u64 = 1 << 20;
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
 
-/// An idle open file keeps its extent window only if it has at most this many extents.
-const KEPT_EXTENTS: usize = 64;
-
 /// Zeros for holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
@@ -41,23 +39,6 @@ pub struct Reader {
     pub(super) name: String,
     window: Arc<Mutex<ExtentCache>>,
     _held: Option<OpenInode>,
-}
-
-/// The cached extent window.
-#[derive(Default)]
-struct ExtentCache {
-    window: Option<Arc<Window>>,
-    /// Counts invalidations, so that a reply that was in flight during one is not cached.
-    invalidations: u64,
-    /// The oldest and newest data version seen.
-    versions: Option<(Version, Version)>,
-}
-
-impl ExtentCache {
-    fn handle_seen(&mut self, version: Version) {
-        let (oldest, newest) = self.versions.unwrap_or((version, version));
-        self.versions = Some((oldest.min(version), newest.max(version)));
-    }
 }
 
 impl Reader {
@@ -107,8 +88,8 @@ impl Reader {
     pub(crate) fn with_extents(self, window: Option<Window>) -> Reader {
         if let Some(window) = window {
             let mut cache = self.cache();
-            cache.handle_seen(window.data_version);
-            cache.window = Some(Arc::new(window));
+            let invalidations = cache.invalidations();
+            cache.insert(Arc::new(window), invalidations);
         }
         self
     }
@@ -128,50 +109,46 @@ impl Reader {
 
     /// Discards the cached extents. Call this after the file was written.
     pub fn forget(&self) {
-        let mut cache = self.cache();
-        cache.window = None;
-        cache.invalidations += 1;
+        self.cache().invalidate();
     }
 
     /// Discards the cached extents unless they belong to data version `version`.
     pub fn forget_others(&self, version: Version) {
-        let is_other = |window: &Arc<Window>| window.data_version != version;
-        if self.cache().window.as_ref().is_none_or(is_other) {
-            self.forget();
+        let mut cache = self.cache();
+        if cache.version() != Some(version) {
+            cache.invalidate();
         }
     }
 
     /// Returns whether everything read so far came from data version `version`.
     pub fn is_all_of(&self, version: Version) -> bool {
-        let seen = self.cache().versions;
-        seen.is_none_or(|seen| seen == (version, version))
+        self.cache().is_all_of(version)
     }
 
     fn cache(&self) -> std::sync::MutexGuard<'_, ExtentCache> {
         self.window.lock().expect("no holder of this lock panics")
     }
 
-    /// Returns a window that contains `offset`.
-    async fn window(&self, offset: u64) -> Result<Arc<Window>> {
-        let (cache, invalidations) = {
-            let cache = self.cache();
-            (cache.window.clone(), cache.invalidations)
-        };
-        if let Some(window) = cache.filter(|cache| cache.covers(&self.context, self.inode, offset))
-        {
-            return Ok(window);
+    /// Returns a window that contains `offset`. The caller is about to read `len` bytes there.
+    pub(super) async fn window(&self, offset: u64, len: u64) -> Result<Arc<Window>> {
+        let cached = self.cache().find(offset);
+        match cached.filter(|window| window.covers(&self.context, self.inode, offset)) {
+            Some(window) => Ok(window),
+            None => Box::pin(self.fetch_window(offset, len)).await,
         }
-        let fetched = Box::pin(Window::fetch(&self.context, self.inode, offset)).await;
+    }
+
+    async fn fetch_window(&self, offset: u64, len: u64) -> Result<Arc<Window>> {
+        let (ahead, invalidations) = {
+            let cache = self.cache();
+            (cache.ahead(), cache.invalidations())
+        };
+        let fetched = Window::fetch(&self.context, self.inode, offset, len.max(ahead)).await;
         let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
-        let version = fetched.data_version;
         let mut cache = self.cache();
-        cache.handle_seen(version);
-        let is_newest = |cache: &Arc<Window>| cache.data_version <= version;
-        if cache.invalidations == invalidations && cache.window.as_ref().is_none_or(is_newest) {
-            cache.window = Some(fetched.clone());
-            if fetched.extents().len() > KEPT_EXTENTS {
-                drop_later(&self.window, &fetched);
-            }
+        cache.insert(fetched.clone(), invalidations);
+        if cache.is_large() {
+            drop_later(&self.window, &fetched);
         }
         Ok(fetched)
     }
@@ -181,7 +158,7 @@ impl Reader {
     /// # Errors
     /// Same as [`Client::read`](crate::Client::read).
     pub async fn size(&self) -> Result<u64> {
-        Ok(self.window(0).await?.size)
+        Ok(self.window(0, 1).await?.size)
     }
 
     /// Returns the file's length and data version. A following read from the start needs no further metadata request.
@@ -189,18 +166,18 @@ impl Reader {
     /// # Errors
     /// Same as any read request.
     pub(crate) async fn size_and_version(&self) -> Result<(u64, Version)> {
-        let window = self.window(0).await?;
+        let window = self.window(0, 1).await?;
         Ok((window.size, window.data_version))
     }
 
     async fn segment(&self, offset: u64, len: u64) -> Result<Option<Segment>> {
-        let window = self.window(offset).await?;
+        let window = self.window(offset, len).await?;
         match window.at(offset, len) {
             Some(segment) => Ok(Some(segment)),
             // Without an invalidation stream, the file may have grown unnoticed.
             None if offset >= window.size && !window.is_unchanged(&self.context, self.inode) => {
                 self.forget();
-                let window = self.window(offset).await?;
+                let window = self.window(offset, len).await?;
                 Ok(window.at(offset, len))
             }
             None => Ok(None),
@@ -235,9 +212,11 @@ impl Reader {
             };
             moves += u32::from(is_lost);
             self.forget();
-            let again = match self.segment(offset, u64::from(range.len)).await {
+            // A window that another read has just cached might end within the range.
+            let len = u64::from(range.len);
+            let again = match Box::pin(self.fetch_window(offset, len)).await {
                 Err(_) if is_lost => return Err(error),
-                again => again?,
+                again => again?.at(offset, len),
             };
             match again {
                 Some(Segment::Chunk(again))
@@ -303,13 +282,9 @@ fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
     tokio::spawn(async move {
         tokio::time::sleep(TTL).await;
-        let Some(cache) = cache.upgrade() else {
-            return;
-        };
-        let mut cache = cache.lock().expect("no holder of this lock panics");
-        let is_it = |kept: &Arc<Window>| std::ptr::eq(Arc::as_ptr(kept), window.as_ptr());
-        if cache.window.as_ref().is_some_and(is_it) {
-            cache.window = None;
+        if let (Some(cache), Some(window)) = (cache.upgrade(), window.upgrade()) {
+            let mut cache = cache.lock().expect("no holder of this lock panics");
+            cache.remove(&window);
         }
     });
 }

@@ -96,6 +96,7 @@ mod tests {
     use crate::state::extents::{Job, find};
     use crate::state::testing::{World, inline, on_both, root};
     use quarry_common::ids::{ChunkId, FileOffset};
+    use quarry_common::version::FeatureLevel;
     use quarry_common::wire::data::MergePart;
     use quarry_common::wire::meta::{ExtentSource as Shown, NewExtent, Op, SetAttr, Source};
 
@@ -320,6 +321,65 @@ mod tests {
             assert!(!is_listed(world, inode));
             check(world);
         });
+    }
+
+    /// Creates a file of one 16 MiB chunk at feature level 2, and returns it with an unused chunk id.
+    fn of_one_chunk(world: &mut World) -> (InodeId, ChunkId) {
+        let raise = Action::RaiseFeatureLevel(FeatureLevel::V2.0);
+        world.add_disks(3);
+        world.act(raise).unwrap();
+        let chunk = world.grant(10).first;
+        let inode = world.put(InodeId::ROOT, "f", b"").inode;
+        let receipt = world.receipt(chunk, 16 << 20);
+        let op = commit(inode, 0, 16 << 20, receipt);
+        world.op(&root(), op).unwrap();
+        (inode, ChunkId(chunk.0 + 1))
+    }
+
+    fn punch(world: &mut World, inode: InodeId, offset: u64, len: u64) {
+        let hole = NewExtent {
+            offset: FileOffset(offset),
+            len,
+            source: Source::Punch,
+        };
+        let op = Op::CommitExtents {
+            inode,
+            extents: vec![hole],
+            receipts: Vec::new(),
+            size: None,
+            mtime: None,
+        };
+        world.op(&root(), op).unwrap();
+    }
+
+    #[test]
+    fn the_rest_of_a_mostly_dead_chunk_is_moved_out() {
+        on_both(|world| {
+            let (inode, chunk) = of_one_chunk(world);
+            punch(world, inode, 1 << 20, 7 << 20);
+            assert!(!is_listed(world, inode));
+            assert_eq!(job(world, inode), None);
+            punch(world, inode, 8 << 20, 6 << 20);
+            assert!(is_listed(world, inode));
+            let found = job(world, inode).unwrap();
+            let merge = merged(world, inode, &found, chunk);
+            world.act(merge).unwrap();
+            let expected = [(0, 1 << 20, true), (14 << 20, 2 << 20, true)];
+            assert_eq!(shown(world, inode, chunk), expected);
+            assert_eq!(job(world, inode), None);
+            check(world);
+        });
+    }
+
+    #[test]
+    fn a_chunk_that_a_snapshot_needs_is_not_copied() {
+        let world = &mut World::in_memory();
+        let (inode, _) = of_one_chunk(world);
+        let (dir, name) = (InodeId::ROOT, b"before".to_vec());
+        world.op(&root(), Op::TakeSnapshot { dir, name }).unwrap();
+        punch(world, inode, 1 << 20, 14 << 20);
+        assert!(!is_listed(world, inode));
+        assert_eq!(job(world, inode), None);
     }
 
     #[test]

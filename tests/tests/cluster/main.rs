@@ -47,4 +47,5 @@ mod undelete;
 mod unix_tools;
 mod upgrades;
 mod values;
+mod volumes;
 mod waiting;

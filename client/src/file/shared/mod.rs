@@ -5,6 +5,7 @@
 //! own tasks, so dropping a future does not interrupt them.
 
 mod appended;
+mod blocks;
 mod changes;
 mod deferred_attrs;
 pub(super) mod dirty;
@@ -98,6 +99,8 @@ struct State {
     granted: u8,
     /// Whether a lock was ever acquired through this file.
     has_locked: bool,
+    /// Whether short, scattered writes share chunks.
+    packs_writes: bool,
     /// Whether the write-back task is running.
     has_write_back_task: bool,
     /// Why accepted writes were lost. All handles keep receiving this error, and a later open gets a new `SharedFile`.

@@ -5,7 +5,7 @@ use super::deferred_attrs::DeferredAttrs;
 use super::{FRESH_DUE, SharedFile};
 use crate::context::RequestContext;
 use crate::context::commit::RETRIES_MAX;
-use crate::data::assembler::{Assembler, Batch, Written};
+use crate::data::assembler::{Assembler, Batch, PACKED_LEN_MAX, Written};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::CHUNK_LEN_MAX;
@@ -72,6 +72,7 @@ impl SharedFile {
     /// [`SharedFile::lose`].
     pub(super) async fn send(&self, write_back: &mut WriteBack, least: u64) -> Result<()> {
         let runs = self.state().dirty.runs(least);
+        let packs_writes = self.state().packs_writes;
         for run in runs {
             if self.state().dirty.is_in_flight(&run) {
                 // Commit older data in the same range first.
@@ -79,8 +80,12 @@ impl SharedFile {
             }
             let pieces = self.change(|state| state.dirty.send(&run));
             self.fewer.notify_waiters();
+            let is_packed = packs_writes && run.end - run.start <= PACKED_LEN_MAX;
             for (offset, bytes) in pieces {
-                write_back.assembler.write(offset, bytes).await?;
+                match is_packed {
+                    true => write_back.assembler.write_packed(offset, bytes).await?,
+                    false => write_back.assembler.write(offset, bytes).await?,
+                }
             }
             self.limit_uncommitted(write_back).await?;
         }

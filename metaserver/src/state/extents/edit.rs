@@ -1,5 +1,6 @@
 //! Applies one operation's changes to the extents of one file.
 
+use super::chunk_use::is_mostly_dead;
 use super::fragments::LISTED_EVERY;
 use super::list::stored;
 use super::span::Span;
@@ -16,6 +17,7 @@ use crate::state::txn::Txn;
 use crate::state::undelete;
 use crate::state::usage::UsageChange;
 use quarry_common::ids::{ChunkId, FileOffset, InodeId, PoolId, Version};
+use quarry_common::version::FeatureLevel;
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
@@ -238,22 +240,31 @@ impl<'t, 'a> Edit<'t, 'a> {
         (self.file.mtime, self.file.ctime) = (time, time);
     }
 
-    /// Lists a file that has got many extents more, so that somebody looks whether they are to be merged. To know how many are
-    /// in one place would take a look at them with each write.
+    /// Lists the file for the leader to examine. Deciding here whether it needs merging would take a scan per write.
     fn list_fragmented(&mut self) {
-        let has_many_more = self.file.extents / LISTED_EVERY > self.before / LISTED_EVERY;
-        if has_many_more && !self.file.flags.has(Flags::FRAGMENTED) {
+        if !self.file.flags.has(Flags::FRAGMENTED) {
             self.file.flags.set(Flags::FRAGMENTED, true);
             let key = keys::system(SystemKey::Fragmented(self.inode));
             self.txn.put(Family::System, key, &Present);
         }
     }
 
-    /// Writes the counts of the chunks.
+    /// Writes the counts of the chunks, and lists the file for merging if it has gained many extents or has left a
+    /// chunk mostly dead.
     pub fn finish(mut self) -> OpResult<()> {
-        self.list_fragmented();
-        for ((pool, chunk), (references, bytes)) in self.references {
+        if self.file.extents / LISTED_EVERY > self.before / LISTED_EVERY {
+            self.list_fragmented();
+        }
+        let lists_dead = self.txn.level() >= FeatureLevel::V2 && self.file.links > 0;
+        for ((pool, chunk), (references, bytes)) in std::mem::take(&mut self.references) {
             chunks::refer(self.txn, pool, chunk, references, bytes)?;
+            if lists_dead
+                && bytes < 0
+                && !self.file.flags.has(Flags::FRAGMENTED)
+                && chunks::find(self.txn, pool, chunk)?.is_some_and(|it| is_mostly_dead(&it))
+            {
+                self.list_fragmented();
+            }
         }
         Ok(())
     }

@@ -3,7 +3,11 @@
 //! A merged range becomes part of one new chunk with the same bytes. Readers see no difference, so no version or
 //! timestamp changes. A long extent is left alone, unless that would strand a few small ones next to it. This keeps the
 //! work proportional to the data written, not to the size of the file.
+//!
+//! Merging also moves the live bytes out of mostly dead chunks, and avoids copying data that is shared with clones or
+//! snapshots.
 
+use super::chunk_use::{ChunkUse, ChunkUses};
 use super::edit::{Edit, OVERWRITTEN_MAX};
 use super::span::{Span, WINDOW_LEN, window_start};
 use super::{is_dead, list::stored, span_of};
@@ -14,6 +18,7 @@ use crate::state::records::{ExtentRecord, ExtentSource, InodeRecord, NumberRecor
 use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::{ChunkOffset, InodeId, Version};
+use quarry_common::limits::BLOCK_LEN;
 use quarry_common::wire::data::MergePart;
 use quarry_common::wire::meta::View;
 use std::ops::ControlFlow;
@@ -26,6 +31,16 @@ const FRAGMENTED_OVER: usize = 256;
 
 /// An extent of at least this length is long. A window with only long extents is not fragmented.
 const LONG: u64 = WINDOW_LEN / FRAGMENTED_OVER as u64;
+
+/// An extent of a shared chunk is never copied if it has this length. A small write thus duplicates less than this on
+/// each side.
+const SHARED_LONG: u64 = BLOCK_LEN as u64;
+
+/// A window is rewritten if that frees this many dead bytes.
+const RECLAIMED_MIN: u64 = 4 << 20;
+
+/// A window with this many dead bytes is rewritten even while it is being written.
+const BUSY_DEAD_MAX: u64 = 2 * WINDOW_LEN;
 
 /// A merge must eliminate at least this many extents. Extents that are separated by holes cannot be combined.
 const FEWER_LEAST: usize = FRAGMENTED_OVER / 4;
@@ -69,7 +84,7 @@ pub struct Found {
 /// An extent and where it is in the file.
 type Placed = (u64, ExtentRecord);
 
-/// Looks for windows of a file that are to be merged at a time, from the one with an offset on.
+/// Finds the first window at or after offset `from` that is due for merging at `now`.
 pub fn find(
     state: &dyn KvRead,
     inode: InodeId,
@@ -85,70 +100,95 @@ pub fn find(
         later: false,
         data_version: file.data_version,
     };
-    let mut window: Vec<Placed> = Vec::new();
-    let look = |window: &mut Vec<Placed>, found: &mut Found| {
-        match due(window, now) {
-            Due::Now => found.job = job(window, until),
+    let mut from = window_start(from);
+    while found.job.is_none() {
+        let window = next_window(state, inode, file, from)?;
+        let Some((first, _)) = window.first() else {
+            break;
+        };
+        from = window_start(*first).saturating_add(WINDOW_LEN);
+        match due(&window, &ChunkUses::of(state, &window)?, now) {
+            Due::Now(runs) => found.job = job(&window, runs, until),
             Due::Later => found.later = true,
             Due::Never => {}
         }
-        window.clear();
-    };
-    let span = Span {
-        start: window_start(from),
-        end: file.size,
-    };
-    stored(state, inode, span, |offset, extent| {
-        if is_dead(&file.trims, offset, extent.modified_at) {
-            return ControlFlow::Continue(());
-        }
-        let first = window.first().map(|(offset, _)| window_start(*offset));
-        if first.is_some_and(|first| first != window_start(offset)) {
-            look(&mut window, &mut found);
-        }
-        if window.len() < LOOKED_MAX {
-            window.push((offset, extent));
-        }
-        match found.job {
-            Some(_) => ControlFlow::Break(()),
-            None => ControlFlow::Continue(()),
-        }
-    })?;
-    if found.job.is_none() {
-        look(&mut window, &mut found);
     }
     Ok(found)
 }
 
+/// Returns the visible extents of the first window at or after `from` that has any.
+fn next_window(
+    state: &dyn KvRead,
+    inode: InodeId,
+    file: &InodeRecord,
+    from: u64,
+) -> Result<Vec<Placed>> {
+    let mut window: Vec<Placed> = Vec::new();
+    let span = Span {
+        start: from.min(file.size),
+        end: file.size,
+    };
+    stored(state, inode, span, |offset, extent| {
+        let first = window.first().map(|(offset, _)| window_start(*offset));
+        if first.is_some_and(|first| first != window_start(offset)) || window.len() == LOOKED_MAX {
+            return ControlFlow::Break(());
+        }
+        if !is_dead(&file.trims, offset, extent.modified_at) {
+            window.push((offset, extent));
+        }
+        ControlFlow::Continue(())
+    })?;
+    Ok(window)
+}
+
+/// Adjacent extents that become one, as positions in their window's list.
+type Run = std::ops::Range<usize>;
+
 /// When a window is to be merged.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 enum Due {
     Never,
     Later,
-    Now,
+    Now(Vec<Run>),
 }
 
-fn due(window: &[Placed], now: Version) -> Due {
-    if window.len() <= FRAGMENTED_OVER {
-        return Due::Never;
-    }
-    let merged = runs(window);
-    let fewer: usize = merged.iter().map(|run| run.len() - 1).sum();
-    if fewer < FEWER_LEAST {
+fn due(window: &[Placed], uses: &ChunkUses, now: Version) -> Due {
+    let mut chosen = fragments(window, uses);
+    let fewer: usize = runs(window, &chosen).iter().map(|run| run.len() - 1).sum();
+    let is_fragmented = window.len() > FRAGMENTED_OVER && fewer >= FEWER_LEAST;
+    let dead_len = uses.dead_len();
+    if !is_fragmented && dead_len < RECLAIMED_MIN {
         return Due::Never;
     }
     let newest = window.iter().map(|(_, extent)| extent.modified_at.0).max();
     let is_quiet = newest.is_none_or(|newest| newest.saturating_add(QUIET) <= now.0);
-    match is_quiet || window.len() >= BUSY_MAX {
-        true => Due::Now,
-        false => Due::Later,
+    let is_urgent = (is_fragmented && window.len() >= BUSY_MAX) || dead_len >= BUSY_DEAD_MAX;
+    if !is_quiet && !is_urgent {
+        return Due::Later;
     }
+    let pins_dead_space =
+        |at: usize| matches!(uses.get(&window[at].1), Some(ChunkUse::MostlyDead(_)));
+    for (at, is_chosen) in chosen.iter_mut().enumerate() {
+        *is_chosen = (*is_chosen && is_fragmented) || pins_dead_space(at);
+    }
+    let mut runs = runs(window, &chosen);
+    runs.retain(|run| run.len() > 1 || pins_dead_space(run.start));
+    Due::Now(runs)
 }
 
-/// Which extents of a window become one: ranges of places in the list. Each is without holes.
-fn runs(window: &[Placed]) -> Vec<std::ops::Range<usize>> {
-    let is_long = |at: usize| window[at].1.len >= LONG;
-    let touch = |at: usize| span_of(window[at].0, &window[at].1).end == window[at + 1].0;
+/// Returns whether the extent at position `at` ends where the next one starts.
+fn touches_next(window: &[Placed], at: usize) -> bool {
+    let end = span_of(window[at].0, &window[at].1).end;
+    window.get(at + 1).is_some_and(|(next, _)| *next == end)
+}
+
+/// Marks the extents of a window that should be combined with their neighbours.
+fn fragments(window: &[Placed], uses: &ChunkUses) -> Vec<bool> {
+    let stays_shared = |at: usize| {
+        let extent = &window[at].1;
+        extent.len >= SHARED_LONG && uses.get(extent) == Some(ChunkUse::Shared)
+    };
+    let is_long = |at: usize| window[at].1.len >= LONG || stays_shared(at);
     let mut chosen = vec![false; window.len()];
     let mut at = 0;
     while at < window.len() {
@@ -158,43 +198,48 @@ fn runs(window: &[Placed]) -> Vec<std::ops::Range<usize>> {
         }
         let first = at;
         let mut len = window[at].1.len;
-        while at + 1 < window.len() && touch(at) && !is_long(at + 1) {
+        while touches_next(window, at) && !is_long(at + 1) {
             at += 1;
             len += window[at].1.len;
         }
         chosen[first..=at].fill(true);
         if len < LONG {
-            // The shorter neighbour, so that what comes out is long.
-            let before = (first > 0 && touch(first - 1)).then(|| first - 1);
-            let after = (at + 1 < window.len() && touch(at)).then_some(at + 1);
+            // Include the shorter neighbour, so that the result is long.
+            let before = (first > 0 && touches_next(window, first - 1)).then(|| first - 1);
+            let after = touches_next(window, at).then_some(at + 1);
             let neighbours = before.into_iter().chain(after);
+            let neighbours = neighbours.filter(|at| !stays_shared(*at));
             if let Some(neighbour) = neighbours.min_by_key(|at| window[*at].1.len) {
                 chosen[neighbour] = true;
             }
         }
         at += 1;
     }
-    let mut runs: Vec<std::ops::Range<usize>> = Vec::new();
+    chosen
+}
+
+/// Groups the chosen extents of a window into runs without holes.
+fn runs(window: &[Placed], chosen: &[bool]) -> Vec<Run> {
+    let mut runs: Vec<Run> = Vec::new();
     for at in (0..window.len()).filter(|at| chosen[*at]) {
         match runs.last_mut() {
-            Some(run) if run.end == at && touch(at - 1) => run.end += 1,
+            Some(run) if run.end == at && touches_next(window, at - 1) => run.end += 1,
             _ => runs.push(at..at + 1),
         }
     }
-    runs.retain(|run| run.len() > 1);
     runs
 }
 
-/// The first of the runs of a window, as many as are merged at once.
-fn job(window: &[Placed], until: Version) -> Option<Job> {
+/// Builds a job from as many of a window's runs as one merge can take.
+fn job(window: &[Placed], runs: Vec<Run>, until: Version) -> Option<Job> {
     let mut job = Job {
         until,
         runs: Vec::new(),
         parts: Vec::new(),
     };
     let mut inline_len = 0;
-    for run in runs(window) {
-        let first = window[run.start].0;
+    for run in runs {
+        let (first, count) = (window[run.start].0, run.len());
         let (mut end, before) = (first, job.parts.len());
         for (_, extent) in &window[run] {
             let part = part(extent);
@@ -207,14 +252,12 @@ fn job(window: &[Placed], until: Version) -> Option<Job> {
             job.parts.push(part);
             end += extent.len;
         }
-        match job.parts.len() - before {
-            // One alone stays as it is.
-            0 | 1 => {
-                job.parts.truncate(before);
-                break;
-            }
-            _ => job.runs.push(Span { start: first, end }),
+        if job.parts.len() - before < count.min(2) {
+            // The job is full, and moving only the first extent of a run would gain nothing.
+            job.parts.truncate(before);
+            break;
         }
+        job.runs.push(Span { start: first, end });
     }
     (!job.runs.is_empty()).then_some(job)
 }
@@ -312,35 +355,76 @@ mod tests {
         (1u64..).zip(extents).map(of).collect()
     }
 
+    /// Returns the runs of several extents in a window whose chunks are neither shared nor mostly dead.
+    fn merged(window: &[Placed]) -> Vec<Run> {
+        let mut all = runs(window, &fragments(window, &ChunkUses::default()));
+        all.retain(|run| run.len() > 1);
+        all
+    }
+
+    fn due_at(window: &[Placed], now: u64) -> Due {
+        due(window, &ChunkUses::default(), Version(now))
+    }
+
+    /// Says the same of the chunks of the extents at these positions.
+    fn uses(positions: impl IntoIterator<Item = u64>, usage: ChunkUse) -> ChunkUses {
+        let chunk = |at: u64| ((PoolId(1), ChunkId(at + 1)), usage);
+        ChunkUses(positions.into_iter().map(chunk).collect())
+    }
+
+    #[test]
+    fn shared_data_is_copied_only_in_short_pieces() {
+        let (shared, later) = (uses(0..600, ChunkUse::Shared), Version(u64::MAX));
+        let pages = |gap| window((0..300).flat_map(move |_| [(0, gap), (0, 4_096)]));
+        let all = Due::Now(vec![0..600; 1]);
+        assert_eq!(due_at(&pages(SHARED_LONG), u64::MAX), all);
+        assert_eq!(due(&pages(SHARED_LONG), &shared, later), Due::Never);
+        assert_eq!(due(&pages(SHARED_LONG - 1), &shared, later), all);
+    }
+
+    #[test]
+    fn dead_space_moves_only_the_extents_that_pin_it() {
+        let some = window([(0, LONG), (0, 100), (0, 4 * LONG), (0, LONG)]);
+        let (early, later) = (Version(0), Version(u64::MAX));
+        let dead = |len| uses([2], ChunkUse::MostlyDead(len));
+        let moved = Due::Now(vec![2..3; 1]);
+        assert_eq!(due(&some, &dead(RECLAIMED_MIN - 1), later), Due::Never);
+        assert_eq!(due(&some, &dead(RECLAIMED_MIN), early), Due::Later);
+        assert_eq!(due(&some, &dead(RECLAIMED_MIN), later), moved);
+        assert_eq!(due(&some, &dead(BUSY_DEAD_MAX), early), moved);
+        let job = job(&some, vec![2..3; 1], later).unwrap();
+        assert_eq!(job.runs, [Span::new(LONG + 100, 4 * LONG).unwrap()]);
+    }
+
     #[test]
     fn small_extents_become_one_and_long_ones_stay() {
         // As a log is that was merged before, and went on.
         let log = [(0, LONG), (0, 2 * LONG)].into_iter();
         let log = window(log.chain([(0, LONG / 100); 200]));
-        assert_eq!(runs(&log), vec![2..202; 1]);
+        assert_eq!(merged(&log), vec![2..202; 1]);
         // The last records alone would stay small for ever.
         let tail = [(0, LONG), (0, 2 * LONG)].into_iter();
         let tail = window(tail.chain([(0, 100); 20]));
-        assert_eq!(runs(&tail), vec![1..22; 1]);
+        assert_eq!(merged(&tail), vec![1..22; 1]);
     }
 
     #[test]
     fn pages_that_were_written_over_take_what_is_between_them_along() {
         let pages = (0..100).flat_map(|at| [(0, 10 * LONG + at), (0, 4_096)]);
-        assert_eq!(runs(&window(pages)), vec![0..200; 1]);
+        assert_eq!(merged(&window(pages)), vec![0..200; 1]);
         let few = [(0, 9 * LONG), (0, 4_096), (0, 8 * LONG), (0, 3 * LONG)];
-        assert_eq!(runs(&window(few)), vec![1..3; 1]);
+        assert_eq!(merged(&window(few)), vec![1..3; 1]);
     }
 
     #[test]
     fn holes_stay_holes() {
         let islands = window([(4_096, 4_096); 1_000]);
-        assert!(runs(&islands).is_empty());
-        assert_eq!(due(&islands, Version(u64::MAX)), Due::Never);
+        assert!(merged(&islands).is_empty());
+        assert_eq!(due_at(&islands, u64::MAX), Due::Never);
         let pairs = [(4_096, 4_096), (0, 4_096)].into_iter().cycle().take(600);
         let pairs = window(pairs);
-        assert_eq!(runs(&pairs).len(), 300);
-        let job = job(&pairs, Version(7)).unwrap();
+        assert_eq!(merged(&pairs).len(), 300);
+        let job = job(&pairs, merged(&pairs), Version(7)).unwrap();
         assert_eq!((job.runs.len(), job.parts.len()), (300, 600));
         assert_eq!((job.runs[1].start, job.runs[1].end), (16_384, 24_576));
     }
@@ -349,18 +433,18 @@ mod tests {
     fn a_window_is_merged_when_it_is_quiet_or_has_very_many() {
         let some = window([(0, 100); FRAGMENTED_OVER + 1]);
         let newest = some.len() as u64;
-        assert_eq!(due(&some, Version(newest)), Due::Later);
-        assert_eq!(due(&some, Version(newest + QUIET)), Due::Now);
+        assert_eq!(due_at(&some, newest), Due::Later);
+        assert!(matches!(due_at(&some, newest + QUIET), Due::Now(_)));
         let few = window([(0, 100); FRAGMENTED_OVER]);
-        assert_eq!(due(&few, Version(u64::MAX)), Due::Never);
+        assert_eq!(due_at(&few, u64::MAX), Due::Never);
         let many = window([(0, 100); BUSY_MAX]);
-        assert_eq!(due(&many, Version(0)), Due::Now);
+        assert!(matches!(due_at(&many, 0), Due::Now(_)));
     }
 
     #[test]
     fn a_job_is_bounded() {
         let all = window([(0, 100); 3 * MERGED_MAX]);
-        let some = job(&all, Version(7)).unwrap();
+        let some = job(&all, merged(&all), Version(7)).unwrap();
         assert_eq!(some.parts.len(), MERGED_MAX);
         assert_eq!(some.runs, [Span::new(0, 100 * MERGED_MAX as u64).unwrap()]);
         let inline = |(offset, extent): (u64, ExtentRecord)| {
@@ -368,7 +452,7 @@ mod tests {
             (offset, ExtentRecord { source, ..extent })
         };
         let all: Vec<Placed> = all.into_iter().map(inline).collect();
-        let some = job(&all, Version(7)).unwrap();
+        let some = job(&all, merged(&all), Version(7)).unwrap();
         assert_eq!(some.parts.len() as u64, INLINE_MAX / 100);
     }
 }

@@ -5,6 +5,7 @@
 //! file's `stored` and its extent count exact. After a truncation, extents may await removal ([`Trim`]). They read as
 //! zeros, and are counted until they are removed.
 
+mod chunk_use;
 mod edit;
 mod fragments;
 mod list;

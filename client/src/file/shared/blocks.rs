@@ -1,0 +1,37 @@
+//! What a block device needs of an open file beyond reading and writing.
+
+use super::SharedFile;
+use quarry_common::error::Result;
+use std::ops::Range;
+
+impl SharedFile {
+    /// Makes short, scattered writes share chunks. That saves most of the cost of a chunk per write, but a later read
+    /// of one write fetches the whole chunk of up to 64 KiB.
+    pub(crate) fn pack_writes(&self) {
+        self.state().packs_writes = true;
+    }
+
+    /// Like [`SharedFile::check`], but also fails once accepted writes were lost.
+    pub(crate) fn check_nothing_lost(&self) -> Result<()> {
+        self.check()?;
+        let failed = self.state().failed.clone();
+        failed.map_or(Ok(()), |error| Err(self.named(error)))
+    }
+
+    /// Returns the ranges that hold committed or buffered data at the start of `range`, and the offset up to which that
+    /// list is complete. The ranges are in no order, and may overlap each other or extend beyond `range`.
+    pub(crate) async fn data_ranges(&self, range: Range<u64>) -> Result<(Vec<Range<u64>>, u64)> {
+        // Read the buffer first: data that is committed in the meantime is then found in the extents.
+        let buffered = self.state().dirty.read(&range);
+        let buffered = buffered.into_iter();
+        let mut data: Vec<Range<u64>> = buffered
+            .map(|(at, bytes)| at..at + bytes.len() as u64)
+            .collect();
+        let window = self.reader.window(range.start, 1).await?;
+        let committed = window.extents().iter();
+        let committed =
+            committed.map(|extent| extent.offset.0..extent.offset.0.saturating_add(extent.len));
+        data.extend(committed.filter(|found| found.start < range.end && found.end > range.start));
+        Ok((data, window.end().min(range.end)))
+    }
+}
