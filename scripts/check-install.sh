@@ -3,14 +3,15 @@
 #
 #   scripts/check-install.sh library   builds the first example of docs/library.md with its git dependencies
 #   scripts/check-install.sh binary    runs `cargo install`, checks the size, and stores a file; compiles RocksDB
-#   scripts/check-install.sh           both, and runs the example
+#   scripts/check-install.sh           both of these, and runs the example
+#   scripts/check-install.sh python    builds the Python wheel with pip, installs it and loads it through fsspec
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh
 . scripts/env.sh
 size_max=80000000
 case $* in
-  '' | library | binary) ;;
+  '' | library | binary | python) ;;
   *) sed -n '2,/^set /s/^# \?//p' scripts/check-install.sh >&2 && exit 2 ;;
 esac
 
@@ -25,6 +26,17 @@ clean_up() {
 }
 trap clean_up EXIT
 cd "$work"
+
+if [ "$*" = python ]; then
+  quarry_install python3-venv
+  git clone --quiet "$repository" clone
+  python3 -m venv venv
+  venv/bin/pip wheel --no-deps ./clone/python
+  venv/bin/pip install ./quarry_fs-*-cp311-abi3-*.whl
+  ls venv/lib/*/site-packages/quarry/{py.typed,_native.pyi}
+  venv/bin/python -c 'import fsspec; print(fsspec.filesystem("quarry"))'
+  exit
+fi
 
 # Prints the first block of the library's page that is in the language $1.
 block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`\$/q;/^\`\`\`/!p}" "$repository/docs/library.md"; }

@@ -33,6 +33,7 @@ mod mounts;
 mod networks;
 mod overload;
 mod power_cut;
+mod python;
 mod retirement;
 mod same_host;
 mod scrub;

@@ -1,0 +1,25 @@
+"""Quarry for Python: an fsspec file system for ``quarry://`` URLs, with snapshots and transactions.
+
+>>> fs = quarry.QuarryFileSystem()
+>>> fs.pipe("/demo/hello.txt", b"hello")
+>>> fs.cat("/demo/hello.txt")
+b'hello'
+"""
+
+from ._native import __version__
+from .errors import PreconditionFailedError, UnknownOutcomeError
+from .filesystem import QuarryFileSystem, Snapshot
+from .reading import ReadFile
+from .transaction import Transaction
+from .writing import WriteFile
+
+__all__ = [
+    "PreconditionFailedError",
+    "QuarryFileSystem",
+    "ReadFile",
+    "Snapshot",
+    "Transaction",
+    "UnknownOutcomeError",
+    "WriteFile",
+    "__version__",
+]

@@ -1,0 +1,65 @@
+//! Runs the tests of the Python package, in `python/tests`, with the native module of the workspace's build.
+
+use anyhow::{Context, Result, ensure};
+use quarry_tests::cluster::Sandbox;
+use quarry_tests::run::{ok, quarry};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The interpreter that `scripts/python.sh` has installed.
+fn interpreter() -> Result<PathBuf> {
+    let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
+    let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
+    let cache = cache.or_else(home).context("HOME is not set")?;
+    let python = cache.join("quarry/python-tools/bin/python");
+    ensure!(
+        python.exists(),
+        "{} is missing: run scripts/python.sh first",
+        python.display()
+    );
+    Ok(python)
+}
+
+/// Runs the tests that match a `-k` expression of pytest against a new cluster. pytest fails if none matches.
+fn pytest(selection: &str) -> Result<()> {
+    let library = quarry().with_file_name("libquarry_python.so");
+    ensure!(
+        library.exists(),
+        "{} is missing: run 'cargo build --workspace' first, as scripts/test.sh does",
+        library.display()
+    );
+    let python = interpreter()?;
+    let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("../python/tests");
+    let sandbox = Sandbox::start(3)?;
+    let scratch = sandbox.scratch.path();
+    let packages = scratch.join("packages");
+    ok(Command::new(&python)
+        .arg(tests.join("stage.py"))
+        .args([&library, &packages]))?;
+    ok(Command::new(&python)
+        .args(["-m", "pytest", "--quiet", "--tb=short", "-k", selection])
+        .arg(&tests)
+        .current_dir(scratch)
+        .env_clear()
+        .env("HOME", scratch)
+        .env("TMPDIR", scratch)
+        .env("PATH", "/usr/sbin:/usr/bin")
+        .env("PYTHONPATH", &packages)
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .env("QUARRY_CLUSTER", sandbox.dev.client_file()))?;
+    sandbox.end()
+}
+
+#[test]
+fn the_package_and_its_manual_work() -> Result<()> {
+    pytest("not test_fsspec.py and not test_long_")
+}
+
+mod long {
+    use super::*;
+
+    #[test]
+    fn fsspecs_abstract_tests_and_worker_processes_pass() -> Result<()> {
+        pytest("test_fsspec.py or test_long_")
+    }
+}
