@@ -122,7 +122,7 @@ subcommands! {
     dataserver::Dataserver => std::convert::identity,
     #[cfg(feature = "servers")]
     config::Config => std::convert::identity,
-    #[cfg(feature = "hdfs")]
+    #[cfg(any(feature = "hdfs", feature = "nbd", feature = "s3"))]
     gateway::Gateway => std::convert::identity,
     status::Status => run_client,
     dashboard::Dashboard => run_client,

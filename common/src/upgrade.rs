@@ -20,7 +20,7 @@ const FEATURES: [(FeatureLevel, &str); 14] = [
     (FeatureLevel::V2, "transactions, counters and locks"),
     (FeatureLevel::V2, "purging deleted files"),
     (FeatureLevel::V2, "time zones and last=N in schedules"),
-    (FeatureLevel::V2, "the HDFS gateway"),
+    (FeatureLevel::V2, "the HDFS and S3 gateways"),
     (FeatureLevel::V2, "scrubbing"),
     (FeatureLevel::V2, "draining, balancing and splitting"),
     (FeatureLevel::V2, "checkpoints of the metadata"),

@@ -148,15 +148,15 @@ metrics! {
     /// Data that repair and balancing have copied to a disk.
     DATASERVER_REPAIRED_BYTES: Counter = "quarry_dataserver_repaired_bytes_total";
 
-    /// The time to execute a NameNode call.
+    /// The time to execute a client's request.
     GATEWAY_REQUEST_DURATION: Histogram = "quarry_gateway_request_duration_seconds";
-    /// NameNode calls that ended with an exception.
+    /// Requests that ended with an error.
     GATEWAY_REQUEST_ERRORS: Counter = "quarry_gateway_request_errors_total";
-    /// Block data sent to Hadoop clients.
+    /// Data sent to clients.
     GATEWAY_READ_BYTES: Counter = "quarry_gateway_read_bytes_total";
-    /// Block data received from Hadoop clients.
+    /// Data received from clients.
     GATEWAY_WRITTEN_BYTES: Counter = "quarry_gateway_written_bytes_total";
-    /// Block transfers that failed with an I/O or checksum error.
+    /// Transfers that failed with an I/O or checksum error.
     GATEWAY_TRANSFER_ERRORS: Counter = "quarry_gateway_transfer_errors_total";
 
     /// The time to answer a request from the kernel.

@@ -2,7 +2,7 @@
 //!
 //! A server, gateway or mount implements [`Source`] and runs [`publish`] as one of its tasks. An [`Exporter`] asks every
 //! source of its process for [`Samples`] on each scrape. Between scrapes only [`RequestMetrics`] and [`Counter`]s are
-//! updated. [`catalog`] defines every metric.
+//! updated. [`catalog`] defines every metric. Gateways accept their connections through [`tcp`].
 
 pub mod catalog;
 mod counter;
@@ -14,6 +14,7 @@ mod registry;
 mod requests;
 mod samples;
 mod server;
+pub mod tcp;
 
 pub use counter::Counter;
 pub use exporter::Exporter;

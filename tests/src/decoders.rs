@@ -128,6 +128,7 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<ScheduleRecord>("ScheduleRecord"),
         record::<accounts::RevokedRecord>("RevokedRecord"),
         record::<accounts::AppliedRecord>("AppliedRecord"),
+        record::<accounts::AccessKeyRecord>("AccessKeyRecord"),
         record::<accounts::GroupRecord>("GroupRecord"),
         record::<accounts::RemovedUserRecord>("RemovedUserRecord"),
         record::<certificates::CertificatesRecord>("CertificatesRecord"),

@@ -30,7 +30,7 @@ pub mod doctor;
 pub mod du;
 pub mod find;
 pub mod fsck;
-#[cfg(feature = "hdfs")]
+#[cfg(any(feature = "hdfs", feature = "nbd", feature = "s3"))]
 pub mod gateway;
 pub mod get;
 pub mod group;

@@ -1,6 +1,6 @@
 //! The async runtime for commands that act as clients of a cluster.
 
-#[cfg(any(feature = "servers", feature = "hdfs"))]
+#[cfg(any(feature = "servers", feature = "hdfs", feature = "nbd", feature = "s3"))]
 pub mod service;
 
 use anyhow::Result;

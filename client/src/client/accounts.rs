@@ -1,13 +1,23 @@
-//! Administration of users, groups, gateways and revocations.
+//! Administration of users, groups, gateways, access keys and revocations.
 
 use crate::client::Client;
 use crate::config::client_file::ClientFile;
 use crate::meta::unexpected;
-use quarry_common::error::{Code, Result};
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, ServerId};
-use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply, Accounts, Group};
+use quarry_common::wire::meta::account::{
+    ACCESS_KEY_ID_LEN, AccessKey, AccountChange, AccountOp, AccountReply, Accounts, Group, Keyring,
+    SecretKey,
+};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{AdminOp, User};
+
+/// Returns `QK` and 90 random bits in base 32.
+fn random_access_key_id() -> String {
+    const DIGITS: &[u8; 32] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+    let digits = std::iter::repeat_with(|| char::from(DIGITS[rand::random_range(0..DIGITS.len())]));
+    "QK".chars().chain(digits).take(ACCESS_KEY_ID_LEN).collect()
+}
 
 impl Client {
     /// Returns the named groups, sorted by name. There are none before feature level 2.
@@ -56,8 +66,8 @@ impl Client {
         })
     }
 
-    /// Revokes all certificates that a user has now, and ends the user's sessions. [`Client::renew_user`] issues a new
-    /// one.
+    /// Revokes all certificates that a user has now, removes the user's access keys and ends the user's sessions.
+    /// [`Client::renew_user`] issues a new certificate.
     ///
     /// # Errors
     /// `NotFound`; `Busy` for this client's own user, unless `force` is set; and those of [`Client::change_accounts`].
@@ -144,6 +154,71 @@ impl Client {
             done => return done,
         }
         self.change_accounts(change).await
+    }
+
+    /// Gives a user a new access key for the S3 gateway, and returns it with its secret.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown user; `TooBig` if the cluster has too many keys; and those of
+    /// [`Client::change_accounts`].
+    pub async fn add_access_key(&self, user: &str) -> Result<(AccessKey, SecretKey)> {
+        let id = random_access_key_id();
+        let change = AccountChange::AddAccessKey {
+            user: user.to_owned(),
+            id: id.clone(),
+        };
+        self.change_accounts(change).await?;
+        let keyring = self.keyring(None).await.map_err(|error| {
+            error.context(format_args!(
+                "access key {id} was added, but its secret could not be read (remove it with 'quarry user key \
+                 remove {user} {id}')"
+            ))
+        })?;
+        let mut keys = keyring.into_iter().flat_map(|keyring| keyring.keys);
+        match keys.find(|(key, _)| key.id == id) {
+            Some((key, Some(secret))) => Ok((key, secret)),
+            _ => Err(Error::new(
+                Code::NotFound,
+                format!("access key {id} was added, but another admin has removed it"),
+            )),
+        }
+    }
+
+    /// Returns the access keys of `user`, or of all users, sorted by user and age. Only an administrator sees those of
+    /// other users.
+    ///
+    /// # Errors
+    /// `NotFound` for an unknown user; `NotPermitted` if it is another user and the caller is not an administrator;
+    /// otherwise the same as [`Client::admin`].
+    pub async fn access_keys(&self, user: Option<&str>) -> Result<Vec<AccessKey>> {
+        let op = AccountOp::AccessKeys(user.map(str::to_owned));
+        match self.account(op).await? {
+            AccountReply::AccessKeys(keys) => Ok(keys),
+            _ => Err(unexpected("access keys")),
+        }
+    }
+
+    /// Removes an access key of a user. Gateways refuse it within seconds.
+    ///
+    /// # Errors
+    /// `NotFound` if the user has no such key; and those of [`Client::change_accounts`].
+    pub async fn remove_access_key(&self, user: &str, id: &str) -> Result<()> {
+        let (user, id) = (user.to_owned(), id.to_owned());
+        self.change_accounts(AccountChange::RemoveAccessKey { user, id })
+            .await
+    }
+
+    /// Returns the users, the access keys and the secrets of those users as whom this client may act. Returns `None` if
+    /// `known` is the [`Keyring::changes`] of the current keyring.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the caller is a gateway or an administrator; `NotSupported` before feature level 2;
+    /// otherwise the same as [`Client::admin`].
+    pub async fn keyring(&self, known: Option<u64>) -> Result<Option<Keyring>> {
+        match self.account(AccountOp::Keyring { known }).await? {
+            AccountReply::Keyring(keyring) => Ok(keyring),
+            _ => Err(unexpected("a keyring")),
+        }
     }
 
     /// Applies a change to users, groups or revocations once, across retries and failovers.

@@ -48,6 +48,7 @@ const OUT_AFTER_SECONDS: u64 = 20;
 /// seed.toml           cluster seed for the metaservers (--processes)
 /// seed.toml.begun-1   bootstrap marker: prevents a second bootstrap if the state is missing
 /// hdfs-address        address of the running HDFS gateway (--hdfs)
+/// s3-address          address of the running S3 gateway (--s3)
 /// dashboard-port      port of the running dashboard
 /// making              exists while the directory is being created
 /// authority.pem       the cluster's certificate authority
@@ -148,6 +149,11 @@ impl DevDir {
     /// The file with the address of the running HDFS gateway.
     pub fn hdfs_address(&self) -> PathBuf {
         self.dir.join("hdfs-address")
+    }
+
+    /// The file with the address of the running S3 gateway.
+    pub fn s3_address(&self) -> PathBuf {
+        self.dir.join("s3-address")
     }
 
     /// Returns ` --dir DIR` (with the leading space) for suggested commands, or an empty string for

@@ -4,12 +4,14 @@ mod actions;
 mod control;
 mod dashboard;
 mod directory;
+mod gateways;
 mod hdfs;
 mod lock;
 mod log;
 mod processes;
 mod readiness;
 mod run;
+mod s3;
 mod servers;
 mod stop;
 
@@ -78,6 +80,12 @@ pub struct Start {
     /// created on first use and becomes the owner of /.
     #[arg(long, value_name = "PORT", verbatim_doc_comment)]
     hdfs: Option<u16>,
+    /// Also run an S3 gateway on this port of 127.0.0.1, such as 9000 (0: any free port)
+    ///
+    /// The buckets are the directories in /. Clients need an access key from
+    /// 'quarry user key add USER'.
+    #[arg(long, value_name = "PORT", verbatim_doc_comment)]
+    s3: Option<u16>,
     /// Serve the web dashboard on this port of 127.0.0.1 [default: 7480, or any port if that is taken]
     ///
     /// It is read-only and needs no login, so every user of this machine can see
@@ -180,13 +188,12 @@ impl Dev {
                     dataservers: self.start.dataservers,
                     disks: self.start.disks,
                 };
+                let on_loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let mode = run::RunMode {
                     processes: self.start.processes,
                     detached: self.start.detached,
-                    hdfs: self
-                        .start
-                        .hdfs
-                        .map(|port| (Ipv4Addr::LOCALHOST, port).into()),
+                    hdfs: self.start.hdfs.map(on_loopback),
+                    s3: self.start.s3.map(on_loopback),
                     dashboard: match (self.start.no_dashboard, self.start.dashboard) {
                         (true, _) => dashboard::Port::Off,
                         (false, None) => dashboard::Port::Default,

@@ -3,11 +3,11 @@
 use super::control::{Request, ask};
 use super::dashboard::{self, Port};
 use super::directory::{DevDir, RequestedTopology, Topology};
-use super::hdfs;
+use super::gateways::Gateway;
 use super::lock::{Holder, Lock, holder};
 use super::log::{log_len, log_tail};
-use super::processes;
 use super::readiness::{READY_TIMEOUT, is_retired, wait_until_ready};
+use super::{hdfs, processes, s3};
 use crate::commands::metaserver::BootstrapMarker;
 use crate::context::Context;
 use crate::error::Interrupted;
@@ -43,6 +43,8 @@ pub struct RunMode {
     pub detached: bool,
     /// The address of the HDFS gateway, if there is one.
     pub hdfs: Option<SocketAddr>,
+    /// The address of the S3 gateway, if there is one.
+    pub s3: Option<SocketAddr>,
     /// The port of the dashboard.
     pub dashboard: Port,
     /// The address of the metrics endpoint, if there is one.
@@ -69,7 +71,8 @@ pub fn foreground(
     };
     let topology = dev_dir.load_or_create(wanted)?;
     processes::wait_for_orphans(dev_dir, &topology)?;
-    hdfs::record_address(dev_dir, None)?;
+    Gateway::Hdfs.record_address(dev_dir, None)?;
+    Gateway::S3.record_address(dev_dir, None)?;
     dashboard::record_port(dev_dir, Port::Off)?;
     // Held until everything has ended.
     let lock = &mut lock;
@@ -86,13 +89,13 @@ pub fn foreground(
             let stored = [ClientFile::identity_file(&path)];
             tokio::spawn(Renewer::new(endpoint, stored, dev_dir.authority(&topology)?).run());
         }
-        // The gateway stops first, while the servers can still answer its last calls.
-        let (started, mut gateway) = tokio::sync::oneshot::channel::<Stopped>();
+        // The gateways stop first, while the servers can still answer their last calls.
+        let (started, mut gateways) = tokio::sync::mpsc::unbounded_channel::<Stopped>();
         let (serving, running_dashboard) = tokio::sync::oneshot::channel::<Option<Dashboard>>();
         let stopped: Stopped = Box::pin(async move {
             stopped.await;
             drop(running_dashboard);
-            if let Ok(stop_gateway) = gateway.try_recv() {
+            while let Ok(stop_gateway) = gateways.try_recv() {
                 stop_gateway.await;
             }
         });
@@ -102,7 +105,13 @@ pub fn foreground(
                 let (address, stop) = Box::pin(hdfs::start(file.clone(), listen)).await?;
                 started.send(stop).ok();
                 mode.hdfs = Some(address);
-                hdfs::record_address(dev_dir, mode.hdfs)?;
+                Gateway::Hdfs.record_address(dev_dir, mode.hdfs)?;
+            }
+            if let Some(listen) = mode.s3 {
+                let (address, stop) = Box::pin(s3::start(file.clone(), listen)).await?;
+                started.send(stop).ok();
+                mode.s3 = Some(address);
+                Gateway::S3.record_address(dev_dir, mode.s3)?;
             }
             let (running, port) =
                 dashboard::start(mode.dashboard, dev_dir.authority(&topology)?, &file)?;
@@ -270,6 +279,7 @@ fn announcement_json(
         "found_without_name": matches!(found, ClientFileLocation::Default(_)),
         "log": mode.detached.then(|| dev_dir.log()),
         "hdfs": mode.hdfs.map(|address| format!("hdfs://{address}")),
+        "s3": mode.s3.map(|address| format!("http://{address}")),
         "dashboard": mode.dashboard.url(),
     })
 }
@@ -331,6 +341,10 @@ fn announcement(
             .map(|url| format!("  dashboard    {url}\n")),
     );
     text.extend(mode.hdfs.map(hdfs::announcement));
+    text.extend(
+        mode.s3
+            .map(|address| s3::announcement(address, &command, &topology.admin)),
+    );
     let place = dev_dir.dir_flag();
     if mode.processes {
         text.push_str(&format!(
@@ -387,7 +401,8 @@ pub fn detach(
                 let mode = RunMode {
                     processes: ask(dev_dir, &Request::Status)?.is_some(),
                     detached: true,
-                    hdfs: hdfs::recorded_address(dev_dir),
+                    hdfs: Gateway::Hdfs.recorded_address(dev_dir),
+                    s3: Gateway::S3.recorded_address(dev_dir),
                     dashboard: dashboard::recorded_port(dev_dir),
                     metrics: asked.metrics,
                 };
@@ -397,7 +412,8 @@ pub fn detach(
                         "quarry: the cluster is already running, so --metrics-listen has no effect"
                     );
                 }
-                hdfs::check_running(dev_dir, asked.hdfs, mode.hdfs)?;
+                Gateway::Hdfs.check_running(dev_dir, asked.hdfs, mode.hdfs)?;
+                Gateway::S3.check_running(dev_dir, asked.s3, mode.s3)?;
                 if asked.processes && !mode.processes {
                     bail!(
                         "the cluster in {} is already running in one process ({pid}): stop it \
@@ -463,6 +479,9 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, mode: RunMode) -> Result<C
     if let Some(address) = mode.hdfs {
         command.arg("--hdfs").arg(address.port().to_string());
     }
+    if let Some(address) = mode.s3 {
+        command.arg("--s3").arg(address.port().to_string());
+    }
     command.args(mode.dashboard.flags());
     if let Some(address) = mode.metrics {
         command.arg("--metrics-listen").arg(address.to_string());
@@ -514,6 +533,7 @@ mod tests {
             processes: true,
             detached: true,
             hdfs: Some(([127, 0, 0, 1], 8020).into()),
+            s3: Some(([127, 0, 0, 1], 9000).into()),
             dashboard: Port::Given(7480),
             metrics: None,
         };
@@ -533,6 +553,8 @@ mod tests {
             "process 7",
             "http://127.0.0.1:7480/",
             "fs.defaultFS=hdfs://127.0.0.1:8020",
+            "--endpoint-url http://127.0.0.1:9000",
+            "export $(quarry --cluster /d/client.toml user key add anna)",
         ] {
             assert!(text.contains(part), "{part} in {text}");
         }

@@ -1,6 +1,12 @@
 //! `quarry gateway`: serves the cluster through the protocols of other storage systems.
 
+#[cfg(feature = "hdfs")]
 mod hdfs;
+#[cfg(feature = "nbd")]
+mod nbd;
+#[cfg(feature = "s3")]
+mod s3;
+mod service;
 
 use crate::context::Context;
 use anyhow::Result;
@@ -15,7 +21,12 @@ pub struct Gateway {
 
 #[derive(Debug, Subcommand)]
 enum Protocol {
-    Hdfs(hdfs::Hdfs),
+    #[cfg(feature = "hdfs")]
+    Hdfs(Box<hdfs::Hdfs>),
+    #[cfg(feature = "nbd")]
+    Nbd(Box<nbd::Nbd>),
+    #[cfg(feature = "s3")]
+    S3(Box<s3::S3>),
 }
 
 impl Gateway {
@@ -25,7 +36,12 @@ impl Gateway {
     /// The gateway cannot start, a request fails, or a file cannot be written.
     pub fn run(self, context: &Context) -> Result<()> {
         match self.protocol {
+            #[cfg(feature = "hdfs")]
             Protocol::Hdfs(hdfs) => hdfs.run(context),
+            #[cfg(feature = "nbd")]
+            Protocol::Nbd(nbd) => nbd.run(context),
+            #[cfg(feature = "s3")]
+            Protocol::S3(s3) => s3.run(context),
         }
     }
 }

@@ -1,6 +1,7 @@
 //! `quarry user`: manages users and issues their client files.
 
 pub mod ids;
+mod key;
 pub mod show;
 
 use crate::context::Context;
@@ -53,7 +54,12 @@ enum Action {
         #[arg(value_parser = name)]
         name: String,
     },
-    /// Revoke all of a user's client files
+    /// Manage the access keys with which users sign S3 requests
+    Key {
+        #[command(subcommand)]
+        action: key::Action,
+    },
+    /// Revoke all of a user's client files and access keys
     ///
     /// Every server closes the user's connections within seconds, and the user's locks are
     /// released. The account and its files stay. 'quarry user renew' issues a new client file.
@@ -66,7 +72,7 @@ enum Action {
         #[arg(long)]
         force: bool,
     },
-    /// Remove a user and revoke the user's client files
+    /// Remove a user and revoke the user's client files and access keys
     ///
     /// The user's files stay, including /home/NAME. The uid is not given to another user
     /// unless 'quarry user add --uid' asks for it.
@@ -162,6 +168,7 @@ impl User {
                     false => context.print(&show::details(&accounts, user, &[])),
                 }
             }
+            Action::Key { action } => Box::pin(action.run(context)).await,
             Action::Revoke { name, force } => {
                 let revoke = async |client: &Client| {
                     client.revoke_user(&name, force).await?;
@@ -172,7 +179,9 @@ impl User {
                         .to_owned(),
                     false => format!("'quarry user renew {name}' issues a new one"),
                 };
-                let text = format!("revoked all client files of user {name}; {remedy}");
+                let text = format!(
+                    "revoked all client files of user {name}, and any access keys; {remedy}"
+                );
                 report(context, &json!({ "name": name, "revoked": true }), &text)
             }
             Action::Remove { name } => {

@@ -1,4 +1,4 @@
-//! Requests about users, groups and revocation, and their replies.
+//! Requests about users, groups, access keys and revocation, and their replies.
 
 use super::admin::User;
 use crate::identity::Revocations;
@@ -13,7 +13,13 @@ pub const ADMIN_GROUP: &str = "quarry-admin";
 /// The built-in group of gateways, which may act for ordinary users. It has no gid.
 pub const GATEWAY_GROUP: &str = "quarry-gateway";
 
-/// A request about users, groups and revocation.
+/// The access keys of a cluster. A [`Keyring`] with all of them fits in one message.
+pub const ACCESS_KEYS_MAX: usize = 10_000;
+
+/// The length of an access key's id, which consists of capital letters and digits.
+pub const ACCESS_KEY_ID_LEN: usize = 20;
+
+/// A request about users, groups, access keys and revocation.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum AccountOp {
     /// The named groups. Open to all users. → `Groups`
@@ -32,9 +38,16 @@ pub enum AccountOp {
         /// The `changes` of the last reply, if there was one.
         known: Option<u64>,
     },
+    /// The access keys of one user or of all, without their secrets. Only admins see those of others. → `AccessKeys`
+    AccessKeys(Option<String>),
+    /// What is needed to verify signatures. For gateways and admins. → `Keyring`
+    Keyring {
+        /// The `changes` of the last reply, if there was one.
+        known: Option<u64>,
+    },
 }
 
-/// A change to users, groups or revocations.
+/// A change to users, groups, access keys or revocations.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AccountChange {
     /// Adds a user and creates `/home/NAME`. The uid may be that of a removed user.
@@ -44,14 +57,14 @@ pub enum AccountChange {
         /// Further groups by name, including the built-in ones.
         groups: Vec<String>,
     },
-    /// Revokes all certificates that a user has now.
+    /// Revokes all certificates that a user has now, and removes the user's access keys.
     RevokeUser {
         /// The user.
         name: String,
         /// Whether admins may revoke their own certificates.
         force: bool,
     },
-    /// Removes a user and revokes the user's certificates. The files stay.
+    /// Removes a user with the user's access keys, and revokes the user's certificates. The files stay.
     RemoveUser(String),
     /// Gives a gid a name.
     AddGroup {
@@ -90,6 +103,20 @@ pub enum AccountChange {
         /// Revoke it even if the cluster never had that id.
         force: bool,
     },
+    /// Gives a user an access key.
+    AddAccessKey {
+        /// The user.
+        user: String,
+        /// A random id of [`ACCESS_KEY_ID_LEN`] characters.
+        id: String,
+    },
+    /// Removes an access key.
+    RemoveAccessKey {
+        /// The user who has it.
+        user: String,
+        /// Its id.
+        id: String,
+    },
 }
 
 /// The reply to an [`AccountOp`].
@@ -110,6 +137,42 @@ pub enum AccountReply {
         /// `None` if the list that the dataserver knows is current.
         revocations: Option<Revocations>,
     },
+    /// Access keys, sorted by user and age.
+    AccessKeys(Vec<AccessKey>),
+    /// `None` if the keyring that the gateway knows is current.
+    Keyring(Option<Keyring>),
+}
+
+/// The public half of the credentials with which a user signs S3 requests.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessKey {
+    /// What S3 clients call the access key id.
+    pub id: String,
+    /// The user as whom signed requests act.
+    pub user: String,
+    /// When it was added.
+    pub created: Nanos,
+}
+
+/// The secret half of an [`AccessKey`]. Its `Debug` output does not show it.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SecretKey(pub String);
+
+impl std::fmt::Debug for SecretKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("SecretKey(..)")
+    }
+}
+
+/// All users and access keys at one moment.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Keyring {
+    /// The number of account changes so far.
+    pub changes: u64,
+    /// The users, sorted by name.
+    pub users: Vec<User>,
+    /// The keys. A secret is left out if the receiver may not act as the key's user.
+    pub keys: Vec<(AccessKey, Option<SecretKey>)>,
 }
 
 /// The name of a gid. Its members are the users that have the gid.

@@ -1,5 +1,6 @@
-//! Handles requests about users, groups and revocation.
+//! Handles requests about users, groups, access keys and revocation.
 
+mod access_keys;
 mod gateway;
 mod revocation;
 
@@ -40,6 +41,17 @@ impl Service {
                 peer.dataserver()?;
                 self.admission_for_dataserver(known).await
             }
+            AccountOp::AccessKeys(user) => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                let keys = self.access_keys(peer, user.as_deref())?;
+                Ok(AccountReply::AccessKeys(keys))
+            }
+            AccountOp::Keyring { known } => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                self.keyring(peer, known).map(AccountReply::Keyring)
+            }
         }
     }
 
@@ -55,7 +67,12 @@ impl Service {
             };
         }
         is_admin?;
-        let feature = "changing groups, gateways and revocations";
+        let feature = match change {
+            AccountChange::AddAccessKey { .. } | AccountChange::RemoveAccessKey { .. } => {
+                "an access key"
+            }
+            _ => "changing groups, gateways and revocations",
+        };
         self.level()?.require(FeatureLevel::V2, feature)?;
         self.check_revocation(&change)?;
         let command = accounts::Change::Request {

@@ -1,8 +1,9 @@
-//! Applies changes to users, groups, revocations and read encryption.
+//! Applies changes to users, groups, access keys, revocations and read encryption.
 //!
 //! These requests have no session. Each carries a random number instead, and the state remembers the latest ones, so
 //! that a retry does not fail or undo what happened in between.
 
+mod access_keys;
 mod groups;
 mod read_encryption;
 mod records;
@@ -10,6 +11,7 @@ mod records;
 mod tests;
 mod users;
 
+pub use access_keys::{AccessKeyRecord, access_keys};
 pub use read_encryption::encrypts_reads;
 pub(super) use records::count_changes;
 pub use records::{
@@ -76,10 +78,12 @@ fn change_account(
         AccountChange::AddUser { user, groups } => users::add(txn, user, &groups)?,
         AccountChange::RevokeUser { name, force } => {
             users::check_revocable(txn, by, &name, force)?;
+            access_keys::remove_all(txn, &name)?;
             revoke(txn, Role::User, &name, clock)?;
         }
         AccountChange::RemoveUser(name) => {
             users::remove(txn, by, &name)?;
+            access_keys::remove_all(txn, &name)?;
             revoke(txn, Role::User, &name, clock)?;
         }
         AccountChange::AddGroup { name, gid } => groups::add(txn, &name, gid)?,
@@ -88,6 +92,8 @@ fn change_account(
         AccountChange::RemoveMembers { group, users } => {
             groups::remove_members(txn, &group, &users)?
         }
+        AccountChange::AddAccessKey { user, id } => access_keys::add(txn, user, id)?,
+        AccountChange::RemoveAccessKey { user, id } => access_keys::remove(txn, &user, &id)?,
         // The leader has checked what depends on the Raft group and on which disks are up.
         AccountChange::RevokeDataserver { id, .. } => {
             revoke(txn, Role::Dataserver, &id.to_string(), clock)?

@@ -260,3 +260,55 @@ fn nothing_new_is_stored_at_the_first_level() {
     let mut keys = world.dump().into_iter().map(|(_, key, _)| key);
     assert!(!keys.any(|key| key.starts_with(b"accounts/")));
 }
+
+fn add_key(user: &str, digit: char) -> AccountChange {
+    let (user, id) = (user.to_owned(), digit.to_string().repeat(20));
+    AddAccessKey { user, id }
+}
+
+fn remove_key(user: &str, digit: char) -> AccountChange {
+    let (user, id) = (user.to_owned(), digit.to_string().repeat(20));
+    RemoveAccessKey { user, id }
+}
+
+fn key_owners(cluster: &Cluster) -> Vec<String> {
+    let records = access_keys(&*cluster.world.kv).unwrap();
+    records.into_iter().map(|record| record.key.user).collect()
+}
+
+#[test]
+fn an_access_key_belongs_to_one_existing_user() {
+    let mut cluster = Cluster::new();
+    cluster.add(user("bob", 1001), &[]).unwrap();
+    cluster.change(add_key("bob", 'A')).unwrap();
+    cluster.refuses(add_key("ann", 'A'), Code::Exists);
+    cluster.refuses(add_key("nobody", 'B'), Code::NotFound);
+    cluster.refuses(add_key("bob", '/'), Code::Invalid);
+    cluster.refuses(remove_key("ann", 'A'), Code::NotFound);
+    cluster.refuses(remove_key("bob", 'B'), Code::NotFound);
+    assert_eq!(key_owners(&cluster), ["bob"]);
+    cluster.change(remove_key("bob", 'A')).unwrap();
+    assert!(key_owners(&cluster).is_empty());
+}
+
+#[test]
+fn a_retry_does_not_bring_back_a_removed_access_key() {
+    let mut cluster = Cluster::new();
+    cluster.send(100, add_key("ann", 'A')).unwrap();
+    cluster.change(remove_key("ann", 'A')).unwrap();
+    cluster.send(100, add_key("ann", 'A')).unwrap();
+    assert!(key_owners(&cluster).is_empty());
+}
+
+#[test]
+fn revoking_or_removing_a_user_removes_the_access_keys() {
+    for change in [revoke_user("bob", false), RemoveUser("bob".into())] {
+        let mut cluster = Cluster::new();
+        cluster.add(user("bob", 1001), &[]).unwrap();
+        for (user, digit) in [("bob", 'A'), ("ann", 'B'), ("bob", 'C')] {
+            cluster.change(add_key(user, digit)).unwrap();
+        }
+        cluster.change(change).unwrap();
+        assert_eq!(key_owners(&cluster), ["ann"]);
+    }
+}

@@ -1,5 +1,6 @@
 //! Users, groups, gateways and revocation.
 
+mod access_keys;
 mod gateway;
 mod groups;
 mod revocation;

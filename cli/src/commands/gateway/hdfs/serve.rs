@@ -1,21 +1,15 @@
-//! Runs a gateway until a signal arrives.
+//! The flags of a gateway, and its start.
 
 use super::values;
+use crate::commands::gateway::service::{self, Running};
 use crate::commands::user;
-use crate::context::runtime::service::{self, Stopped};
-use crate::context::{Context, connect};
-use crate::error::Interrupted;
+use crate::context::Context;
 use anyhow::Result;
-use quarry_client::{ClientFile, Options};
+use quarry_client::{Client, Options};
 use quarry_hdfs::{Config, Network, Server, Simple};
-use quarry_monitor::Exporter;
 use quarry_monitor::http::parse_listen;
 use serde_json::json;
 use std::net::SocketAddr;
-use std::time::Duration;
-
-/// How long a stop waits for the cluster. Everything that the gateway has acknowledged is already durable.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, clap::Args)]
 pub struct Serve {
@@ -48,44 +42,26 @@ pub struct Serve {
 impl Serve {
     /// Serves until SIGTERM or Ctrl-C.
     pub fn run(self, context: &Context) -> Result<()> {
-        let found = ClientFile::find(context.cluster.as_deref())?;
         let options = Options {
             host: self.host.clone(),
             ..Options::default()
         };
         let metrics_listen = self.metrics_listen;
         let config = self.config();
-        service::run(async move |mut stopped: Stopped| {
-            let _exporter = metrics_listen.map(Exporter::start).transpose()?;
-            let start = async {
-                let client = connect(found, options).await?;
-                match Server::start(client.clone(), config).await {
-                    Ok(server) => Ok((client, server)),
-                    Err(error) => {
-                        client.close().await.ok();
-                        Err(anyhow::Error::from(error))
-                    }
-                }
-            };
-            let (client, server) = tokio::select! {
-                started = Box::pin(start) => started?,
-                () = &mut stopped => return Err(Interrupted.into()),
-            };
-            let announced = announce(context, &server);
-            if announced.is_ok() {
-                stopped.await;
-            }
-            let stop = Box::pin(async {
-                server.shutdown().await;
-                client.close().await
-            });
-            match tokio::time::timeout(STOP_TIMEOUT, stop).await {
-                Ok(Ok(())) => {}
-                Ok(Err(error)) => tracing::warn!(%error, "cannot close the session"),
-                Err(_) => tracing::warn!("stopping without an answer from the cluster"),
-            }
-            announced
-        })
+        let start = async move |client: Client| -> quarry_common::Result<Running> {
+            let server = Server::start(client, config).await?;
+            let (address, listen) = (server.advertised_address(), server.local_address());
+            let json = json!({ "ready": true, "address": address, "listen": listen.to_string() });
+            Ok(Running {
+                url: format!("hdfs://{address}"),
+                json,
+                shutdown: Box::pin(async move {
+                    server.shutdown().await;
+                    Ok(())
+                }),
+            })
+        };
+        service::run(context, options, metrics_listen, start)
     }
 
     fn config(self) -> Config {
@@ -100,14 +76,4 @@ impl Serve {
         }
         config
     }
-}
-
-/// Prints one line, so that a script can wait for it.
-fn announce(context: &Context, server: &Server) -> Result<()> {
-    let (address, listen) = (server.advertised_address(), server.local_address());
-    let object = json!({ "ready": true, "address": address, "listen": listen.to_string() });
-    context.print(&match context.json {
-        true => format!("{object}\n"),
-        false => format!("ready: hdfs://{address}\n"),
-    })
 }

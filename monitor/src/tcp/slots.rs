@@ -35,8 +35,8 @@ impl Table {
 /// The open connections of a listener.
 #[derive(Debug)]
 pub(super) struct Slots {
-    total_max: usize,
-    per_address_max: usize,
+    pub total_max: usize,
+    pub per_address_max: usize,
     table: Mutex<Table>,
 }
 
@@ -79,11 +79,11 @@ impl Slots {
 
 /// The right to keep a connection open.
 #[derive(Debug)]
-pub(crate) struct Slot {
+pub struct Slot {
     slots: Arc<Slots>,
     id: u64,
     /// Cancelled when a newer connection takes the slot.
-    pub(super) evicted: CancellationToken,
+    pub evicted: CancellationToken,
 }
 
 impl Slot {

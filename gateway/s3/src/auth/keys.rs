@@ -1,0 +1,200 @@
+//! A cache of the cluster's users and access keys.
+
+use quarry_client::Client;
+use quarry_common::Result;
+use quarry_common::ids::Uid;
+use quarry_common::wire::meta::User;
+use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, Keyring, SecretKey};
+use s3s::{S3Result, s3_error};
+use std::collections::HashMap;
+use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+/// How often the cache is checked. The removal of a key or a change of groups takes this long to reach a gateway.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long a request waits for a refresh.
+const REFRESH_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A [`Keyring`] with indexes.
+#[derive(Default)]
+struct Table {
+    /// `None` before the first load.
+    changes: Option<u64>,
+    users: Vec<User>,
+    /// Indexes into `users`.
+    by_uid: HashMap<Uid, usize>,
+    by_key: HashMap<String, (usize, Option<SecretKey>)>,
+}
+
+impl Table {
+    fn new(keyring: Keyring) -> Table {
+        let (mut by_name, mut by_uid) = (HashMap::new(), HashMap::new());
+        for (index, user) in keyring.users.iter().enumerate() {
+            by_name.insert(user.name.clone(), index);
+            by_uid.entry(user.uid).or_insert(index);
+        }
+        let keys = keyring.keys.into_iter();
+        let by_key =
+            keys.filter_map(|(key, secret)| Some((key.id, (*by_name.get(&key.user)?, secret))));
+        Table {
+            changes: Some(keyring.changes),
+            users: keyring.users,
+            by_uid,
+            by_key: by_key.collect(),
+        }
+    }
+
+    fn find(&self, id: &str) -> S3Result<(User, SecretKey)> {
+        match self.by_key.get(id) {
+            Some((index, Some(secret))) => Ok((self.users[*index].clone(), secret.clone())),
+            Some((_, None)) => Err(s3_error!(
+                AccessDenied,
+                "this gateway may not act as the user of this access key, who has the rights of root or of an admin: \
+                 use the key of an ordinary user"
+            )),
+            None => Err(s3_error!(
+                InvalidAccessKeyId,
+                "the access key does not exist: an admin can create one with 'quarry user key add USER'"
+            )),
+        }
+    }
+}
+
+struct Cache {
+    table: Table,
+    /// The table has every change that was made before this time.
+    as_of: Instant,
+}
+
+/// The users and access keys, at most [`Keys::AGE_MAX`] old.
+pub(crate) struct Keys {
+    client: Client,
+    cache: RwLock<Cache>,
+    /// Lets one refresh run at a time, so that many cache misses cost one request.
+    refreshing: Mutex<()>,
+}
+
+impl Keys {
+    /// An older cache is refreshed before it is used, because a key may have been removed. This outlasts an election.
+    pub const AGE_MAX: Duration = Duration::from_secs(10);
+
+    pub async fn load(client: Client) -> Result<Keys> {
+        let as_of = Instant::now();
+        let keyring = client.keyring(None).await?;
+        let table = keyring.map(Table::new).unwrap_or_default();
+        Ok(Keys {
+            client,
+            cache: RwLock::new(Cache { table, as_of }),
+            refreshing: Mutex::new(()),
+        })
+    }
+
+    fn cache(&self) -> RwLockReadGuard<'_, Cache> {
+        self.cache.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The time since the cluster last confirmed the cache.
+    pub fn age(&self) -> Duration {
+        self.cache().as_of.elapsed()
+    }
+
+    pub fn user(&self, uid: Uid) -> Option<User> {
+        let cache = self.cache();
+        let index = *cache.table.by_uid.get(&uid)?;
+        Some(cache.table.users[index].clone())
+    }
+
+    /// Returns the user and the secret of an access key.
+    pub async fn find(&self, id: &str) -> S3Result<(User, SecretKey)> {
+        let (asked_at, is_fresh) = (Instant::now(), self.age() < Keys::AGE_MAX);
+        let cached = self.cache().table.find(id);
+        // A key that is missing may just have been added.
+        if (is_fresh && cached.is_ok()) || id.len() != ACCESS_KEY_ID_LEN {
+            return cached;
+        }
+        let refreshed = timeout(REFRESH_TIMEOUT, Box::pin(self.refresh(asked_at))).await;
+        if !matches!(refreshed, Ok(Ok(()))) {
+            return Err(s3_error!(
+                ServiceUnavailable,
+                "the gateway cannot get the access keys from the cluster: try again, or see its log"
+            ));
+        }
+        self.cache().table.find(id)
+    }
+
+    /// Returns when the cache has every change that was made before `since`. Cancel-safe.
+    async fn refresh(&self, since: Instant) -> Result<()> {
+        let _turn = self.refreshing.lock().await;
+        let (known, as_of) = {
+            let cache = self.cache();
+            (cache.table.changes, cache.as_of)
+        };
+        if as_of > since {
+            return Ok(());
+        }
+        let started = Instant::now();
+        let table = self.client.keyring(known).await?.map(Table::new);
+        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        if let Some(table) = table {
+            cache.table = table;
+        }
+        cache.as_of = started;
+        Ok(())
+    }
+
+    /// Refreshes the cache until it is dropped.
+    pub async fn keep_current(&self) {
+        let mut was_failing = false;
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            let outcome = Box::pin(self.refresh(Instant::now())).await;
+            match (&outcome, was_failing) {
+                (Err(error), false) => tracing::warn!(%error, "cannot refresh the access keys"),
+                (Ok(()), true) => tracing::info!("the access keys are current again"),
+                _ => {}
+            }
+            was_failing = outcome.is_err();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use quarry_common::time::Nanos;
+    use quarry_common::wire::meta::account::AccessKey;
+    use s3s::S3ErrorCode;
+
+    #[test]
+    fn a_key_needs_a_user_and_a_secret() {
+        let user = |name: &str, uid: u32| User {
+            name: name.to_owned(),
+            uid: Uid(uid),
+            gids: Vec::new(),
+            admin: uid == 0,
+        };
+        let key = |id: &str, user: &str| AccessKey {
+            id: id.to_owned(),
+            user: user.to_owned(),
+            created: Nanos(0),
+        };
+        let secret = SecretKey("secret".to_owned());
+        let table = Table::new(Keyring {
+            changes: 1,
+            users: vec![user("root", 0), user("anna", 1000)],
+            keys: vec![
+                (key("A", "anna"), Some(secret.clone())),
+                (key("B", "root"), None),
+                (key("C", "gone"), Some(secret.clone())),
+            ],
+        });
+        assert_eq!(table.find("A").unwrap(), (user("anna", 1000), secret));
+        let refusal = |id: &str| table.find(id).unwrap_err().code().clone();
+        assert_eq!(refusal("B"), S3ErrorCode::AccessDenied);
+        assert_eq!(refusal("C"), S3ErrorCode::InvalidAccessKeyId);
+        assert_eq!(refusal("D"), S3ErrorCode::InvalidAccessKeyId);
+    }
+}

@@ -1,0 +1,354 @@
+//! Checks the head of a request before s3s verifies its signature.
+//!
+//! s3s 0.14.1 accepts Signature V2, presigned URLs of any life, and `x-amz-*` headers that the signature does not cover.
+//! With the last, the holder of a presigned upload URL could add `x-amz-copy-source` and so read other objects. It also
+//! holds form uploads in memory, and panics on some malformed dates and metadata.
+
+use super::query::Query;
+use crate::error::not_implemented;
+use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
+use http::{Method, Request};
+use s3s::{S3Error, S3Result, s3_error};
+use std::time::Duration;
+
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+
+/// A signature in a header covers this value as the payload hash. In a presigned request it only adds a check.
+const PAYLOAD_HASH: &str = "x-amz-content-sha256";
+
+/// The prefixes of the headers that SDKs move into the query of a presigned URL. Checksums are left out, because some
+/// SDKs add that of an empty body.
+const HOISTED: [&str; 10] = [
+    "x-amz-acl",
+    "x-amz-copy-source",
+    "x-amz-grant-",
+    "x-amz-meta-",
+    "x-amz-metadata-directive",
+    "x-amz-object-lock-",
+    "x-amz-server-side-encryption",
+    "x-amz-storage-class",
+    "x-amz-tagging",
+    "x-amz-write-offset-bytes",
+];
+
+/// The parts of a Signature V4 that are checked here.
+struct Signature<'a> {
+    credential: &'a str,
+    date: &'a str,
+    /// The names, separated by semicolons.
+    signed_headers: &'a str,
+}
+
+/// Refuses a request unless it has a Signature V4 that claims to cover everything that the gateway acts on. Turns the
+/// `x-amz-*` parameters of a presigned URL back into headers.
+pub(crate) fn screen<B>(request: &mut Request<B>, presigned_life_max: Duration) -> S3Result<()> {
+    let (query, headers) = (Query::of(request.uri()), request.headers());
+    if request.method() == Method::POST && is_form(headers) {
+        return Err(not_implemented("uploading with an HTML form"));
+    }
+    if query.get("Signature").is_some() {
+        return Err(not_version_4());
+    }
+    let is_presigned = query.get("X-Amz-Signature").is_some();
+    let signature = match (headers.get(AUTHORIZATION), is_presigned) {
+        (Some(authorization), false) => from_header(authorization, headers)?,
+        (None, true) => from_query(&query, presigned_life_max)?,
+        (Some(_), true) => {
+            return Err(s3_error!(
+                InvalidArgument,
+                "a request may be signed in its Authorization header or in its URL, but not in both"
+            ));
+        }
+        (None, false) => {
+            return Err(s3_error!(
+                AccessDenied,
+                "the request is not signed: an admin can create an access key with 'quarry user key add USER'"
+            ));
+        }
+    };
+    signature.check_scope()?;
+    signature.check_coverage(headers)?;
+    if is_presigned {
+        restore_headers(&query, request.headers_mut())?;
+    }
+    check_metadata(request.headers())
+}
+
+fn is_form(headers: &HeaderMap) -> bool {
+    headers.get_all(CONTENT_TYPE).iter().any(|value| {
+        let value = value.as_bytes().to_ascii_lowercase();
+        value.trim_ascii().starts_with(b"multipart/form-data")
+    })
+}
+
+fn not_version_4() -> S3Error {
+    s3_error!(
+        InvalidRequest,
+        "this gateway accepts only Signature V4 ({ALGORITHM}): in boto3, set signature_version='s3v4'"
+    )
+}
+
+fn from_header<'a>(
+    authorization: &'a HeaderValue,
+    headers: &'a HeaderMap,
+) -> S3Result<Signature<'a>> {
+    let text = authorization.to_str().unwrap_or_default();
+    let Some((ALGORITHM, fields)) = text.split_once(' ') else {
+        return Err(not_version_4());
+    };
+    // To s3s, a space before a comma is part of a header's name. Trimming it would count that header as signed.
+    let mut fields = fields.split(',').map(str::trim_start);
+    let mut field = |name: &str| fields.next().and_then(|field| field.strip_prefix(name));
+    let (Some(credential), Some(signed_headers), Some(_)) = (
+        field("Credential="),
+        field("SignedHeaders="),
+        field("Signature="),
+    ) else {
+        return Err(s3_error!(
+            AuthorizationHeaderMalformed,
+            "expected Credential, SignedHeaders and Signature in the Authorization header"
+        ));
+    };
+    let date = headers
+        .get("x-amz-date")
+        .and_then(|date| date.to_str().ok());
+    Ok(Signature {
+        credential,
+        date: date.unwrap_or_default(),
+        signed_headers,
+    })
+}
+
+fn from_query(query: &Query, life_max: Duration) -> S3Result<Signature<'_>> {
+    let parameter = |name: &str| {
+        let missing = || {
+            s3_error!(
+                AuthorizationQueryParametersError,
+                "the presigned URL has no {name}"
+            )
+        };
+        query.get(name).ok_or_else(missing)
+    };
+    if parameter("X-Amz-Algorithm")? != ALGORITHM {
+        return Err(not_version_4());
+    }
+    if life_max.is_zero() {
+        return Err(s3_error!(
+            AccessDenied,
+            "this gateway accepts no presigned URLs"
+        ));
+    }
+    let (life, life_max) = (parameter("X-Amz-Expires")?, life_max.as_secs());
+    if !life.parse::<u64>().is_ok_and(|life| life <= life_max) {
+        return Err(s3_error!(
+            AuthorizationQueryParametersError,
+            "X-Amz-Expires must be at most {life_max} seconds: presign the URL for a shorter time"
+        ));
+    }
+    Ok(Signature {
+        credential: parameter("X-Amz-Credential")?,
+        date: parameter("X-Amz-Date")?,
+        signed_headers: parameter("X-Amz-SignedHeaders")?,
+    })
+}
+
+impl Signature<'_> {
+    fn check_scope(&self) -> S3Result<()> {
+        if !has_form(self.date, "00000000T000000Z") {
+            return Err(s3_error!(
+                AccessDenied,
+                "expected an x-amz-date of the form YYYYMMDDTHHMMSSZ"
+            ));
+        }
+        let parts: Vec<&str> = self.credential.split('/').collect();
+        match parts[..] {
+            [_, day, _, "s3", "aws4_request"] if has_form(day, "00000000") => Ok(()),
+            _ => Err(s3_error!(
+                AuthorizationHeaderMalformed,
+                "expected a credential of the form ACCESS_KEY/YYYYMMDD/REGION/s3/aws4_request"
+            )),
+        }
+    }
+
+    fn check_coverage(&self, headers: &HeaderMap) -> S3Result<()> {
+        let is_listed = |name: &str| self.signed_headers.split(';').any(|signed| signed == name);
+        for (name, value) in headers {
+            let name = name.as_str();
+            // The host can name the bucket.
+            if name != "host" && !name.starts_with("x-amz-") {
+                continue;
+            }
+            // s3s leaves a header out of the signature if its value is not UTF-8.
+            if str::from_utf8(value.as_bytes()).is_err() {
+                return Err(s3_error!(InvalidArgument, "the header {name} is not UTF-8"));
+            }
+            if name != PAYLOAD_HASH && !is_listed(name) {
+                return Err(s3_error!(
+                    AccessDenied,
+                    "the header {name} is not signed: sign it, or leave it out"
+                ));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether `text` equals `form`, in which `0` stands for any digit.
+fn has_form(text: &str, form: &str) -> bool {
+    let fits =
+        |(byte, wanted): (u8, u8)| byte == wanted || (wanted == b'0' && byte.is_ascii_digit());
+    text.len() == form.len() && text.bytes().zip(form.bytes()).all(fits)
+}
+
+/// The signature covers the query. Without this, a presigned copy would store an empty object.
+fn restore_headers(query: &Query, headers: &mut HeaderMap) -> S3Result<()> {
+    for (name, value) in &query.0 {
+        let name = name.to_ascii_lowercase();
+        if !HOISTED.iter().any(|prefix| name.starts_with(prefix)) {
+            continue;
+        }
+        let invalid = || {
+            s3_error!(
+                InvalidArgument,
+                "invalid parameter '{}'",
+                name.escape_debug()
+            )
+        };
+        let header = HeaderName::from_bytes(name.as_bytes()).map_err(|_| invalid())?;
+        let value = HeaderValue::from_bytes(value.as_bytes()).map_err(|_| invalid())?;
+        if !headers.contains_key(&header) {
+            headers.try_insert(header, value).map_err(|_| invalid())?;
+        }
+    }
+    Ok(())
+}
+
+/// s3s takes `=?=` for both the start and the end of an encoded word (RFC 2047), and panics.
+fn check_metadata(headers: &HeaderMap) -> S3Result<()> {
+    for (name, value) in headers {
+        if !name.as_str().starts_with("x-amz-meta-") {
+            continue;
+        }
+        let text = String::from_utf8_lossy(value.as_bytes());
+        if text.split_whitespace().any(|word| word == "=?=") {
+            return Err(s3_error!(
+                InvalidArgument,
+                "the header {name} has an invalid encoded word"
+            ));
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use s3s::S3ErrorCode::{self, *};
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+    const CREDENTIAL: &str = "KEY/20260102/us-east-1/s3/aws4_request";
+
+    fn request(query: &str, headers: &[(&str, &str)]) -> Request<()> {
+        let mut builder = Request::post(format!("/bucket/key?{query}")).header("host", "localhost");
+        for (name, value) in headers {
+            builder = builder.header(*name, *value);
+        }
+        builder.body(()).unwrap()
+    }
+
+    fn signed(credential: &str, signed: &str, more: &[(&str, &str)]) -> Request<()> {
+        let authorization =
+            format!("{ALGORITHM} Credential={credential}, SignedHeaders={signed},Signature=0");
+        let mut headers = vec![
+            ("authorization", authorization.as_str()),
+            ("x-amz-date", "20260102T030405Z"),
+            (PAYLOAD_HASH, "UNSIGNED-PAYLOAD"),
+        ];
+        headers.extend_from_slice(more);
+        request("", &headers)
+    }
+
+    fn presigned(life: &str) -> String {
+        format!(
+            "X-Amz-Algorithm={ALGORITHM}&X-Amz-Credential={}&X-Amz-Date=20260102T030405Z&X-Amz-Expires={life}\
+             &X-Amz-SignedHeaders=host&X-Amz-Signature=0",
+            CREDENTIAL.replace('/', "%2F")
+        )
+    }
+
+    fn refusal(mut request: Request<()>) -> Option<S3ErrorCode> {
+        let error = screen(&mut request, HOUR).err()?;
+        Some(error.code().clone())
+    }
+
+    #[test]
+    fn only_signature_v4_is_accepted() {
+        assert_eq!(refusal(signed(CREDENTIAL, "host;x-amz-date", &[])), None);
+        assert_eq!(refusal(request(&presigned("60"), &[])), None);
+        assert_eq!(refusal(request("", &[])), Some(AccessDenied));
+        let version_2 = [("authorization", "AWS KEY:c2lnbmF0dXJl")];
+        assert_eq!(refusal(request("", &version_2)), Some(InvalidRequest));
+        let escaped = presigned("60") + "&%53ignature=0";
+        assert_eq!(refusal(request(&escaped, &[])), Some(InvalidRequest));
+        let both = request(&presigned("60"), &version_2);
+        assert_eq!(refusal(both), Some(InvalidArgument));
+        let form = [("content-type", "Multipart/Form-Data; boundary=x")];
+        assert_eq!(refusal(request("", &form)), Some(NotImplemented));
+    }
+
+    #[test]
+    fn the_host_and_every_amz_header_must_be_signed() {
+        let copy = [("x-amz-copy-source", "other/secret")];
+        let all = "host;x-amz-copy-source;x-amz-date";
+        assert_eq!(refusal(signed(CREDENTIAL, all, &copy)), None);
+        for request in [
+            signed(CREDENTIAL, "host;x-amz-date", &copy),
+            signed(CREDENTIAL, "host;x-amz-date;x-amz-copy-source ", &copy),
+            signed(CREDENTIAL, "x-amz-date", &[]),
+            request(&presigned("60"), &copy),
+        ] {
+            assert_eq!(refusal(request), Some(AccessDenied));
+        }
+        let mut binary = signed(CREDENTIAL, all, &[]);
+        let value = HeaderValue::from_bytes(b"other/\xff").unwrap();
+        binary.headers_mut().insert("x-amz-copy-source", value);
+        assert_eq!(refusal(binary), Some(InvalidArgument));
+    }
+
+    #[test]
+    fn the_life_of_a_presigned_url_is_limited() {
+        assert_eq!(refusal(request(&presigned("3600"), &[])), None);
+        for life in ["3601", "-1", ""] {
+            let refused = refusal(request(&presigned(life), &[]));
+            assert_eq!(refused, Some(AuthorizationQueryParametersError), "{life}");
+        }
+        assert!(screen(&mut request(&presigned("0"), &[]), Duration::ZERO).is_err());
+    }
+
+    #[test]
+    fn the_parameters_of_a_presigned_url_become_headers() {
+        let query = presigned("60") + "&X-Amz-Copy-Source=b%2Fk&x-amz-checksum-crc32=AAAAAA%3D%3D";
+        let mut request = request(&query, &[]);
+        screen(&mut request, HOUR).unwrap();
+        assert_eq!(request.headers()["x-amz-copy-source"], "b/k");
+        assert_eq!(request.headers().len(), 2);
+    }
+
+    #[test]
+    fn values_on_which_s3s_panics_do_not_reach_it() {
+        let dashes = signed(
+            "KEY/2026-1-2/us-east-1/s3/aws4_request",
+            "host;x-amz-date",
+            &[],
+        );
+        assert_eq!(refusal(dashes), Some(AuthorizationHeaderMalformed));
+        let date = presigned("60").replace("20260102T030405Z", "2026-1-2T030405Z");
+        assert_eq!(refusal(request(&date, &[])), Some(AccessDenied));
+        let word = signed(
+            CREDENTIAL,
+            "host;x-amz-date;x-amz-meta-a",
+            &[("x-amz-meta-a", "=?=")],
+        );
+        assert_eq!(refusal(word), Some(InvalidArgument));
+    }
+}

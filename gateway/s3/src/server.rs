@@ -1,0 +1,134 @@
+//! Starts and stops a gateway.
+
+use crate::auth::{Admission, Keys, Secrets};
+use crate::config::Config;
+use crate::dispatch::Dispatcher;
+use crate::gateway::Gateway;
+use crate::host::Domains;
+use crate::listener::{self, Tls};
+use crate::metrics::{self, Metrics};
+use crate::multipart;
+use quarry_client::Client;
+use quarry_common::task::Stop;
+use quarry_common::wire::meta::FileKind;
+use quarry_common::{Code, Error, Result};
+use s3s::config::{S3Config, StaticConfigProvider};
+use s3s::service::{S3Service, S3ServiceBuilder};
+use std::net::SocketAddr;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long a shutdown waits for running requests. Clients retry those that are cut off.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// A running gateway. Dropping it stops it without waiting.
+pub struct Server {
+    gateway: Arc<Gateway>,
+    local_address: SocketAddr,
+}
+
+impl Server {
+    /// Binds the listen address and starts to serve. The user of `client` must be a gateway or an admin. Only an
+    /// admin's gateway accepts the access keys of admins.
+    ///
+    /// # Errors
+    /// `Configuration` for an invalid setting or an address that cannot be bound; `NotPermitted` for another user;
+    /// `NotSupported` before feature level 2; those of any metaserver request.
+    // The trait object has the gateway's tasks compiled in this crate, once, instead of in each caller.
+    #[inline(never)]
+    pub fn start(
+        client: Client,
+        config: Config,
+    ) -> Pin<Box<dyn Future<Output = Result<Server>> + Send>> {
+        Box::pin(Server::start_unboxed(client, config))
+    }
+
+    async fn start_unboxed(client: Client, config: Config) -> Result<Server> {
+        config.check()?;
+        let tls = config.tls.clone().map(Tls::load).transpose()?.map(Arc::new);
+        let keys = Box::pin(Keys::load(client.clone())).await?;
+        Box::pin(check_root(&client, &config.root)).await?;
+        let (socket, local_address) = listener::bind(config.listen)?;
+        let gateway = Arc::new(Gateway {
+            client,
+            config,
+            keys,
+            metrics: Metrics::default(),
+            stop: Stop::new(),
+        });
+        let (stop, shared) = (&gateway.stop, Arc::clone(&gateway));
+        let refreshing = async move { Box::pin(shared.keys.keep_current()).await };
+        stop.spawn_cancellable("s3 keys", refreshing);
+        stop.spawn_cancellable("s3 metrics", metrics::publish(Arc::clone(&gateway)));
+        if let Some(tls) = &tls {
+            stop.spawn_cancellable("s3 certificate", Arc::clone(tls).keep_current());
+        }
+        let expiring = multipart::expire_uploads(Arc::clone(&gateway));
+        stop.spawn_cancellable("s3 upload expiry", Box::pin(expiring));
+        let accepting = listener::accept(Arc::clone(&gateway), service(&gateway), socket, tls);
+        stop.spawn_cancellable("s3 listener", accepting);
+        Ok(Server {
+            gateway,
+            local_address,
+        })
+    }
+
+    /// Returns the address that was bound, with the port that the kernel chose for port 0.
+    pub fn local_address(&self) -> SocketAddr {
+        self.local_address
+    }
+
+    /// Returns [`Server::local_address`] as an `http` or `https` URL.
+    pub fn url(&self) -> String {
+        match self.gateway.config.tls {
+            Some(_) => format!("https://{}", self.local_address),
+            None => format!("http://{}", self.local_address),
+        }
+    }
+
+    /// Stops accepting requests, and waits a few seconds for the running ones. The client stays open.
+    pub async fn shutdown(self) {
+        let stopped = timeout(SHUTDOWN_TIMEOUT, self.gateway.stop.stop()).await;
+        if stopped.is_err() {
+            tracing::warn!("stopping with unanswered S3 requests");
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.gateway.stop.cancel();
+    }
+}
+
+/// Catches a mistyped root, with which every bucket would seem to be missing.
+async fn check_root(client: &Client, root: &[u8]) -> Result<()> {
+    let problem = match client.stat(root).await {
+        Ok(attr) if attr.kind == FileKind::Directory => return Ok(()),
+        Ok(_) => "is not a directory: choose another one",
+        Err(error) => match error.code {
+            // The users of the keys may have rights that the gateway's own user lacks.
+            Code::AccessDenied => return Ok(()),
+            Code::NotFound => "does not exist: create it with 'quarry mkdir -p'",
+            _ => return Err(error),
+        },
+    };
+    let text = format!(
+        "the root of the buckets, {}, {problem}",
+        String::from_utf8_lossy(root)
+    );
+    Err(Error::new(Code::Configuration, text))
+}
+
+fn service(gateway: &Arc<Gateway>) -> S3Service {
+    let mut config = S3Config::default();
+    config.xml_max_body_size = gateway.config.limits.xml_len;
+    let mut builder = S3ServiceBuilder::new(Dispatcher);
+    builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(config))));
+    builder.set_host(Domains::new(&gateway.config.domains));
+    builder.set_auth(Secrets(Arc::clone(gateway)));
+    builder.set_access(Admission::new(Arc::clone(gateway)));
+    builder.build()
+}
