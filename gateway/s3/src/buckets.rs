@@ -170,7 +170,7 @@ fn mode_of(input: &CreateBucketInput) -> S3Result<u16> {
     }
 }
 
-/// Answers a request to create a bucket whose name is taken. A bucket counts as the own of all who may write it.
+/// Answers a request to create a bucket whose name is taken. Every user who may write the bucket counts as its owner.
 async fn check_existing(context: &Context, bucket: &str, attr: &Attr) -> S3Result<()> {
     if attr.kind != FileKind::Directory {
         return Err(s3_error!(

@@ -6,7 +6,7 @@ use quarry_common::wire::meta::key_listing::KeyEntry;
 use quarry_common::wire::meta::object::{IMPLICIT, MARKER};
 use s3s::{S3Result, s3_error};
 
-/// What a request asks for.
+/// The parameters of a listing.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Selection<'a> {
     pub prefix: &'a str,

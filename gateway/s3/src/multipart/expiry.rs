@@ -8,7 +8,7 @@ use crate::gateway::Gateway;
 use quarry_client::Client;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::{Attr, Expectation, Op, Read, ReadReply, SetAttr, SetTime, View};
+use quarry_common::wire::meta::{Attr, Expectation, Op, Read, ReadReply, SetAttr, SetTime};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,10 +52,13 @@ async fn sweep_all(gateway: &Gateway, expiry: Duration) -> Result<()> {
                 .client_of(attr.uid)
                 .unwrap_or_else(|| gateway.client.clone());
             match sweep(&client, &attr, expiry).await {
-                Err(error) if !staging::is_gone(&error) && error.code != Code::AccessDenied => {
+                Ok(()) => {}
+                Err(error) if staging::is_gone(&error) => {}
+                // This gateway may not act as the owner, who is root or an admin.
+                Err(error) if matches!(error.code, Code::AccessDenied | Code::NotPermitted) => {}
+                Err(error) => {
                     tracing::warn!(dir = %attr.inode, %error, "cannot remove abandoned uploads");
                 }
-                _ => {}
             }
         }
     }

@@ -17,7 +17,7 @@ use s3s::{S3Request, S3Response, S3Result};
 use std::collections::BTreeMap;
 use std::time::SystemTime;
 
-/// What a listing shows of an upload besides its key and id.
+/// The time at which an upload was created, and its checksum scheme.
 type Details = (Nanos, Option<Scheme>);
 
 /// The first uploads and common prefixes of a selection, and one more if there is one.

@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 /// The extended attribute of an upload's directory that holds its [`Record`] as JSON.
 pub(super) const UPLOAD_XATTR: &[u8] = b"user.s3.upload";
 
-/// What the request that created an upload asked for.
+/// The parameters with which an upload was created.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Record {
     pub key: String,
