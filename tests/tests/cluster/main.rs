@@ -30,6 +30,7 @@ mod merging;
 mod metaserver_recovery;
 mod monitoring;
 mod mounts;
+mod nbd;
 mod networks;
 mod overload;
 mod power_cut;

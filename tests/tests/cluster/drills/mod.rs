@@ -9,6 +9,7 @@ mod figures;
 mod growth;
 mod metaserver_damage;
 mod metaservers;
+mod nbd;
 mod power;
 mod restore;
 mod scrub;

@@ -1,0 +1,37 @@
+//! The state that all connections of a gateway share.
+
+use crate::config::MEMORY_MAX;
+use crate::exports::Exports;
+use crate::metrics::Metrics;
+use crate::tls::Tls;
+use quarry_common::task::Stop;
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use tokio::sync::Semaphore;
+
+/// The exports, settings and resources of a running gateway.
+pub(crate) struct Gateway {
+    pub exports: Box<dyn Exports>,
+    pub tls: Option<Tls>,
+    pub write_through: bool,
+    /// A permit for each byte of the requests in flight.
+    pub memory: Arc<Semaphore>,
+    /// How many volumes could not be flushed and closed during the shutdown.
+    pub failed_closes: AtomicUsize,
+    pub metrics: Arc<Metrics>,
+    pub stop: Stop,
+}
+
+impl Gateway {
+    pub fn new(exports: Box<dyn Exports>, tls: Option<Tls>, write_through: bool) -> Arc<Gateway> {
+        Arc::new(Gateway {
+            exports,
+            tls,
+            write_through,
+            memory: Arc::new(Semaphore::new(MEMORY_MAX as usize)),
+            failed_closes: AtomicUsize::new(0),
+            metrics: Metrics::new(),
+            stop: Stop::new(),
+        })
+    }
+}

@@ -1,0 +1,80 @@
+//! A gateway's Prometheus metrics and readiness.
+
+use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+/// A gateway is not ready after this long without an answer from the cluster. It outlasts an election.
+const SILENCE_MAX: Duration = Duration::from_secs(10);
+
+/// The counters of a gateway.
+#[derive(Debug)]
+pub(crate) struct Metrics {
+    pub requests: RequestMetrics,
+    pub read_bytes: Counter,
+    pub written_bytes: Counter,
+    /// Attached connections that ended with a network or protocol error.
+    pub transfer_errors: Counter,
+    reached_at: Mutex<Instant>,
+}
+
+impl Metrics {
+    /// The metrics of a gateway that has just connected to its cluster.
+    pub fn new() -> Arc<Metrics> {
+        Arc::new(Metrics {
+            requests: RequestMetrics::default(),
+            read_bytes: Counter::default(),
+            written_bytes: Counter::default(),
+            transfer_errors: Counter::default(),
+            reached_at: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Records that the cluster has answered.
+    pub fn handle_reached(&self) {
+        *self.reached_at() = Instant::now();
+    }
+
+    /// Answers scrapes and readiness probes until it is dropped.
+    pub fn publish(self: &Arc<Self>) -> BoxFuture<'static, ()> {
+        quarry_monitor::publish(Published(Arc::clone(self)))
+    }
+
+    fn reached_at(&self) -> MutexGuard<'_, Instant> {
+        let locked = self.reached_at.lock();
+        locked.unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+struct Published(Arc<Metrics>);
+
+impl Source for Published {
+    fn collect(&self) -> BoxFuture<'_, Samples> {
+        let (metrics, mut samples) = (&self.0, Samples::default());
+        let mut out = samples.series();
+        metrics.requests.collect(
+            &mut out,
+            &catalog::GATEWAY_REQUEST_DURATION,
+            &catalog::GATEWAY_REQUEST_ERRORS,
+        );
+        for (metric, counter) in [
+            (&catalog::GATEWAY_READ_BYTES, &metrics.read_bytes),
+            (&catalog::GATEWAY_WRITTEN_BYTES, &metrics.written_bytes),
+            (&catalog::GATEWAY_TRANSFER_ERRORS, &metrics.transfer_errors),
+        ] {
+            out.set(metric, counter.get());
+        }
+        Box::pin(std::future::ready(samples))
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        let silence = self.0.reached_at().elapsed();
+        if silence < SILENCE_MAX {
+            return Ok(());
+        }
+        Err(format!(
+            "the gateway has not reached the cluster for {} s",
+            silence.as_secs()
+        ))
+    }
+}

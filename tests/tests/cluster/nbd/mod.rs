@@ -1,0 +1,54 @@
+//! The NBD gateway with real clients: qemu-img, qemu-io, nbdcopy, nbdinfo, nbdfuse and fio. The scripts in this folder
+//! start their own gateways.
+
+use anyhow::{Context, Result, ensure};
+use quarry_tests::cluster::Sandbox;
+use quarry_tests::run::quarry;
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+/// The limit on a script's run time, for timeout(1).
+const TIME_LIMIT: &str = "15m";
+
+/// Runs a script in an empty directory, as the user of `client_file`.
+pub fn run_script(script: &str, client_file: &Path) -> Result<()> {
+    let scratch = tempfile::tempdir()?;
+    let (work, log) = (scratch.path().join("work"), scratch.path().join("log"));
+    fs::create_dir(&work)?;
+    let binary = quarry();
+    let binaries = binary.parent().context("the binary is in a directory")?;
+    // A file instead of a pipe, which a background job of a failed script would keep open.
+    let output = File::create(&log)?;
+    let status = Command::new("timeout")
+        .args(["--kill-after=30", TIME_LIMIT, "bash", "-c"])
+        .arg(format!("{}{script}", include_str!("prelude.sh")))
+        .current_dir(&work)
+        .env_clear()
+        .env("HOME", &work)
+        .env("PATH", format!("{}:/usr/sbin:/usr/bin", binaries.display()))
+        .env("QUARRY_CLUSTER", client_file)
+        .stdin(Stdio::null())
+        .stdout(output.try_clone()?)
+        .stderr(output)
+        .status()?;
+    ensure!(
+        status.success(),
+        "{status}:\n{}",
+        String::from_utf8_lossy(&fs::read(log)?)
+    );
+    Ok(())
+}
+
+#[test]
+fn standard_clients_use_volumes() -> Result<()> {
+    let sandbox = Sandbox::start(3)?;
+    let script = concat!(include_str!("clients.sh"), include_str!("access.sh"));
+    run_script(script, &sandbox.dev.client_file())?;
+    sandbox.end()
+}
+
+#[test]
+fn the_manual_runs() -> Result<()> {
+    crate::manual::run_examples_with("docs/volumes.md", &[], &[])
+}
