@@ -36,16 +36,22 @@ quarry_tool cargo-nextest 0.9.132
 if $needs_binary; then
   # An S3 server, and a second implementation of restore.
   scripts/backup-tools.sh >/dev/null
+  # NBD clients.
+  quarry_install qemu-utils libnbd-bin fio openssl
   scripts/hadoop.sh install
+  scripts/s3-clients.sh >/dev/null
   scripts/web-tools.sh --browser >/dev/null
   scripts/prometheus.sh >/dev/null
-  # pjdfstest, fsx, Spark and other HDFS clients, if their tests may be selected.
+  scripts/python.sh >/dev/null
+  # pjdfstest, fsx, Spark, and other HDFS and S3 clients, if their tests may be selected.
   if [ $profile = full ]; then
     scripts/suites.sh >/dev/null
     scripts/hadoop.sh clients >/dev/null
     scripts/pyspark.sh >/dev/null
+    scripts/s3-clients.sh --all >/dev/null
   fi
-  cargo build --locked --workspace --bins
+  # The binary, and the native module of the Python package.
+  cargo build --locked --workspace
 fi
 
 if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi

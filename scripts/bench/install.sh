@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Installs a system that Quarry is compared with, once per machine, and prints where it is.
 #
-#   scripts/bench/install.sh hdfs | moosefs | seaweedfs | first-release
+#   scripts/bench/install.sh hdfs | moosefs | seaweedfs | minio | first-release
 set -euo pipefail
 scripts=$(cd "$(dirname "$0")/.." && pwd)
 # shellcheck source=scripts/env.sh
@@ -27,19 +27,19 @@ moosefs() {
   echo "$root"
 }
 
-seaweedfs() {
-  local version=4.18
-  local root=$cache/seaweedfs-$version
-  if ! [ -x "$root/bin/weed" ]; then
+# from_conda PACKAGE VERSION PROGRAM
+from_conda() {
+  local root=$cache/$1-$2
+  if ! [ -x "$root/bin/$3" ]; then
     if ! command -v micromamba >/dev/null; then
-      command -v weed && return
-      echo "SeaweedFS comes from conda-forge: install micromamba, or put 'weed' $version on PATH" >&2
+      command -v "$3" && return
+      echo "$1 comes from conda-forge: install micromamba, or put '$3' $2 on PATH" >&2
       exit 1
     fi
-    echo "installing SeaweedFS, once for this machine" >&2
-    micromamba create -q -y -p "$root" -c conda-forge "seaweedfs=$version" >&2
+    echo "installing $1, once for this machine" >&2
+    micromamba create -q -y -p "$root" -c conda-forge "$1=$2" >&2
   fi
-  echo "$root/bin/weed"
+  echo "$root/bin/$3"
 }
 
 case $* in
@@ -48,10 +48,11 @@ case $* in
     echo "$scripts/hadoop.sh"
     ;;
   moosefs) moosefs ;;
-  seaweedfs) seaweedfs ;;
+  seaweedfs) from_conda seaweedfs 4.18 weed ;;
+  minio) from_conda minio-server 2025.01.20 minio ;;
   first-release) "$scripts/first-release.sh" --optimized ;;
   *)
-    echo "usage: $0 hdfs | moosefs | seaweedfs | first-release" >&2
+    echo "usage: $0 hdfs | moosefs | seaweedfs | minio | first-release" >&2
     exit 2
     ;;
 esac

@@ -1,4 +1,4 @@
-"""Runs the same work on Quarry, its first release, HDFS, MooseFS and SeaweedFS, and prints results and ratios.
+"""Runs the same work on Quarry, its first release, HDFS, MooseFS, SeaweedFS and MinIO, and prints the results.
 
 Progress goes to standard error, and the tables to standard output. The exit code is 1 if a measurement failed. A missed
 aim is no failure.

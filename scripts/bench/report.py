@@ -17,6 +17,7 @@ COLUMNS = {
     "hdfs-encrypted": "HDFS, encrypted",
     "moosefs": "MooseFS",
     "seaweedfs": "SeaweedFS",
+    "minio": "MinIO",
 }
 
 OPERATIONS = {
@@ -34,6 +35,8 @@ OPERATIONS = {
     "create-1": "Create, 1 thread",
     "create-32": "Create, 32 threads",
     "untar": "`tar x`",
+    "s3-small-put": "S3 put, 4 KiB",
+    "s3-small-get": "S3 get, 4 KiB",
 }
 
 MTUS = (1500, 9000)
@@ -48,6 +51,8 @@ STREAMS = {
         for mtu in MTUS
         for key, label in (("write", "Write"), ("read", "Read"), ("cat", "`quarry cat`"))
     },
+    "s3-large-put": "S3 put, 64 MiB",
+    "s3-large-get": "S3 get, 64 MiB",
 }
 
 
@@ -84,6 +89,7 @@ AIMS = [
     Aim("read-1500", ["hdfs-encrypted"], 1.5),
     Aim("read-1500", ["hdfs"], 1.2, column="plain"),
     Aim("mount-read", ["hdfs"], 1, baseline_row="read"),
+    *(Aim(f"s3-{size}-{operation}", ["seaweedfs"], 1.5) for size in ("small", "large") for operation in ("put", "get")),
 ]
 
 

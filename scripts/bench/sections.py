@@ -5,17 +5,23 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 from .meter import MIB, Sample, cpu_seconds
 from .report import MTUS, Results
+from .s3_systems import Minio, QuarryS3, S3Server, SeaweedS3
 from .sandbox import Failed, Network, ethernet, run
 from .systems import Hdfs, MooseFs, Quarry, SeaweedFs, System, on_mount
 
 THREADS = 32
+
+# The sizes of S3 objects, and how many large ones are transferred at a time.
+SMALL_OBJECT = 4096
+LARGE_OBJECT = 64 * MIB
+LARGE_TRANSFERS = 4
 
 # Three of the dataservers' heartbeats, which carry the cluster's settings.
 SETTING_DELAY = 3
@@ -334,7 +340,40 @@ def link(bench: Bench) -> None:
                 bench.on("hdfs", partial(Hdfs, encrypted=True), [step(read, write_and_read)], network, "hdfs-encrypted")
 
 
-SECTIONS = {"trees": trees, "meta": meta, "mount": mount, "stream": stream, "link": link}
+S3_SERVERS: Mapping[str, Callable[[Path, Path, Network], S3Server]] = {
+    "quarry": QuarryS3,
+    "seaweedfs": SeaweedS3,
+    "minio": Minio,
+}
+
+
+def s3(bench: Bench) -> None:
+    small_objects = bench.size.tree_files
+    large_objects = max(1, bench.size.stream_mib * MIB // LARGE_OBJECT)
+
+    def put_and_get(size: int, objects: int, workers: int, passes: int, server: S3Server) -> list[Sample]:
+        for operation in ("put", "get"):
+            server.transfer(operation, f"warm-{size}", size, min(objects, max(workers, objects // 8)), workers)
+        run(["sync", "--file-system", server.home])
+        written = server.transfer("put", f"objects-{size}", size, objects, workers)
+        server.require_copies(size * objects)
+        run(["sync", "--file-system", server.home])
+        server.fill_page_cache()
+        return [written, server.transfer("get", f"objects-{size}", size, objects, workers, passes)]
+
+    def large(server: S3Server) -> list[Sample]:
+        samples = put_and_get(LARGE_OBJECT, large_objects, LARGE_TRANSFERS, bench.size.passes, server)
+        return [replace(sample, amount=sample.amount * LARGE_OBJECT) for sample in samples]
+
+    steps: list[Step[S3Server]] = [
+        Step(["s3-small-put", "s3-small-get"], partial(put_and_get, SMALL_OBJECT, small_objects, THREADS, 1)),
+        Step(["s3-large-put", "s3-large-get"], large),
+    ]
+    for name, kind in S3_SERVERS.items():
+        bench.on(name, kind, steps)
+
+
+SECTIONS = {"trees": trees, "meta": meta, "mount": mount, "stream": stream, "link": link, "s3": s3}
 
 # The systems that each section runs, so that no others are installed.
 SYSTEMS = {
@@ -343,4 +382,5 @@ SYSTEMS = {
     "mount": (*MOUNTABLE, "hdfs"),
     "stream": (*MOUNTABLE, "hdfs"),
     "link": (*RELEASES, "hdfs"),
+    "s3": tuple(S3_SERVERS),
 }

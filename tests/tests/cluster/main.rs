@@ -36,6 +36,7 @@ mod overload;
 mod power_cut;
 mod python;
 mod retirement;
+mod s3;
 mod same_host;
 mod scrub;
 mod small_files;

@@ -26,6 +26,11 @@ fn repository() -> PathBuf {
 
 /// Runs the `sh` blocks of a page as one script, as a new user with an empty home directory.
 fn run_examples(page: &str) -> Result<()> {
+    run_examples_with(page, &[], &[])
+}
+
+/// The same with further directories of programs, and further environment variables.
+pub fn run_examples_with(page: &str, tools: &[&Path], variables: &[(&str, &str)]) -> Result<()> {
     let text = fs::read_to_string(repository().join(page))?;
     let blocks = text.split("```sh\n").skip(1);
     let script: String = blocks
@@ -39,12 +44,15 @@ fn run_examples(page: &str) -> Result<()> {
     fs::create_dir(&home)?;
     let binary = quarry();
     let binaries = binary.parent().context("the binary is in a directory")?;
+    let system = ["/usr/sbin", "/usr/bin"].map(Path::new);
+    let path = std::env::join_paths([&[binaries][..], tools, &system[..]].concat())?;
     ok(Command::new("bash")
         .args(["-euo", "pipefail", "-c", &format!("{CLEAN_UP}{script}")])
         .current_dir(disk.path())
         .env_clear()
         .env("HOME", &home)
-        .env("PATH", format!("{}:/usr/sbin:/usr/bin", binaries.display())))?;
+        .env("PATH", path)
+        .envs(variables.iter().copied()))?;
     Ok(())
 }
 

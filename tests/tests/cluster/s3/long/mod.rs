@@ -1,0 +1,58 @@
+//! All files of `tests/s3`, the manual's page, and the suite of the `object_store` crate.
+
+mod store_suite;
+
+use super::{NO_INSTANCE_METADATA, clients, pytest};
+use crate::manual::run_examples_with;
+use anyhow::Result;
+
+fn run_file(file: &str) -> Result<()> {
+    pytest(3, &[], &[file])
+}
+
+#[test]
+fn objects() -> Result<()> {
+    run_file("test_objects.py")
+}
+
+#[test]
+fn listings() -> Result<()> {
+    run_file("test_listing.py")
+}
+
+#[test]
+fn multipart_uploads() -> Result<()> {
+    run_file("test_multipart.py")
+}
+
+#[test]
+fn keys_signatures_and_permissions() -> Result<()> {
+    run_file("test_access.py")
+}
+
+#[test]
+fn objects_are_files() -> Result<()> {
+    run_file("test_files.py")
+}
+
+#[test]
+fn aws_cli_rclone_and_duckdb() -> Result<()> {
+    run_file("test_tools.py")
+}
+
+#[test]
+fn polars_and_delta() -> Result<()> {
+    run_file("test_tables.py")
+}
+
+#[test]
+fn failures_and_memory() -> Result<()> {
+    let flags = ["--metaservers", "3", "--processes"];
+    pytest(4, &flags, &["test_failures.py"])
+}
+
+#[test]
+fn the_manual_runs() -> Result<()> {
+    let clients = clients()?;
+    run_examples_with("docs/s3.md", &[clients.as_path()], &[NO_INSTANCE_METADATA])
+}
