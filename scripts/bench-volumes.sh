@@ -121,7 +121,7 @@ serve() {
 "$quarry" policy set / undelete=0 >/dev/null
 "$quarry" volume create /vm/disk --size "${mib}M" >/dev/null
 truncate -s "${mib}M" "$scratch/plain.raw"
-serve "$scratch/quarry.sock" "$quarry" gateway nbd --listen "unix:$scratch/quarry.sock"
+serve "$scratch/quarry.sock" env QUARRY_LOG=warn "$quarry" gateway nbd --listen "unix:$scratch/quarry.sock"
 serve "$scratch/qemu.sock" qemu-nbd --socket="$scratch/qemu.sock" --persistent --format=raw --cache=none "$scratch/plain.raw"
 
 heading 'Sequential, 1 MiB at depth 8, MB/s' volume library
