@@ -180,11 +180,19 @@ fn hosts_are_grouped_by_rack_and_a_disk_that_is_out_is_no_capacity() {
     let capacity = overview.capacity.unwrap();
     assert_eq!((capacity.total, capacity.used), (2_000, 800));
     let repair = &overview.work[0];
-    assert_eq!(
-        (repair.state, repair.seconds_left),
-        (State::Running, Some(90))
-    );
+    assert_eq!(repair.state, State::Running);
     assert!(overview.status.get("workers").is_none() && overview.status["feature_level"] == 2);
+}
+
+#[test]
+fn the_end_of_a_rebuild_is_predicted_once_it_has_made_progress() {
+    let (mut polled, mut progress) = (rebuilding(), Progress::default());
+    for (groups, expected) in [(8, (Some(0), None)), (6, (Some(25), Some(90)))] {
+        polled.report.summary["rebuild"]["groups"] = json!(groups);
+        let overview = Overview::of(&polled, &mut progress, (Nanos(0), Instant::now()));
+        let repair = &overview.work[0];
+        assert_eq!((repair.percent, repair.seconds_left), expected);
+    }
 }
 
 #[test]

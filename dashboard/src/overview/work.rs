@@ -114,6 +114,14 @@ fn repair(report: &Report, countdown: &mut Countdown, now: Instant) -> Work {
     };
     let (percent, observed) = countdown.observe(left, now);
     if left > 0 {
+        // The rate is an average, so at the start it would predict weeks for a job of minutes.
+        if percent == Some(0) {
+            let text = format!("Rebuilding {}.", groups(left));
+            return Work {
+                percent,
+                ..work(State::Running, &text)
+            };
+        }
         let rate = format_size(number(&rebuild["bytes_per_second"]));
         let text = format!("Rebuilding {} at {rate}/s.", groups(left));
         return Work {
