@@ -5,7 +5,9 @@ use quarry_common::Code;
 use quarry_common::ids::{DiskId, FileOffset, InodeId, PgId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState};
 use quarry_common::token::Receipt;
-use quarry_common::wire::meta::{Complete, MetaBody, MetaReply, NewExtent, Op, Source};
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::balance::BalanceOp;
+use quarry_common::wire::meta::{AdminOp, Complete, MetaBody, MetaReply, NewExtent, Op, Source};
 use std::time::{Duration, Instant};
 
 /// So long a disk is down before it is out, where a test is not about that.
@@ -19,7 +21,21 @@ async fn cluster(dataservers: u32, out_after_seconds: u64) -> (Cluster, Vec<Data
     }
     cluster.open_session().await;
     cluster.until("placed", |map| whole(map, 3)).await;
+    // The last dataserver may change the target. Once the pool is in use, that move would add a holder.
+    let began = Instant::now();
+    while !is_settled(&cluster).await {
+        assert!(began.elapsed() < Duration::from_secs(20), "not balanced");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
     (cluster, all)
+}
+
+async fn is_settled(cluster: &Cluster) -> bool {
+    let status = MetaBody::Admin(AdminOp::Balance(BalanceOp::Status));
+    match cluster.client.ask(status).await.unwrap() {
+        MetaReply::Admin(AdminReply::Balance(status)) => status.is_settled(),
+        other => panic!("{other:?}"),
+    }
 }
 
 fn whole(map: &ClusterMap, members: usize) -> bool {
@@ -231,7 +247,12 @@ async fn a_disk_goes_out_comes_back_and_its_group_is_clean_after_each_report() {
         .until("out", |map| state(map) == DiskState::Out)
         .await;
     let row = cluster.row(PgId(0)).await;
-    assert_eq!(row.holders.len(), 1);
+    assert_eq!(
+        row.holders.len(),
+        1,
+        "{row:?} after {:?}",
+        map.rows[&POOL][0]
+    );
     let report = |one: &Dataserver, epoch| {
         MetaBody::ReportComplete(vec![Complete {
             disk: one.disk,
