@@ -46,7 +46,10 @@ pub fn stamped_digest<'a>(attr: &Attr, value: &'a [u8]) -> Option<&'a [u8]> {
 /// The name of an object.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ObjectPath {
-    /// The absolute path of a directory. Requests fail with `NotFound` if it is missing, and for no other reason.
+    /// The directory at which `bucket` starts. A client may start below the root, so that one shard can answer.
+    pub base: InodeId,
+    /// The path of a directory, or empty for `base` itself. Requests fail with `NotFound` if it is missing, and for no
+    /// other reason.
     pub bucket: Vec<u8>,
     /// Names separated by single slashes.
     pub key: Vec<u8>,
