@@ -31,6 +31,7 @@
 //! | Work with names and attributes | [`Client::stat`], [`Client::open_dir`], [`Client::mkdir`], [`Client::rename`] |
 //! | Copy directory trees | [`put_tree`], [`get_tree`], [`copy_tree`] |
 //! | Synchronize, compare or walk trees | [`sync()`], [`check`], [`Walk`] |
+//! | Spread a tree over metadata shards | [`Client::mkdir_in_shard`], [`Client::set_placement`] |
 //! | Coordinate with other clients | [`Client::transaction`], [`Client::counter_add`], [`Client::lock`] |
 //! | Use snapshots and undelete | [`Client::take_snapshot`], [`Client::at`], [`Client::restore`], [`Client::undelete`] |
 //! | Build a mount or a gateway | [`Client::lookup`], [`Client::open_shared`], [`Client::act_as`], [`InvalidationHandler`] |
@@ -61,7 +62,7 @@
 //! | `file` | Open files: read-ahead, prefetch, write-back and locks |
 //! | `context` | The shared connection state, and the identity and view with which requests are sent |
 //! | `data` | Chunk IO: write pipelines, hedged reads, disk health and the disk cache |
-//! | `meta` | Leader discovery, retries, the session, the cluster map and the metadata cache |
+//! | `meta` | The cluster map, and for each shard leader discovery, retries, the session and the metadata cache |
 //! | [`transport`] | The network interface and its QUIC implementation |
 //! | `config` | [`ClientFile`] and [`Options`] |
 
@@ -96,6 +97,7 @@ pub use client::gateway::{Commit, HostShare, LeasedWriter};
 pub use client::locate::{Located, Place, ReplicaAt};
 pub use client::lock::{LockLease, LockOptions, PathLock};
 pub use client::objects::{ObjectReader, ObjectWriter, StagedObject};
+pub use client::placement::Placement;
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;
@@ -123,6 +125,6 @@ pub use sync::{
 pub use transaction::{Committed, Transaction, TransactionError, Upload};
 pub use tree::{
     CopyRules, Keep, Transfer, TransferEvent, TreeOptions, TreeReport, copy_file, copy_tree,
-    get_file, get_tree, local, put_file, put_stream, put_tree,
+    get_file, get_tree, local, move_by_copy, put_file, put_stream, put_tree,
 };
 pub use volume::{VOLUME_SECTOR_LEN, Volume, VolumeAccess, VolumeExtent};

@@ -479,6 +479,7 @@ impl<D: Destination> Context<D> {
     async fn link(&self, first: &Name<D>, job: &Job<D>) -> Result<()> {
         let why = match self.destination.link(first, &job.parent, &job.entry).await {
             Err(error) if error.code == Code::NotSupported => "the destination cannot create it",
+            Err(error) if error.code == Code::CrossDevice => "its other name is in another shard",
             Err(error) if error.code == Code::Exists => "a separate file was already there",
             linked => {
                 linked?;

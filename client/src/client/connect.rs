@@ -14,13 +14,13 @@ use crate::meta::MetaLink;
 use crate::meta::atime::{AccessTimes, FLUSH_EVERY};
 use crate::meta::locks::Locks;
 use crate::meta::map_cache::MapCache;
-use crate::meta::session::Sessions;
+use crate::meta::shards::Shards;
 use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::map::ClusterMap;
+use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 impl Client {
@@ -78,12 +78,13 @@ impl Client {
             );
             return Err(Error::new(Code::Configuration, text));
         }
-        learn(&meta, &found);
+        let (shards, lost_sessions) = Shards::new(meta.clone());
+        let shards = Arc::new(shards);
+        shards.learn(&found);
         if let Some(renewal) = renewal {
             Box::pin(renewal.start(&meta)).await;
         }
-        spawn_follower(Arc::downgrade(&map), &meta);
-        let sessions = Arc::new(Sessions::new(meta.clone()));
+        spawn_follower(Arc::downgrade(&map), &shards);
         let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);
         let disk_cache = options.disk_cache.as_ref().map(open).transpose()?;
         let data_options = DataOptions {
@@ -93,23 +94,22 @@ impl Client {
             same_host_reads: options.same_host_reads,
             disk_cache,
         };
-        let data = DataLink::new(transport, meta.clone(), map, sessions.clone(), data_options);
+        let data = DataLink::new(transport, meta.clone(), map, shards.clone(), data_options);
         let budget = Arc::new(MemoryBudget::new(options.memory_max));
         let files = Arc::new(SharedFiles::default());
         let shared = Arc::new(Shared {
             file,
             options,
             meta,
-            sessions,
+            shards,
             data: Arc::new(data),
             budget,
             access_times: AccessTimes::default(),
             commit_groups: CommitGroups::default(),
             locks: Locks::default(),
             lock_loss_handler: files.clone(),
-            invalidation_task: Mutex::default(),
         });
-        spawn_session_recovery(&shared, &files);
+        spawn_session_recovery(&shared, &files, lost_sessions);
         spawn_token_renewal(&files);
         spawn_atime_flusher(Arc::downgrade(&shared));
         Ok(Client {
@@ -120,24 +120,20 @@ impl Client {
     }
 }
 
-pub(super) fn learn(meta: &MetaLink, map: &ClusterMap) {
-    let servers = map.topology.metaservers.iter();
-    meta.learn(servers.map(|(id, address)| (*id, address.clone())));
-}
-
 /// Starts the task that fetches the cluster map whenever a reply names a newer epoch. It ends with the connection.
-fn spawn_follower(map: Weak<MapCache>, meta: &Arc<MetaLink>) {
-    let mut newest = meta.newest_epoch();
-    let meta = Arc::downgrade(meta);
+fn spawn_follower(map: Weak<MapCache>, shards: &Arc<Shards>) {
+    let mut newest = shards.get(ShardId::FIRST).meta.newest_epoch();
+    let shards = Arc::downgrade(shards);
     tokio::spawn(async move {
         while newest.changed().await.is_ok() {
             let wanted = *newest.borrow_and_update();
-            let (Some(map), Some(meta)) = (map.upgrade(), meta.upgrade()) else {
+            let (Some(map), Some(shards)) = (map.upgrade(), shards.upgrade()) else {
                 return;
             };
             let deadline = Instant::now() + Duration::from_secs(60);
-            match map.fetch(&meta, Some(wanted), deadline).await {
-                Ok(map) => learn(&meta, &map),
+            let meta = &shards.get(ShardId::FIRST).meta;
+            match map.fetch(meta, Some(wanted), deadline).await {
+                Ok(map) => shards.learn(&map),
                 Err(error) => tracing::warn!(%error, "cannot fetch the cluster map"),
             }
         }
@@ -152,7 +148,7 @@ fn spawn_atime_flusher(shared: Weak<Shared>) {
             let Some(shared) = shared.upgrade() else {
                 return;
             };
-            shared.access_times.flush(&shared.meta).await;
+            shared.access_times.flush(&shared.shards).await;
         }
     });
 }

@@ -132,7 +132,7 @@ impl Dir {
             after: self.after.clone(),
             with_extents: self.detail == Detail::Extents,
         };
-        let generation = Window::generation(&self.client.context);
+        let generation = Window::generation(&self.client.context, self.dir);
         let (page, contents) = match self.client.read_files(read).await? {
             None => return Ok(None),
             Some(FileReply::Page { page, contents }) if contents.len() == page.entries.len() => {

@@ -119,7 +119,7 @@ impl Client {
             base,
             path: rest.to_vec(),
         };
-        let generation = Window::generation(&self.context);
+        let generation = Window::generation(&self.context, base);
         let reply = self.read_files(read).await;
         match reply.map_err(|error| error.context(shown(path)))? {
             Some(FileReply::File { attr, extents }) => {

@@ -247,7 +247,7 @@ impl Keeper {
         let until = (self.options.wait).and_then(|wait| Instant::now().checked_add(wait));
         loop {
             let inode = self.open().await?;
-            let sessions = &self.client.context.shared.sessions;
+            let sessions = self.client.context.shared.sessions_of(inode);
             let deadline = self.client.context.meta_deadline();
             let session = sessions.session(deadline).await?;
             let claim = Claim { session, inode };
@@ -349,11 +349,12 @@ impl Keeper {
             gives_up,
         });
         let deadline = self.client.context.meta_deadline();
-        match shared.meta.call(None, wait, deadline).await {
+        let shard = shared.shards.of(inode);
+        match shard.meta.call(None, wait, deadline).await {
             Ok(MetaReply::LockTurn(is_turn)) => Ok(is_turn),
             Ok(_) => Err(unexpected("the result of a lock wait")),
             Err(error) if error.code == Code::SessionLost => {
-                shared.sessions.handle_lost(session);
+                shard.sessions.handle_lost(session);
                 Ok(true)
             }
             Err(error) => Err(error),
@@ -380,7 +381,8 @@ impl Keeper {
 
     /// Tries to renew the session until that succeeds, or the session is known to have ended.
     async fn renew(&self, session: SessionId) -> Result<Renewal> {
-        let sessions = &self.client.context.shared.sessions;
+        let shards = &self.client.context.shared.shards;
+        let sessions = &shards.get(session.shard()).sessions;
         while sessions.current() == Some(session) {
             let sent_at = Instant::now();
             if let Some(lease) = sessions.renew_now(session).await {
@@ -398,7 +400,7 @@ impl Keeper {
 
     async fn unlock(&self, Claim { session, inode }: Claim) -> Result<()> {
         let context = &self.client.context;
-        if context.shared.sessions.current() != Some(session) {
+        if context.shared.sessions_of(inode).current() != Some(session) {
             return Ok(());
         }
         let unlock = Op::Unlock {
@@ -413,7 +415,7 @@ impl Keeper {
             Err(error) if error.code == Code::SessionLost => Ok(()),
             Err(error) => {
                 // Abandon the session. If it outlived the outage, it would hold the lock for ever.
-                context.shared.sessions.handle_lost(session);
+                context.shared.sessions_of(inode).handle_lost(session);
                 Err(error)
             }
         }

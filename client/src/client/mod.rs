@@ -8,6 +8,7 @@ mod balance;
 mod by_inode;
 mod certificate;
 mod connect;
+mod copy_range;
 mod counter;
 mod dashboard;
 pub mod dir;
@@ -23,6 +24,7 @@ pub mod locate;
 pub mod lock;
 pub mod namespace;
 pub mod objects;
+pub mod placement;
 pub mod publish;
 mod read_encryption;
 mod recovery;
@@ -41,24 +43,24 @@ pub mod walk;
 mod workers;
 pub mod writeback;
 
-use self::connect::learn;
 use crate::config::client_file::ClientFile;
 use crate::context::RequestContext;
 use crate::data::budget::MemoryPermit;
 use crate::file::{Prefetcher, SharedFiles};
 use crate::meta::cache::{InvalidationHandler, MetadataCache};
-use crate::meta::{invalidation, unexpected};
-use quarry_common::error::Result;
+use crate::meta::shards::valid;
+use crate::meta::unexpected;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::wire::meta::{
     AdminOp, Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, admin::AdminReply,
 };
-use std::sync::{Arc, PoisonError, RwLockReadGuard};
-use tokio_util::task::AbortOnDropHandle;
+use std::sync::{Arc, RwLockReadGuard};
 
 /// A connection to a cluster as one user.
 ///
-/// Create one with [`Client::connect`]. Cloning is cheap: clones share the session, the caches and the network
+/// Create one with [`Client::connect`]. Cloning is cheap: clones share the sessions, the caches and the network
 /// connections.
 #[derive(Clone)]
 pub struct Client {
@@ -83,36 +85,42 @@ impl Client {
         self.with_context(self.context.acting_as(caller))
     }
 
-    /// Opens an invalidation stream to the leader and enables the metadata cache. `handler` is called whenever cached
-    /// metadata becomes invalid.
+    /// Opens an invalidation stream to the leader of each shard that this client uses, and enables the metadata caches.
+    /// `handler` is called whenever cached metadata becomes invalid.
     ///
     /// Call this at most once per connection; it applies to all clones.
     pub fn subscribe_invalidations(&self, handler: Arc<dyn InvalidationHandler>) {
-        let task = tokio::spawn(invalidation::maintain(
-            self.context.shared.meta.clone(),
-            handler,
-        ));
-        let invalidation_task = self.context.shared.invalidation_task.lock();
-        *invalidation_task.unwrap_or_else(PoisonError::into_inner) =
-            Some(AbortOnDropHandle::new(task));
+        self.context.shared.shards.subscribe(handler);
     }
 
-    /// Locks the metadata cache for reading. The cache is empty without [`Client::subscribe_invalidations`].
-    ///
-    /// The guard delays invalidations, so hold it briefly and never across an `await`.
+    /// Like [`Client::metadata_cache_of`], for the first shard.
     pub fn metadata_cache(&self) -> RwLockReadGuard<'_, MetadataCache> {
         self.context.shared.meta.cache.entries()
     }
 
-    /// Flushes access times and closes the session, so that the metaserver releases its resources without waiting for
-    /// the lease to expire. Clones remain usable: their next mutation opens a new session.
+    /// Locks the metadata cache of an inode's shard for reading. It has the inode's attributes and, for a directory, its
+    /// names. The cache is empty without [`Client::subscribe_invalidations`].
+    ///
+    /// The guard delays invalidations, so hold it briefly, never across an `await`, and never with a second one.
+    pub fn metadata_cache_of(&self, inode: InodeId) -> RwLockReadGuard<'_, MetadataCache> {
+        self.context.shared.shards.cache_of(inode).entries()
+    }
+
+    /// Locks the metadata cache of each shard that this client has used, one per step of the iterator.
+    pub fn metadata_caches(&self) -> impl Iterator<Item = RwLockReadGuard<'_, MetadataCache>> {
+        let used = self.context.shared.shards.used();
+        used.map(|shard| shard.meta.cache.entries())
+    }
+
+    /// Flushes access times and closes the sessions, so that the metaservers release their resources without waiting
+    /// for the leases to expire. Clones remain usable: their next mutation opens a new session.
     ///
     /// # Errors
     /// Currently never fails.
     pub async fn close(&self) -> Result<()> {
         let shared = &self.context.shared;
-        shared.access_times.flush(&shared.meta).await;
-        shared.sessions.close().await;
+        shared.access_times.flush(&shared.shards).await;
+        shared.shards.close_sessions().await;
         Ok(())
     }
 
@@ -141,7 +149,7 @@ impl Client {
         let deadline = self.context.meta_deadline();
         let map = &self.context.shared.data.map;
         let map = map.fetch(&self.context.shared.meta, None, deadline).await?;
-        learn(&self.context.shared.meta, &map);
+        self.context.shared.shards.learn(&map);
         Ok(map)
     }
 
@@ -181,12 +189,24 @@ impl Client {
     /// The error that the metaserver returns; `Unreachable` if there is no reply within
     /// [`Options::meta_deadline`](crate::Options::meta_deadline).
     pub async fn admin(&self, op: AdminOp) -> Result<AdminReply> {
+        self.admin_in(ShardId::FIRST, op).await
+    }
+
+    /// Like [`Client::admin`], for the leader of a given shard.
+    ///
+    /// # Errors
+    /// Same as [`Client::admin`]; `Stale` if the cluster has no such shard.
+    pub async fn admin_in(&self, shard: ShardId, op: AdminOp) -> Result<AdminReply> {
+        if valid(shard) != shard {
+            return Err(Error::new(
+                Code::Stale,
+                format!("shard {shard} does not exist"),
+            ));
+        }
+        let meta = &self.context.shared.shards.get(shard).meta;
         let body = MetaBody::Admin(op);
         let caller = self.context.act_as.as_deref();
-        match self
-            .context
-            .shared
-            .meta
+        match meta
             .call(caller, body, self.context.meta_deadline())
             .await?
         {

@@ -1,24 +1,53 @@
-//! Files as objects, for gateways to object protocols. A put, a delete and a lookup each take one metadata request.
+//! Files as objects, for gateways to object protocols. A put, a delete and a lookup each take one metadata request
+//! within a shard.
 //!
 //! See [`quarry_common::wire::meta::object`] for how keys map to paths.
 
 use crate::client::Client;
+use crate::client::publish::PublishOptions;
 use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written};
 use crate::file::extents::Window;
+use crate::file::source::Buffered;
 use crate::file::{Piece, Reader, SequentialReader};
 use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::Version;
+use quarry_common::ids::{InodeId, ShardId, Version};
+use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::files::{FileRead, FileReply};
 use quarry_common::wire::meta::object::{ObjectLookup, ObjectOp, ObjectPath, ObjectPut};
-use quarry_common::wire::meta::{Attr, Contents, Expected, ExtentPage, Op, Read, ReadReply};
+use quarry_common::wire::meta::{Attr, Contents, Expected, ExtentPage, Op, Read, ReadReply, View};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// The bytes of holes.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+
+/// Contents up to this length are kept until they are committed, in case they were written for the wrong shard.
+const KEPT_LEN_MAX: u64 = 1 << 20;
+
+/// After this long a [`Place`] is looked up again, because a directory above it may have been moved or closed.
+const PLACE_TTL: Duration = Duration::from_secs(1);
+
+/// The most borders between shards that are followed to find a [`Place`].
+const BORDERS_MAX: usize = 64;
+
+/// The path of an object from the last border on, with which one shard can store it alone.
+#[derive(Debug)]
+struct Place {
+    /// `None` if the path is not known to leave the first shard.
+    path: Option<ObjectPath>,
+    found_at: Instant,
+}
+
+impl Place {
+    fn shard(&self) -> ShardId {
+        let path = self.path.as_ref();
+        path.map_or(ShardId::FIRST, |path| path.base.shard())
+    }
+}
 
 /// Writes the contents of a new object to the dataservers. Dropping it discards them.
 ///
@@ -26,6 +55,8 @@ static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 pub struct ObjectWriter {
     assembler: Assembler,
     size: u64,
+    place: Place,
+    kept: Option<Buffered>,
 }
 
 /// Contents that are durable but not visible yet. Dropping them before [`Client::put_object`] discards them.
@@ -33,6 +64,10 @@ pub struct ObjectWriter {
 pub struct StagedObject {
     written: Vec<Written>,
     size: u64,
+    /// The chunks belong to this place's shard.
+    place: Place,
+    /// All contents, if they are short.
+    kept: Option<Buffered>,
 }
 
 /// Reads a range of one version of a file, with read-ahead.
@@ -54,6 +89,10 @@ impl ObjectWriter {
     pub async fn write(&mut self, bytes: Bytes) -> Result<()> {
         let offset = self.size;
         self.size += bytes.len() as u64;
+        match &mut self.kept {
+            Some(kept) if self.size <= KEPT_LEN_MAX => kept.0.push_back(Piece::Data(bytes.clone())),
+            kept => *kept = None,
+        }
         self.assembler.write(offset, bytes).await
     }
 
@@ -65,6 +104,8 @@ impl ObjectWriter {
         Ok(StagedObject {
             written: self.assembler.take().await?,
             size: self.size,
+            place: self.place,
+            kept: self.kept,
         })
     }
 }
@@ -150,12 +191,51 @@ impl Client {
         })
     }
 
-    /// Starts to write the contents of a new object.
-    pub fn object_writer(&self) -> ObjectWriter {
+    /// Starts to write the contents of a new object at `path`. In a cluster with several shards, look for a path with
+    /// [`Client::find_object`] before writing more than 1 MiB, or the first such put may have to be repeated.
+    pub async fn object_writer(&self, path: &ObjectPath) -> ObjectWriter {
+        let place = self.place_object(path).await;
         ObjectWriter {
-            assembler: Assembler::new(self.context.shared.data.clone()),
+            assembler: Assembler::new(self.context.shared.data.clone(), place.shard()),
             size: 0,
+            place,
+            kept: Some(Buffered::default()),
         }
+    }
+
+    /// Follows an object's path across shards. This is only a guess, so the put reports any error.
+    async fn place_object(&self, path: &ObjectPath) -> Place {
+        let path = match self.is_sharded() {
+            true => Box::pin(self.after_last_border(path)).await,
+            false => None,
+        };
+        let found_at = Instant::now();
+        Place { path, found_at }
+    }
+
+    async fn after_last_border(&self, path: &ObjectPath) -> Option<ObjectPath> {
+        let (view, read) = (View::Live, FileRead::Object(path.clone()));
+        let (mut shard, mut read) = (path.base.shard(), Read::Files { view, read });
+        let mut last = None;
+        for _ in 0..BORDERS_MAX {
+            let Ok(ReadReply::Border(border)) = self.context.read_in(shard, read).await else {
+                break;
+            };
+            let Border::Path(cursor) = *border else {
+                break;
+            };
+            let Goal::Object(below) = &cursor.goal else {
+                break;
+            };
+            let relative = cursor.rest.iter().skip_while(|byte| **byte == b'/');
+            last = Some(ObjectPath {
+                base: cursor.at,
+                bucket: relative.copied().collect(),
+                key: below.key.clone(),
+            });
+            (shard, read) = (cursor.at.shard(), cursor.into_read(view));
+        }
+        last
     }
 
     /// Creates or replaces an object atomically. `staged` is where its contents come from, if they are new. Small
@@ -163,12 +243,71 @@ impl Client {
     ///
     /// # Errors
     /// Those of [`ObjectOp::Put`] and [`Client::mutate`]. If [`is_upload_retryable`](crate::is_upload_retryable) says
-    /// so, nothing was changed and the contents must be written again.
+    /// so, nothing was changed and the contents must be written again. `CrossDevice` if the object cannot share the
+    /// chunks of [`Contents::Shared`].
     pub async fn put_object(&self, put: ObjectPut, staged: Option<StagedObject>) -> Result<Attr> {
-        let reply = self.context.commit(put.into()).await;
-        // The chunks had to stay open until the commit was answered.
-        drop(staged);
-        attr_of(reply?)
+        let found;
+        let place = match &staged {
+            Some(staged) if staged.place.found_at.elapsed() < PLACE_TTL => &staged.place,
+            _ => {
+                found = self.place_object(&put.path).await;
+                &found
+            }
+        };
+        if (staged.as_ref()).is_none_or(|staged| staged.place.shard() == place.shard()) {
+            let mut direct = put.clone();
+            if let Some(path) = &place.path {
+                direct.path = path.clone();
+            }
+            let is_misplaced = |code| match code {
+                Code::CrossDevice => true,
+                Code::Stale | Code::NotFound | Code::NotDirectory => place.path.is_some(),
+                _ => false,
+            };
+            match self.context.commit(direct.into()).await {
+                Err(error) if is_misplaced(error.code) => {}
+                // The chunks had to stay open until here.
+                reply => return attr_of(reply?),
+            }
+        }
+        Box::pin(self.put_across_shards(put, staged)).await
+    }
+
+    /// Puts an object with a transaction. That carries no receipts, so new chunks first go to an unnamed file.
+    async fn put_across_shards(
+        &self,
+        mut put: ObjectPut,
+        staged: Option<StagedObject>,
+    ) -> Result<Attr> {
+        let Some(staged) = staged.filter(|staged| staged.size > 0) else {
+            return attr_of(self.mutate(put.into()).await?);
+        };
+        let dir = self.find_object(&put.path).await?.dir;
+        let inode = self.create_unnamed(dir, 0o600).await?.inode;
+        put.contents = Contents::Unnamed(inode);
+        let stored = match self.fill_object(dir, inode, staged).await {
+            Ok(()) => self.mutate(put.into()).await.and_then(attr_of),
+            Err(error) => Err(error),
+        };
+        if stored.is_err() {
+            self.release_unnamed_later(vec![inode]);
+        }
+        stored
+    }
+
+    /// Gives staged contents to an unnamed file that was created in `dir`.
+    async fn fill_object(&self, dir: InodeId, inode: InodeId, staged: StagedObject) -> Result<()> {
+        if staged.place.shard() == inode.shard() {
+            return self
+                .commit_invisible(inode, &staged.written, Some(staged.size))
+                .await;
+        }
+        let Some(kept) = staged.kept else {
+            let text = "the object's directory is now in another shard: send the object again";
+            return Err(Error::new(Code::Stale, text));
+        };
+        self.fill_unnamed(dir, inode, kept, &PublishOptions::default())
+            .await
     }
 
     /// Deletes an object if it exists. The request is submitted by the call, and concurrent ones share a request.

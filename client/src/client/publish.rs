@@ -9,7 +9,7 @@ use crate::file::source::{Piece, ReaderSource, Source};
 use crate::meta::older_leader::Support;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
 
 /// Extents per mutation. A file with more is assembled in an unnamed inode.
-const EXTENTS_AT_ONCE: usize = 256;
+pub(super) const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
 
@@ -34,6 +34,7 @@ pub(super) enum Destination<'a> {
     /// A name in a directory.
     Name(InodeId, &'a [u8]),
     /// An absolute path, which the metaserver resolves when it publishes. Only for files that need no unnamed inode.
+    /// The chunks are taken from the first shard, so a path that leaves it fails with `CrossDevice`.
     Path(&'a [u8]),
 }
 
@@ -111,15 +112,35 @@ impl Client {
             let ends = tokio::time::timeout(SHORT_READ_WAIT, ends).await;
             ends.unwrap_or(Ok(false)).map_err(named)?
         };
-        let place;
-        let to = match is_small {
-            true => Destination::Path(path),
-            false => {
-                place = Box::pin(self.resolve_through(path)).await?;
-                Destination::Name(place.parent.inode, &place.name)
+        if !is_small {
+            return Box::pin(self.resolve_and_publish(path, source, &options)).await;
+        }
+        let again = source.buffered();
+        match self
+            .publish_to(Destination::Path(path), source, &options)
+            .await
+        {
+            Err(error) if error.code == Code::CrossDevice => {
+                // The bytes have been counted.
+                let options = PublishOptions {
+                    progress: None,
+                    ..options
+                };
+                Box::pin(self.resolve_and_publish(path, again, &options)).await
             }
-        };
-        self.publish_to(to, source, &options).await.map_err(named)
+            published => published.map_err(named),
+        }
+    }
+
+    async fn resolve_and_publish(
+        &self,
+        path: &[u8],
+        source: impl Source,
+        options: &PublishOptions,
+    ) -> Result<Attr> {
+        let place = self.resolve_through(path).await?;
+        let published = self.publish_at(place.parent.inode, &place.name, source, options);
+        published.await.map_err(|error| error.context(shown(path)))
     }
 
     fn can_publish_by_path(&self, path: &[u8], options: &PublishOptions) -> bool {
@@ -130,6 +151,12 @@ impl Client {
             && !path.ends_with(b"/")
             && !xattrs.any(|(name, _)| is_set_early(options, name))
             && self.file_ops().is_likely()
+            && !self.is_sharded()
+    }
+
+    /// Whether this connection has met a second shard, so that it cannot assume a path to lie in the first.
+    pub(crate) fn is_sharded(&self) -> bool {
+        self.context.shared.shards.is_sharded()
     }
 
     /// Whether the cluster publishes by path, and copies a file in one operation.
@@ -184,7 +211,8 @@ impl Client {
         source: impl Source,
         options: &PublishOptions,
     ) -> Result<Attr> {
-        let (contents, written) = self.upload(to.parts().0, unnamed, source, options).await?;
+        let (mut contents, mut written) =
+            self.upload(to.parts().0, unnamed, source, options).await?;
         let mut published = self.publish_contents(to, options, &contents).await;
         if let (Destination::Path(path), Err(error)) = (to, &published)
             && matches!(error.code, Code::NotSupported | Code::NotFound)
@@ -194,7 +222,23 @@ impl Client {
             }
             // For `NotFound` this yields the more helpful error, for example about a dangling link.
             let place = Box::pin(self.resolve_through(path)).await?;
+            if place.parent.inode.shard() != ShardId::FIRST {
+                return Err(Error::new(
+                    Code::CrossDevice,
+                    "the path leads to another shard",
+                ));
+            }
             let to = Destination::Name(place.parent.inode, &place.name);
+            published = self.publish_contents(to, options, &contents).await;
+        }
+        // Replacing a remote entry takes a transaction, and that carries no receipts.
+        if let (Destination::Name(parent, _), Err(error)) = (to, &published)
+            && error.code == Code::CrossDevice
+            && let Contents::Extents { size, .. } = contents
+        {
+            let rest = std::mem::take(&mut written);
+            let staged = self.finish_unnamed(parent, options, unnamed, rest, size);
+            contents = Contents::Unnamed(Box::pin(staged).await?);
             published = self.publish_contents(to, options, &contents).await;
         }
         let is_lost = any_lost(&written);
@@ -234,7 +278,7 @@ impl Client {
         mut source: impl Source,
         options: &PublishOptions,
     ) -> Result<(Contents, Vec<Written>)> {
-        let mut assembler = Assembler::new(self.context.shared.data.clone());
+        let mut assembler = Assembler::new(self.context.shared.data.clone(), parent.shard());
         let mut size = 0;
         while let Some(piece) = source.next().await? {
             let len = match piece {
@@ -289,8 +333,7 @@ impl Client {
         self.commit_unnamed(parent, options, unnamed, rest).await?;
         let inode = unnamed.ok_or_else(|| Error::bug("no inode to publish"))?;
         let begun = Instant::now();
-        let sized = self.commit_extents(inode, &[], Some(size), None).await;
-        sized.map_err(|error| self.unseen(error, begun))?;
+        self.commit_invisible(inode, &[], Some(size)).await?;
         if !early.is_empty() {
             // `Publish` sets the final mode.
             let writable = SetAttr {
@@ -368,9 +411,21 @@ impl Client {
                 *unnamed.insert(attr_of(made)?.inode)
             }
         };
-        for some in written.chunks(EXTENTS_AT_ONCE) {
-            let begun = Instant::now();
-            let committed = self.commit_extents(inode, some, None, None).await;
+        self.commit_invisible(inode, &written, None).await
+    }
+
+    /// Commits ranges to a file that has no name yet, and then makes it at least `size` bytes long.
+    pub(super) async fn commit_invisible(
+        &self,
+        inode: InodeId,
+        written: &[Written],
+        size: Option<u64>,
+    ) -> Result<()> {
+        let only_size = (written.is_empty() && size.is_some()).then_some(written);
+        let mut steps = written.chunks(EXTENTS_AT_ONCE).chain(only_size).peekable();
+        while let Some(some) = steps.next() {
+            let (begun, size) = (Instant::now(), size.filter(|_| steps.peek().is_none()));
+            let committed = self.commit_extents(inode, some, size, None).await;
             committed.map_err(|error| self.unseen(error, begun))?;
         }
         Ok(())

@@ -8,24 +8,27 @@ use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Step, Transactio
 
 impl Client {
     /// Deletes staged files in the background. If that fails, they end with the session.
-    pub(crate) fn release_unnamed_later(&self, inodes: Vec<InodeId>) {
+    pub(crate) fn release_unnamed_later(&self, mut inodes: Vec<InodeId>) {
         let Ok(runtime) = tokio::runtime::Handle::try_current() else {
             return;
         };
-        let context = self.context.clone();
-        runtime.spawn(async move {
-            let Some(session) = context.shared.sessions.current() else {
-                return;
+        inodes.sort_by_key(|inode| inode.shard());
+        for some in inodes.chunk_by(|one, other| one.shard() == other.shard()) {
+            let Some(session) = self.context.shared.sessions_of(some[0]).current() else {
+                continue;
             };
-            let ops = inodes.into_iter().map(|inode| Op::ReleaseUnnamed { inode });
+            let ops = some.iter().map(|&inode| Op::ReleaseUnnamed { inode });
             let list = Op::List {
                 expectations: Vec::new(),
                 ops: ops.collect(),
             };
-            if let Err(error) = context.mutate_in(Some(session), list).await {
-                tracing::debug!(%error, "cannot delete the files of a failed transaction");
-            }
-        });
+            let context = self.context.clone();
+            runtime.spawn(async move {
+                if let Err(error) = context.mutate_in(Some(session), list).await {
+                    tracing::debug!(%error, "cannot delete the files of a failed transaction");
+                }
+            });
+        }
     }
 
     /// Applies a transaction exactly once, and only in session `only` if that is given.

@@ -27,7 +27,7 @@ impl Client {
     }
 
     async fn link_and_unlink(&self, parent: InodeId, inode: InodeId) -> Result<()> {
-        let session = self.context.shared.sessions.current();
+        let session = self.context.shared.sessions_of(inode).current();
         let modified_at = match self.context.stat_inodes(&[inode]).await?.swap_remove(0) {
             Ok(attr) if attr.links == 0 => attr.modified_at,
             Err(error) if error.code != Code::Stale => return Err(error),

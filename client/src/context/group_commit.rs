@@ -1,12 +1,14 @@
-//! Group commit of independent mutations. Those that one user submits at about the same time travel as one
-//! [`Op::List`], which costs the cluster one request, one command and one reply.
+//! Group commit of independent mutations. Those that one user submits to one shard at about the same time travel as
+//! one [`Op::List`], which costs the cluster one request, one command and one reply.
 //!
 //! A list is atomic, so a refusal says that nothing was applied. Each mutation is then sent alone, and gets the result
 //! that it would have had without the group.
 
-use super::RequestContext;
+use super::{RequestContext, shard_of};
+use crate::meta::shards::{SHARD_COUNT_MAX, valid};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
+use quarry_common::ids::ShardId;
 use quarry_common::limits::{INLINE_LEN_MAX, LIST_OPS_MAX, MUTATION_LEN_MAX, PATH_LEN_MAX};
 use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Caller, Contents, Op, OpReply};
@@ -32,9 +34,27 @@ const _: () = {
     assert!(GROUP_MAX * op_len_max < MUTATION_LEN_MAX);
 };
 
-/// The groups of one connection.
+/// The groups of one connection, by shard.
+pub(crate) struct CommitGroups(Box<[ShardGroups]>);
+
+impl Default for CommitGroups {
+    fn default() -> CommitGroups {
+        CommitGroups(
+            (0..SHARD_COUNT_MAX)
+                .map(|_| ShardGroups::default())
+                .collect(),
+        )
+    }
+}
+
+impl CommitGroups {
+    fn of(&self, shard: ShardId) -> &ShardGroups {
+        &self.0[valid(shard).0 as usize]
+    }
+}
+
 #[derive(Default)]
-pub(crate) struct CommitGroups {
+struct ShardGroups {
     /// The groups that still accept members, by the user that they act as.
     open: Mutex<HashMap<Option<Arc<Caller>>, Arc<Group>>>,
     /// Held by a group in flight, so that the next one fills meanwhile.
@@ -111,7 +131,8 @@ impl RequestContext {
     }
 
     fn join_group(&self, member: Member) {
-        let mut open = lock(&self.shared.commit_groups.open);
+        let shard = shard_of(&member.op);
+        let mut open = lock(&self.shared.commit_groups.of(shard).open);
         let group = Arc::clone(open.entry(self.act_as.clone()).or_default());
         let mut members = lock(&group.members);
         members.push(member);
@@ -122,13 +143,13 @@ impl RequestContext {
         }
         drop((members, open));
         if count == 1 {
-            tokio::spawn(Box::pin(self.clone().lead(group)));
+            tokio::spawn(Box::pin(self.clone().lead(shard, group)));
         }
     }
 
     /// Lets a group fill, and sends it.
-    async fn lead(self, group: Arc<Group>) {
-        let groups = &self.shared.commit_groups;
+    async fn lead(self, shard: ShardId, group: Arc<Group>) {
+        let groups = self.shared.commit_groups.of(shard);
         // One reply from a dataserver wakes many writers.
         tokio::task::yield_now().await;
         let turn = tokio::select! {

@@ -2,7 +2,7 @@
 
 use super::RequestContext;
 use crate::meta::unexpected;
-use quarry_common::error::{Code, Result};
+use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, SetAttr};
@@ -19,7 +19,7 @@ impl RequestContext {
     /// Returns the attributes of an inode, from the metadata cache if possible.
     pub async fn stat_inode(&self, inode: InodeId) -> Result<Attr> {
         if self.snapshot_view.is_none()
-            && let Some(attr) = self.shared.meta.cache.attr(inode)
+            && let Some(attr) = self.shared.shards.cache_of(inode).attr(inode)
         {
             return Ok(attr);
         }
@@ -27,7 +27,7 @@ impl RequestContext {
         attrs.pop().unwrap_or_else(|| Err(unexpected("attributes")))
     }
 
-    /// Fetches the attributes of several inodes in one request.
+    /// Fetches the attributes of several inodes, with one request per shard.
     pub async fn stat_inodes(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {
         let read = Read::Stat {
             view: self.view(),
@@ -56,6 +56,14 @@ impl RequestContext {
         (to, to_offset): (InodeId, u64),
         len: u64,
     ) -> Result<(u64, Option<Attr>)> {
+        if from.shard() != to.shard() {
+            let text = format!(
+                "files in shards {} and {} cannot share chunks: copy the data instead",
+                from.shard(),
+                to.shard()
+            );
+            return Err(Error::new(Code::CrossDevice, text));
+        }
         let size = self.stat_inode(from).await?.size;
         let mut len = len.min(size.saturating_sub(from_offset));
         while len > 0 {

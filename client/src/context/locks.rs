@@ -44,13 +44,14 @@ impl RequestContext {
             act_as: self.act_as.clone(),
             tokens: self.tokens.clone(),
         };
+        let sessions = self.shared.sessions_of(locked.inode());
         let _turn = locked.turn().await;
         loop {
             let only = self.lock_session_in_turn(locked, deadline).await?;
             let inode = locked.inode();
             let op = Op::Lock { inode, lock, waits };
             let caller = self.credentials(&tokens);
-            let done = self.shared.sessions.mutate_in(only, caller, op, deadline);
+            let done = sessions.mutate_in(only, caller, op, deadline);
             match done.await {
                 Ok((session, OpReply::Attr(attr))) => {
                     locked.handle_locked(session, lock, attr.data_version);
@@ -59,8 +60,7 @@ impl RequestContext {
                 }
                 Ok(_) => return Err(unexpected("attributes")),
                 Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
-                    if let (Code::UnknownOutcome, Some(session)) =
-                        (error.code, self.shared.sessions.current())
+                    if let (Code::UnknownOutcome, Some(session)) = (error.code, sessions.current())
                     {
                         // The lock may have been granted. Record it, so that the next close releases it.
                         locked.handle_doubted(session, lock);
@@ -94,10 +94,8 @@ impl RequestContext {
             end: range.end,
         };
         let deadline = self.meta_deadline();
-        let done = self
-            .shared
-            .sessions
-            .mutate_in(Some(session), None, op, deadline);
+        let sessions = self.shared.sessions_of(locked.inode());
+        let done = sessions.mutate_in(Some(session), None, op, deadline);
         match done.await {
             Ok(_) => {}
             // The lock ended with the session.
@@ -115,8 +113,9 @@ impl RequestContext {
         locked: &InUse,
         deadline: Instant,
     ) -> Result<Option<SessionId>> {
+        let sessions = self.shared.sessions_of(locked.inode());
         match locked.session()? {
-            Some(session) if self.shared.sessions.current() != Some(session) => {
+            Some(session) if sessions.current() != Some(session) => {
                 let _turn = locked.turn().await;
                 self.lock_session_in_turn(locked, deadline).await
             }
@@ -134,7 +133,8 @@ impl RequestContext {
             let Some(before) = locked.session()? else {
                 return Ok(None);
             };
-            let session = self.shared.sessions.session(deadline).await?;
+            let sessions = self.shared.sessions_of(locked.inode());
+            let session = sessions.session(deadline).await?;
             if session == before {
                 return Ok(Some(session));
             }
@@ -184,7 +184,7 @@ impl RequestContext {
                 }],
                 ops: ops.collect(),
             };
-            let sessions = &self.shared.sessions;
+            let sessions = self.shared.sessions_of(inode);
             sessions
                 .mutate_in(Some(session), caller, list, deadline)
                 .await?;
@@ -224,7 +224,7 @@ impl RequestContext {
         let deadline = self.meta_deadline();
         loop {
             let held = self.lock_session(locked, deadline).await?;
-            let sessions = &self.shared.sessions;
+            let sessions = self.shared.sessions_of(locked.inode());
             let within = held.or(only);
             let changing = locked.begin_change();
             let done = sessions.mutate_in(within, caller, op.clone(), deadline);

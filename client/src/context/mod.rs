@@ -5,6 +5,7 @@ pub mod commit;
 pub mod group_commit;
 mod inodes;
 pub mod locks;
+mod reads;
 
 pub(crate) use inodes::attr_of;
 
@@ -16,30 +17,36 @@ use crate::data::budget::MemoryBudget;
 use crate::meta::atime::AccessTimes;
 use crate::meta::locks::{Locks, written_by};
 use crate::meta::session::Sessions;
+use crate::meta::shards::Shards;
 use crate::meta::tokens::{Credentials, OpenFileTokens};
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId, Version};
+use quarry_common::ids::{InodeId, SessionId, ShardId, Version};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, View};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
-use tokio_util::task::AbortOnDropHandle;
 
 /// The state of one connection to a cluster, shared by all clones of a client and all of its open files.
 pub(crate) struct Shared {
     pub file: ClientFile,
     pub options: Options,
+    /// The link to the first shard, which also serves the cluster map and administration.
     pub meta: Arc<MetaLink>,
-    pub sessions: Arc<Sessions>,
+    pub shards: Arc<Shards>,
     pub data: Arc<DataLink>,
     pub budget: Arc<MemoryBudget>,
     pub access_times: AccessTimes,
     pub commit_groups: group_commit::CommitGroups,
     pub locks: Locks,
     pub lock_loss_handler: Arc<dyn LockLossHandler>,
-    /// The task that maintains the invalidation stream, if there is one. It ends with the connection.
-    pub invalidation_task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+impl Shared {
+    /// Returns the session state for the shard that owns an inode.
+    pub fn sessions_of(&self, inode: InodeId) -> &Arc<Sessions> {
+        &self.shards.of(inode).sessions
+    }
 }
 
 /// The snapshot that a context reads instead of the live file system.
@@ -135,23 +142,19 @@ impl RequestContext {
         }
     }
 
-    /// Sends a read request to the leader.
-    pub async fn read(&self, read: Read) -> Result<ReadReply> {
+    /// Sends a read request to the leader of one shard. The reply may stop at a border.
+    pub async fn read_in(&self, shard: ShardId, read: Read) -> Result<ReadReply> {
+        let meta = &self.shared.shards.enter(shard).await.meta;
         let body = MetaBody::Read(read);
         let opened = self.tokens.all();
         let caller = self.credentials(&opened);
-        match self
-            .shared
-            .meta
-            .call(caller, body, self.meta_deadline())
-            .await?
-        {
+        match meta.call(caller, body, self.meta_deadline()).await? {
             MetaReply::Read(reply) => Ok(reply),
             _ => Err(unexpected("the result of a read request")),
         }
     }
 
-    /// Applies a mutation exactly once.
+    /// Applies a mutation exactly once, in the shard of its main inode. That shard coordinates any others.
     pub async fn mutate(&self, op: Op) -> Result<OpReply> {
         self.mutate_in(None, op).await
     }
@@ -160,14 +163,20 @@ impl RequestContext {
     /// session has ended and the mutation was not applied.
     pub async fn mutate_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
         self.check_writable()?;
+        let shard = only.map_or_else(|| shard_of(&op), SessionId::shard);
+        let sessions = &self.shared.shards.enter(shard).await.sessions;
         let opened = self.tokens.all();
         let caller = self.credentials(&opened);
         let written = written_by(&op);
         if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
             return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
         }
-        let sessions = &self.shared.sessions;
         let done = sessions.mutate_in(only, caller, op, self.meta_deadline());
         Ok(done.await?.1)
     }
+}
+
+/// Returns the shard that a mutation is sent to.
+pub(crate) fn shard_of(op: &Op) -> ShardId {
+    op.main_inode().map_or(ShardId::FIRST, InodeId::shard)
 }

@@ -5,7 +5,7 @@ use super::writer::{RangeWriter, WrittenPart};
 use crate::data::DataLink;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::FileOffset;
+use quarry_common::ids::{FileOffset, ShardId};
 use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX};
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
@@ -23,6 +23,7 @@ pub const PACKED_LEN_MAX: u64 = SMALL_CHUNK_LEN_MAX as u64 / 2;
 /// Accepts writes at any offsets, and collects the extents in the order of the writes.
 pub struct Assembler {
     link: Arc<DataLink>,
+    shard: ShardId,
     current: Option<Current>,
     pack: Pack,
     ended: VecDeque<(Layout, u64, RangeWriter)>,
@@ -175,10 +176,11 @@ impl Batch {
 }
 
 impl Assembler {
-    /// Creates an empty assembler.
-    pub fn new(link: Arc<DataLink>) -> Assembler {
+    /// Creates an empty assembler for a file in `shard`. Only that shard's inodes may refer to the chunks.
+    pub fn new(link: Arc<DataLink>, shard: ShardId) -> Assembler {
         Assembler {
             link,
+            shard,
             current: None,
             pack: Pack::default(),
             ended: VecDeque::new(),
@@ -221,7 +223,7 @@ impl Assembler {
                 writer: None,
             });
             offset += piece.len() as u64;
-            current.write(&self.link, piece).await;
+            current.write(&self.link, self.shard, piece).await;
         }
         Ok(())
     }
@@ -256,7 +258,7 @@ impl Assembler {
             return Ok(());
         }
         let len = data.len() as u64;
-        let writer = RangeWriter::start(self.link.clone());
+        let writer = RangeWriter::start(self.link.clone(), self.shard);
         writer.push(&Bytes::from(data)).await;
         writer.end();
         self.ended_len += len;
@@ -340,7 +342,7 @@ impl Assembler {
 }
 
 impl Current {
-    async fn write(&mut self, link: &Arc<DataLink>, bytes: Bytes) {
+    async fn write(&mut self, link: &Arc<DataLink>, shard: ShardId, bytes: Bytes) {
         self.len += bytes.len() as u64;
         if self.len <= INLINE_LEN_MAX as u64 {
             self.inline.extend_from_slice(&bytes);
@@ -349,7 +351,7 @@ impl Current {
         let writer = match &mut self.writer {
             Some(writer) => writer,
             None => {
-                let writer = RangeWriter::start(link.clone());
+                let writer = RangeWriter::start(link.clone(), shard);
                 let first = Bytes::from(std::mem::take(&mut self.inline));
                 if !first.is_empty() {
                     writer.push(&first).await;

@@ -8,12 +8,12 @@ use crate::data::same_host::SameHost;
 use crate::data::send_turns::SendTurns;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
-use crate::meta::session::Sessions;
 use crate::meta::session::ranges::OpenChunk;
+use crate::meta::shards::Shards;
 use crate::meta::stall_warning::StallWarning;
 use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ShardId};
 use quarry_common::map::ClusterMap;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::wire::meta::MetaBody;
@@ -47,7 +47,7 @@ pub struct DataLink {
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) meta: Arc<MetaLink>,
     pub(crate) map: Arc<MapCache>,
-    pub(crate) sessions: Arc<Sessions>,
+    pub(crate) shards: Arc<Shards>,
     pub(crate) health: Health,
     pub(crate) batches: Batches,
     pub(crate) send_turns: SendTurns,
@@ -96,7 +96,7 @@ impl DataLink {
         transport: Arc<dyn Transport>,
         meta: Arc<MetaLink>,
         map: Arc<MapCache>,
-        sessions: Arc<Sessions>,
+        shards: Arc<Shards>,
         options: DataOptions,
     ) -> DataLink {
         let nodename = || {
@@ -108,7 +108,7 @@ impl DataLink {
             transport,
             meta,
             map,
-            sessions,
+            shards,
             health: Health::default(),
             send_turns: SendTurns::default(),
             stall_warning: StallWarning::default(),
@@ -204,11 +204,11 @@ impl DataLink {
         score
     }
 
-    /// Takes a chunk ID whose placement group looks healthy, and returns where to write it.
+    /// Takes a chunk ID of `shard` whose placement group looks healthy, and returns where to write it.
     ///
     /// # Errors
     /// `TooFewDisks` if the groups of all candidate IDs have too few members.
-    pub async fn target(&self, small: bool, deadline: Instant) -> Result<Target> {
+    pub async fn target(&self, shard: ShardId, small: bool, deadline: Instant) -> Result<Target> {
         let map = self.map.get();
         let first = || map.topology.pools.keys().next().copied();
         let pool = self.pool.or_else(first).ok_or_else(|| {
@@ -216,7 +216,8 @@ impl DataLink {
             Error::new(Code::TooFewDisks, text)
         })?;
         let score = |chunk| self.score(&map, pool, chunk, small);
-        let chunk = self.sessions.take_chunk(pool, score, deadline).await?;
+        let sessions = &self.shards.get(shard).sessions;
+        let chunk = sessions.take_chunk(pool, score, deadline).await?;
         let (pg, row) = map.locate(pool, chunk.chunk)?;
         let min_members = map.pool(pool)?.redundancy.min_members();
         if row.present() < min_members {

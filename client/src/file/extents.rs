@@ -94,7 +94,7 @@ impl Window {
             offset: FileOffset(offset),
             len: to.saturating_sub(offset),
         };
-        let generation = Window::generation(context);
+        let generation = Window::generation(context, inode);
         match context.read(read).await? {
             ReadReply::Extents(page) => Ok(Window {
                 generation,
@@ -104,10 +104,10 @@ impl Window {
         }
     }
 
-    /// Returns the cache generation for a window. Take it before sending the request.
-    pub(crate) fn generation(context: &RequestContext) -> Option<CacheGeneration> {
+    /// Returns the cache generation for a window of a file in the shard of `inode`. Take it before sending the request.
+    pub(crate) fn generation(context: &RequestContext, inode: InodeId) -> Option<CacheGeneration> {
         match context.snapshot_view {
-            None => context.shared.meta.cache.generation(),
+            None => context.shared.shards.cache_of(inode).generation(),
             Some(_) => None,
         }
     }
@@ -144,12 +144,8 @@ impl Window {
 
     /// Returns whether the window is still valid and contains `offset`.
     pub fn covers(&self, context: &RequestContext, inode: InodeId, offset: u64) -> bool {
-        let ttl = || match context
-            .shared
-            .meta
-            .cache
-            .is_unchanged(self.generation, inode)
-        {
+        let cache = context.shared.shards.cache_of(inode);
+        let ttl = || match cache.is_unchanged(self.generation, inode) {
             Some(true) => TTL_WITH_INVALIDATIONS,
             Some(false) => Duration::ZERO,
             None => TTL,
@@ -159,12 +155,8 @@ impl Window {
 
     /// Returns whether the invalidation stream guarantees that the file has not changed since the window was fetched.
     pub fn is_unchanged(&self, context: &RequestContext, inode: InodeId) -> bool {
-        context
-            .shared
-            .meta
-            .cache
-            .is_unchanged(self.generation, inode)
-            == Some(true)
+        let cache = context.shared.shards.cache_of(inode);
+        cache.is_unchanged(self.generation, inode) == Some(true)
     }
 
     /// Returns the segment at `offset`, at most `len` bytes long, or `None` at the end of the file or window.

@@ -111,7 +111,7 @@ impl Prefetcher {
             return None;
         }
         // Prefetched data is only safe to use while the invalidation stream covers the file.
-        let attr = context.shared.meta.cache.attr(inode)?;
+        let attr = context.shared.shards.cache_of(inode).attr(inode)?;
         if attr.size > SMALL {
             return None;
         }

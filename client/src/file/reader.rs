@@ -54,7 +54,7 @@ impl Reader {
     ) -> Result<Reader> {
         // A file in a snapshot lives as long as the snapshot, so it needs no registration.
         let held = match context.snapshot_view {
-            None => Some(context.shared.sessions.hold(inode)),
+            None => Some(context.shared.sessions_of(inode).hold(inode)),
             Some(_) => None,
         };
         let held = held.transpose().map_err(|error| error.context(&name))?;

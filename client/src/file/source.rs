@@ -65,6 +65,16 @@ fn is_zero(block: &[u8]) -> bool {
         .all(|part| part.iter().fold(0, |all, byte| all | byte) == 0)
 }
 
+/// A [`Source`] of pieces that are in memory.
+#[derive(Debug, Default)]
+pub(crate) struct Buffered(pub VecDeque<Piece>);
+
+impl Source for Buffered {
+    async fn next(&mut self) -> Result<Option<Piece>> {
+        Ok(self.0.pop_front())
+    }
+}
+
 /// A [`Source`] that reads from an `AsyncRead`.
 pub struct ReaderSource<R> {
     reader: R,
@@ -92,6 +102,11 @@ impl<R: AsyncRead + Send + Unpin> ReaderSource<R> {
     pub(crate) async fn ends_within(&mut self, len: u64) -> Result<bool> {
         self.fill().await?;
         Ok(self.ended && self.len <= len)
+    }
+
+    /// Returns a copy of the pieces that were read ahead.
+    pub(crate) fn buffered(&self) -> Buffered {
+        Buffered(self.pieces.clone())
     }
 
     /// Reads until there are pieces or the reader ends. Cancel-safe.

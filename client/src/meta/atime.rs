@@ -1,8 +1,7 @@
 //! Access times. Reads are recorded in memory and sent to the leader periodically, off the read path. A client that
 //! crashes loses the access times that it has not sent.
 
-use crate::meta::MetaLink;
-use quarry_common::error::Result;
+use crate::meta::shards::Shards;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::ACCESSED_MAX;
 use quarry_common::time::{Nanos, read_counts};
@@ -106,30 +105,34 @@ impl AccessTimes {
         recorded.filter(|at| read_counts(attr.atime, changed_at, *at))
     }
 
-    /// Sends the recorded access times to the leader. A failure is only logged.
-    pub async fn flush(&self, meta: &MetaLink) {
-        if let Err(error) = self.try_flush(meta).await {
-            tracing::debug!(%error, "cannot send access times: some are lost");
-        }
-    }
-
-    async fn try_flush(&self, meta: &MetaLink) -> Result<()> {
+    /// Sends the recorded access times to the leaders. A failure is only logged, and ends the flush for its shard.
+    pub async fn flush(&self, shards: &Shards) {
         let mut all: Vec<_> = {
             let recorded = self.lock();
             let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
             new.map(|(inode, recorded)| (recorded.act_as.clone(), (*inode, recorded.at)))
                 .collect()
         };
-        all.sort_by_key(|(act_as, _)| act_as.as_ref().map(|caller| caller.uid.0));
-        let by_user = all.chunk_by(|(one, _), (other, _)| one == other);
+        all.sort_by_key(|(act_as, (inode, _))| {
+            (inode.shard(), act_as.as_ref().map(|caller| caller.uid.0))
+        });
+        let by_user = all.chunk_by(|(one, (of_one, _)), (other, (of_other, _))| {
+            one == other && of_one.shard() == of_other.shard()
+        });
         let batches: Vec<_> = by_user
             .flat_map(|reads| reads.chunks(ACCESSED_MAX))
             .collect();
+        let mut failed = None;
         for some in batches {
+            let (act_as, (first, _)) = &some[0];
+            let shard = first.shard();
+            if failed == Some(shard) {
+                continue;
+            }
             let body = MetaBody::Accessed(some.iter().map(|(_, read)| *read).collect());
-            let act_as = some[0].0.as_deref();
+            let meta = &shards.get(shard).meta;
             let flushed = meta
-                .call(act_as, body, Instant::now() + FLUSH_TIMEOUT)
+                .call(act_as.as_deref(), body, Instant::now() + FLUSH_TIMEOUT)
                 .await;
             let mut recorded = self.lock();
             for (_, (inode, at)) in some {
@@ -141,8 +144,10 @@ impl AccessTimes {
                 }
             }
             drop(recorded);
-            flushed?;
+            if let Err(error) = flushed {
+                tracing::debug!(%shard, %error, "cannot send access times: some are lost");
+                failed = Some(shard);
+            }
         }
-        Ok(())
     }
 }

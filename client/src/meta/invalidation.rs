@@ -1,5 +1,5 @@
-//! The invalidation stream: the leader reports other clients' changes on it and renews the lease of the metadata cache.
-//! The stream is reopened after every failure and failover. An idle client can suspend it.
+//! The invalidation stream of one shard: its leader reports other clients' changes on it and renews the lease of the
+//! metadata cache. The stream is reopened after every failure and failover. An idle client can suspend it.
 
 use super::MetaLink;
 use super::cache::{InvalidationHandler, Phase, SharedCache};
@@ -33,12 +33,7 @@ const IN_FLIGHT_MAX: usize = 1_024;
 /// Keeps an invalidation stream open for as long as the future runs. Cancel-safe.
 pub(crate) async fn maintain(meta: Arc<MetaLink>, handler: Arc<dyn InvalidationHandler>) {
     let cache = &meta.cache;
-    if cache.handler.set(handler.clone()).is_err() {
-        tracing::warn!(
-            "this client already has an invalidation handler; the second one is ignored"
-        );
-        return;
-    }
+    cache.handler.get_or_init(|| handler.clone());
     cache.is_enabled.store(true, Ordering::Relaxed);
     loop {
         until(cache, |phase| phase != Phase::Suspended).await;
@@ -73,7 +68,11 @@ async fn find_leader(meta: &MetaLink) {
     if let Err(error) = meta.find_leader().await {
         tracing::debug!(%error, "cannot find the leader");
         advance(&meta.cache, Phase::Resuming, Phase::Running);
-        if matches!(error.code, Code::WrongRole | Code::Configuration) {
+        // `Stale` means that the shard does not exist.
+        if matches!(
+            error.code,
+            Code::WrongRole | Code::Configuration | Code::Stale
+        ) {
             tokio::time::sleep(REFUSED_PAUSE).await;
         }
     }
@@ -94,6 +93,22 @@ pub(crate) async fn resume(cache: &SharedCache) {
     advance(cache, Phase::Suspended, Phase::Resuming);
     let resumed = until(cache, |phase| phase != Phase::Resuming);
     let _elapsed = tokio::time::timeout(RESUME_TIMEOUT, resumed).await;
+}
+
+/// Like [`resume`], but [`is_running`] holds afterwards even if the stream is still being opened.
+pub(crate) async fn resume_once(cache: &SharedCache) {
+    resume(cache).await;
+    advance(cache, Phase::Resuming, Phase::Running);
+}
+
+/// Whether the stream is open, or is being reopened after a failure.
+pub(crate) fn is_running(cache: &SharedCache) -> bool {
+    *cache.phase.borrow() == Phase::Running
+}
+
+/// Whether the stream is running or resuming.
+pub(crate) fn is_wanted(cache: &SharedCache) -> bool {
+    matches!(*cache.phase.borrow(), Phase::Running | Phase::Resuming)
 }
 
 /// Waits for [`suspend`], and empties the cache. The stream must stay open until then, because the leader stops waiting

@@ -1,4 +1,4 @@
-//! Sends requests to the metaserver leader, following redirects and retrying as [`RetryPolicy`] decides.
+//! Sends requests to the leader of one shard, following redirects and retrying as [`RetryPolicy`] decides.
 
 use crate::meta::cache::{PendingRequest, SharedCache};
 use crate::meta::older_leader::Support;
@@ -37,7 +37,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_
 const OVERLOAD_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
 
 /// The limit on reads and mutations in flight. The leader stops reading a request stream that has more than
-/// [`REQUESTS_IN_FLIGHT_MAX`], so a session renewal would wait behind them, and attempts would time out unread.
+/// [`REQUESTS_IN_FLIGHT_MAX`], so a session renewal would wait behind them, and attempts would time out unread. All
+/// shards share the limit, because those with the same leader share a stream.
 const WINDOW: usize = REQUESTS_IN_FLIGHT_MAX - 16;
 
 /// A request that times out at a leader that has served others within this time is retried there. Trying the next
@@ -49,8 +50,9 @@ const CLIENT_FILE_ADVICE: &str = "use a client file with the metaserver's curren
 const START_ADVICE: &str =
     "start it ('quarry dev --detach' for a development cluster, otherwise 'quarry metaserver run')";
 
-/// A client's link to the metaservers, shared by all of its operations.
+/// A client's link to the metaservers of one shard, shared by all of its operations.
 pub struct MetaLink {
+    shard: ShardId,
     transport: Arc<dyn Transport>,
     tracker: watch::Sender<LeaderTracker>,
     /// Whether any metaserver has ever replied.
@@ -59,7 +61,7 @@ pub struct MetaLink {
     newest_epoch: watch::Sender<Epoch>,
     /// Held by the one request that probes for a new leader on behalf of all.
     probing: tokio::sync::Mutex<()>,
-    window: Semaphore,
+    window: Arc<Semaphore>,
     /// The last server that replied as the leader, and when.
     served: std::sync::Mutex<Option<(ServerId, Instant)>>,
     stall_warning: StallWarning,
@@ -90,22 +92,41 @@ fn probe_delay(body: &MetaBody) -> Duration {
 }
 
 impl MetaLink {
-    /// Creates a link to `servers`, which must not be empty.
+    /// Creates a link to the first shard on `servers`, which must not be empty.
     pub fn new(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> MetaLink {
         MetaLink {
+            shard: ShardId::FIRST,
             transport,
             tracker: watch::Sender::new(LeaderTracker::new(servers)),
             reached: AtomicBool::new(false),
             seen: AtomicU64::new(0),
             newest_epoch: watch::Sender::new(Epoch::ZERO),
             probing: tokio::sync::Mutex::default(),
-            window: Semaphore::new(WINDOW),
+            window: Arc::new(Semaphore::new(WINDOW)),
             served: std::sync::Mutex::default(),
             stall_warning: StallWarning::default(),
             cache: SharedCache::default(),
             file_reads: Support::default(),
             file_ops: Support::default(),
         }
+    }
+
+    /// Creates a link to another shard of the same cluster. Its invalidation stream starts out suspended.
+    pub fn to_shard(&self, shard: ShardId) -> MetaLink {
+        MetaLink {
+            shard,
+            tracker: watch::Sender::new(self.tracker.borrow().clone()),
+            reached: AtomicBool::new(self.reached.load(Ordering::Relaxed)),
+            newest_epoch: self.newest_epoch.clone(),
+            window: self.window.clone(),
+            cache: SharedCache::suspended(shard),
+            ..MetaLink::new(self.transport.clone(), Vec::new())
+        }
+    }
+
+    /// The shard that this link leads to.
+    pub fn shard(&self) -> ShardId {
+        self.shard
     }
 
     /// The presumed leader, which gets the next request.
@@ -125,7 +146,7 @@ impl MetaLink {
     }
 
     pub(crate) async fn open_invalidation_stream(&self, peer: &Peer) -> Result<InvalidationStream> {
-        self.transport.watch(peer).await
+        self.transport.watch_shard(peer, self.shard).await
     }
 
     /// Waits up to a minute for a metaserver to reply as the leader.
@@ -147,7 +168,7 @@ impl MetaLink {
         self.newest_epoch.subscribe()
     }
 
-    /// The newest state version that any reply was based on.
+    /// The newest state version that any reply of this shard was based on.
     pub fn seen(&self) -> Version {
         Version(self.seen.load(Ordering::Relaxed))
     }
@@ -199,7 +220,7 @@ impl MetaLink {
         let mut pending = self.cache.begin_request();
         loop {
             let request = MetaRequest {
-                shard: ShardId::FIRST,
+                shard: self.shard,
                 seen: self.seen(),
                 act_as: credentials.act_as.cloned(),
                 opened: credentials.opened.to_vec(),
@@ -297,9 +318,10 @@ impl MetaLink {
         };
         let error = attempt.error;
         tracing::debug!(server = %peer.server, %error, "metaserver request failed");
-        let warning = || match policy.is_leaderless() {
-            true => format!("waiting for a metaserver leader ({error})"),
-            false => format!("waiting for a metaserver to respond ({error})"),
+        let warning = || match (self.shard, policy.is_leaderless()) {
+            (ShardId::FIRST, true) => format!("waiting for a metaserver leader ({error})"),
+            (ShardId::FIRST, false) => format!("waiting for a metaserver to respond ({error})"),
+            (shard, _) => format!("waiting for the leader of shard {shard} ({error})"),
         };
         self.stall_warning
             .warn(policy.started_at(), policy.give_up_at(), warning);
@@ -332,6 +354,10 @@ impl MetaLink {
             Reason::Refused => return last.context(format!("refused for {waited} s")),
             Reason::InDoubt => last.text,
             Reason::WrongServer => format!("{last}; {CLIENT_FILE_ADVICE}"),
+            Reason::NoLeader if self.shard != ShardId::FIRST => format!(
+                "shard {} has not answered for {waited} s: {last}; 'quarry shard status' shows its metaservers",
+                self.shard
+            ),
             Reason::NoLeader => {
                 let transport = Arc::clone(&self.transport);
                 let diagnosis = Diagnosis::over(transport, self.servers()).await;
@@ -397,6 +423,7 @@ impl MetaLink {
             Box::pin(self.probe_for_leader(peer)).await
         };
         tokio::select! {
+            biased;
             () = self.leader_changed(peer) => self.leader(),
             leader = probing => {
                 self.advance(peer, Some(leader.clone()));
@@ -426,7 +453,7 @@ impl MetaLink {
                     for other in self.servers() {
                         if other.server != peer.server && pending.insert(other.server) {
                             let (transport, body) = (Arc::clone(&self.transport), self.leader_check());
-                            probes.spawn(ask_for_leader(transport, other, body));
+                            probes.spawn(ask_for_leader(transport, self.shard, other, body));
                         }
                     }
                 }
@@ -438,11 +465,12 @@ impl MetaLink {
 /// Sends `body`, which only the leader serves, to `server`. Returns the server's id and the leader that it reports.
 async fn ask_for_leader(
     transport: Arc<dyn Transport>,
+    shard: ShardId,
     server: Peer,
     body: MetaBody,
 ) -> (ServerId, Option<Peer>) {
     let request = MetaRequest {
-        shard: ShardId::FIRST,
+        shard,
         seen: Version(0),
         act_as: None,
         opened: Vec::new(),
@@ -451,7 +479,8 @@ async fn ask_for_leader(
     let answer = transport.meta(&server, &request, PROBE_TIMEOUT).await;
     let leader = answer.ok().and_then(|answer| match answer.result {
         Ok(_) => Some(server.clone()),
-        Err(error) => redirect_target(&error),
+        // Every metaserver is a member of the first shard. For another shard, a redirect may be only a hint.
+        Err(error) => redirect_target(&error).filter(|_| shard == ShardId::FIRST),
     });
     (server.server, leader)
 }

@@ -1,5 +1,5 @@
-//! The metadata path: requests to the leader, and the state that the client keeps for them (session, cluster map,
-//! metadata cache, locks, open-file tokens and access times).
+//! The metadata path: requests to each shard's leader, and the state that the client keeps for them (sessions, cluster
+//! map, metadata cache, locks, open-file tokens and access times).
 
 pub mod atime;
 pub mod cache;
@@ -11,6 +11,7 @@ pub mod older_leader;
 pub mod quorum_probe;
 mod retry_policy;
 pub mod session;
+pub mod shards;
 pub mod stall_warning;
 pub mod tokens;
 

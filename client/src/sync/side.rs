@@ -275,7 +275,10 @@ impl Side {
     pub async fn link(&self, file: &Node, place: &Place, transfer: &Transfer) -> Result<bool> {
         if let Side::Cluster(client) = self {
             let linked = transfer.link(client, file.attr.inode, (place.parent, &place.name));
-            return linked.await.map(|()| true).map_err(place.named());
+            return match linked.await {
+                Err(error) if error.code == Code::CrossDevice => Ok(false),
+                linked => linked.map(|()| true).map_err(place.named()),
+            };
         }
         match local::link(file.place.local(), place.local(), true) {
             Err(error) if local::is_link_unsupported(&error) => Ok(false),

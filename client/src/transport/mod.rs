@@ -8,7 +8,8 @@ mod unix;
 
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
-use quarry_common::error::Result;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::ShardId;
 use quarry_common::map::Topology;
 use quarry_common::net::Endpoint;
 use quarry_common::wire::Revision;
@@ -36,8 +37,21 @@ pub trait Transport: Send + Sync + 'static {
     /// Sends a request to a metaserver. The metaserver's own errors are returned inside the reply.
     fn meta(&self, to: &Peer, request: &MetaRequest, timeout: Duration) -> Pending<'_, MetaAnswer>;
 
-    /// Opens an invalidation stream to a metaserver, on the connection that carries the requests to it.
+    /// Opens the first shard's invalidation stream to a metaserver, on the connection that carries the requests to it.
     fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream>;
+
+    /// Like [`Transport::watch`], for any shard. By default only the first shard has a stream, and the metadata of the
+    /// others is not cached.
+    fn watch_shard(&self, to: &Peer, shard: ShardId) -> Pending<'_, InvalidationStream> {
+        if shard == ShardId::FIRST {
+            return self.watch(to);
+        }
+        let text = format!("this transport has no invalidation stream for shard {shard}");
+        Box::pin(std::future::ready(Err(Error::new(
+            Code::NotSupported,
+            text,
+        ))))
+    }
 
     /// Sends a request to a dataserver. The dataserver's own errors are returned as errors too.
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply>;

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quarry_common::codec;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
-use quarry_common::ids::ClusterId;
+use quarry_common::ids::{ClusterId, ShardId};
 use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
@@ -114,12 +114,24 @@ impl Transport for Quic {
     }
 
     fn watch(&self, to: &Peer) -> Pending<'_, InvalidationStream> {
+        self.watch_shard(to, ShardId::FIRST)
+    }
+
+    fn watch_shard(&self, to: &Peer, shard: ShardId) -> Pending<'_, InvalidationStream> {
         let to = to.clone();
         Box::pin(async move {
             let peer = self.peer(Role::Metaserver, &to).await?;
-            let (send, recv) = peer.connection.open(StreamType::Push).await?;
+            let kind = match shard {
+                ShardId::FIRST => StreamType::Push,
+                _ => StreamType::ShardPush,
+            };
+            let (send, recv) = peer.connection.open(kind).await?;
+            let mut writer = BulkWriter::new(send);
+            if shard != ShardId::FIRST {
+                writer.write_message(&shard).await?;
+            }
             Ok(InvalidationStream {
-                sink: Box::new(Acks(BulkWriter::new(send))),
+                sink: Box::new(Acks(writer)),
                 source: Box::new(Pushes {
                     reader: BulkReader::new(recv),
                     peer,

@@ -13,12 +13,12 @@ mod transfer;
 mod upload;
 mod xattrs;
 
-pub use copy::{CopyRules, Keep, copy_file, copy_tree};
+pub use copy::{CopyRules, Keep, copy_file, copy_tree, move_by_copy};
 pub use download::{get_file, get_tree};
 pub use transfer::{Transfer, TransferEvent};
 pub use upload::{put_file, put_stream, put_tree};
 
-pub(crate) use copy::copy_entry;
+pub(crate) use copy::{copy_entry, restore_tree};
 pub(crate) use download::download_entry;
 pub(crate) use local::LocalFile;
 pub(crate) use local::new_file::is_unfinished;

@@ -102,7 +102,7 @@ impl LeasedWriter {
 impl Part {
     fn new(client: Client, inode: InodeId, generation: Version) -> Part {
         Part {
-            assembler: Assembler::new(client.context.shared.data.clone()),
+            assembler: Assembler::new(client.context.shared.data.clone(), inode.shard()),
             client,
             inode,
             generation,

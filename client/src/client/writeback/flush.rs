@@ -10,7 +10,7 @@ use crate::data::assembler::{Assembler, Batch as Extents, Written};
 use crate::meta::unexpected;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Kind, Result};
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::retry::Backoff;
 use quarry_common::token::OpenFileToken;
@@ -143,15 +143,20 @@ fn token_for(step: &BatchStep, open: &[InodeId]) -> Option<(InodeId, u8)> {
     }
 }
 
-async fn upload(link: Arc<DataLink>, offset: u64, data: Bytes) -> Result<Vec<Written>> {
-    let mut assembler = Assembler::new(link);
+async fn upload(
+    link: Arc<DataLink>,
+    shard: ShardId,
+    offset: u64,
+    data: Bytes,
+) -> Result<Vec<Written>> {
+    let mut assembler = Assembler::new(link, shard);
     assembler.write(offset, data).await?;
     assembler.take().await
 }
 
 impl Shared {
     fn check_session(&self, session: SessionId) -> Result<()> {
-        if self.sessions().current() == Some(session) {
+        if self.sessions(session.shard()).current() == Some(session) {
             return Ok(());
         }
         let text = "the session expired while this client was disconnected";
@@ -167,7 +172,8 @@ impl Shared {
     ) -> Result<OpReply> {
         self.check_session(session)?;
         let (op, deadline) = (Op::Delegation(op), Instant::now() + NO_DEADLINE);
-        let done = (self.sessions()).mutate_in(Some(session), act_as, op, deadline);
+        let sessions = self.sessions(session.shard());
+        let done = sessions.mutate_in(Some(session), act_as, op, deadline);
         Ok(done.await?.1)
     }
 
@@ -199,7 +205,7 @@ impl Shared {
     }
 
     /// Makes the data of `steps` durable, in new chunks.
-    async fn upload_all(&self, steps: &mut [Outgoing]) -> Result<()> {
+    async fn upload_all(&self, shard: ShardId, steps: &mut [Outgoing]) -> Result<()> {
         let slots = Arc::new(Semaphore::new(UPLOADS_MAX as usize));
         let mut uploads = JoinSet::new();
         for (at, step) in steps.iter().enumerate() {
@@ -214,7 +220,7 @@ impl Shared {
             let link = self.client.context.shared.data.clone();
             uploads.spawn(async move {
                 let _slot = slot;
-                (at, upload(link, offset, data).await)
+                (at, upload(link, shard, offset, data).await)
             });
         }
         while let Some(done) = uploads.join_next().await {
@@ -230,7 +236,7 @@ impl Shared {
         let mut backoff = BACKOFF;
         loop {
             self.check_session(session)?;
-            match self.upload_all(steps).await {
+            match self.upload_all(session.shard(), steps).await {
                 Err(error) if is_transient(&error) => {
                     tracing::warn!(%error, "cannot write the data of queued files yet");
                     tokio::time::sleep(backoff.next_delay()).await;

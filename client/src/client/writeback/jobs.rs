@@ -7,7 +7,7 @@ use super::state::{Loss, State};
 use super::tree::Node;
 use crate::client::escape::escaped;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::wire::meta::delegation::{
     DELEGATIONS_PER_SESSION_MAX, InodeRange, RECALL_BACKOFF, RecallPoll,
 };
@@ -66,9 +66,17 @@ impl State {
         all.find(|held| held.scope.root == root)
     }
 
-    /// Returns whether a new directory should be delegated. If so, [`State::handle_requested`] must follow.
-    pub fn begin_request(&mut self, now: Instant) -> bool {
-        let may = self.backoff_until.is_none_or(|until| until <= now)
+    /// Returns whether a new directory in `shard` should be delegated. If so, [`State::handle_requested`] must follow.
+    pub fn begin_request(&mut self, shard: ShardId, now: Instant) -> bool {
+        let is_free = self.delegations.is_empty()
+            && self.requesting == 0
+            && self.in_doubt.is_none()
+            && self.strays.is_empty();
+        if is_free {
+            self.shard = shard;
+        }
+        let may = self.shard == shard
+            && self.backoff_until.is_none_or(|until| until <= now)
             && self.delegations.len() + self.requesting < DELEGATIONS_PER_SESSION_MAX;
         self.requesting += usize::from(may);
         may

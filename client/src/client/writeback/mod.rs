@@ -27,7 +27,7 @@ use crate::client::Client;
 use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
 use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, SetAttr, User};
@@ -51,6 +51,8 @@ const UNSUPPORTED_BACKOFF: Duration = Duration::from_secs(600);
 /// [`WritebackCache::flush`]**, and the cluster does not know its latest state. So ask the cache first in every
 /// operation. Where it answers `None` or false, use the [`Client`]: the cluster then has all that the operation needs.
 /// Before an operation for which the cache has no method, call [`WritebackCache::hand_over`].
+///
+/// The cache holds delegations in one shard at a time. Meanwhile, new directories in other shards are not delegated.
 ///
 /// Methods that wait fail with `Unreachable` after [`Options::meta_deadline`](crate::Options::meta_deadline). Dropping
 /// the cache discards its queue, so call [`WritebackCache::close`] first.
@@ -100,8 +102,8 @@ fn caller_of(user: User) -> Caller {
 }
 
 impl Shared {
-    fn sessions(&self) -> &Sessions {
-        &self.client.context.shared.sessions
+    fn sessions(&self, shard: ShardId) -> &Sessions {
+        &self.client.context.shared.shards.get(shard).sessions
     }
 
     /// Accesses the state, and then updates the memory budget and wakes the flusher as necessary.
@@ -209,7 +211,7 @@ impl WritebackCache {
         if let Some(attr) = self.change(client, op).await? {
             return Ok(attr);
         }
-        if (self.shared).update(|state, now| state.begin_request(now.instant)) {
+        if (self.shared).update(|state, now| state.begin_request(parent.shard(), now.instant)) {
             match self.request(client, (parent, name), mode).await {
                 Err(error) if error.code == Code::NotSupported => {
                     tracing::warn!("changes wait for the cluster despite write-back: {error}");
@@ -239,7 +241,8 @@ impl WritebackCache {
             mode,
             inodes: FIRST_INODES,
         });
-        let (sessions, deadline) = (self.shared.sessions(), client.context.meta_deadline());
+        let sessions = self.shared.sessions(parent.shard());
+        let deadline = client.context.meta_deadline();
         requesting.in_doubt = Some(sessions.session(deadline).await?);
         let act_as = client.context.act_as.as_deref();
         let done = sessions.mutate_in(None, act_as, op, deadline).await;

@@ -27,7 +27,7 @@ pub async fn run(shared: Arc<Shared>) {
     loop {
         let poll = shared.update(|state, _| {
             // Read under the lock, so that every known delegation is at most as new as this session.
-            let current = shared.sessions().current();
+            let current = shared.sessions(state.shard).current();
             state.handle_session(current);
             (state.next_poll()).filter(|poll| Some(poll.session) == current)
         });
@@ -38,15 +38,15 @@ pub async fn run(shared: Arc<Shared>) {
         let session = poll.session;
         shared.confirm_lease(session).await;
         let (body, deadline) = (MetaBody::AwaitRecall(poll), Instant::now() + POLL_TIMEOUT);
-        let meta = &shared.client.context.shared.meta;
-        match meta.call(None, body, deadline).await {
+        let shard = shared.client.context.shared.shards.get(session.shard());
+        match shard.meta.call(None, body, deadline).await {
             Ok(MetaReply::Recalled(roots)) => {
                 if !shared.update(|state, now| state.handle_recalled(session, &roots, now.instant))
                 {
                     sleep(GRANT_PAUSE).await;
                 }
             }
-            Err(error) if error.code == Code::SessionLost => shared.sessions().handle_lost(session),
+            Err(error) if error.code == Code::SessionLost => shard.sessions.handle_lost(session),
             // The certificate is revoked. A commit reports that.
             Err(error) if error.code == Code::WrongRole => {
                 shared.update(|state, _| state.handle_session(None));
@@ -69,7 +69,8 @@ impl Shared {
             return;
         }
         let user = tokio::time::timeout(POLL_TIMEOUT, self.client.user());
-        let (len, user) = tokio::join!(self.sessions().renew_now(session), user);
+        let sessions = self.sessions(session.shard());
+        let (len, user) = tokio::join!(sessions.renew_now(session), user);
         self.update(|state, _| {
             if let Ok(Ok(user)) = user {
                 state.user = super::caller_of(user);

@@ -7,7 +7,7 @@ use super::delegation::{Delegation, Scope};
 use super::queue::{Position, Queue, Step};
 use super::tree::{Change, Tree};
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::wire::meta::delegation::BatchStep;
 use quarry_common::wire::meta::{Attr, Caller, Op};
 use std::collections::VecDeque;
@@ -119,6 +119,8 @@ pub struct State {
     pub user: Caller,
     /// The uncommitted changes.
     pub queue: Queue,
+    /// The shard of all delegations.
+    pub shard: ShardId,
     /// The delegations, the oldest first.
     pub delegations: Vec<Delegation>,
     /// A delegation is returned after this long without a change.
@@ -147,6 +149,7 @@ impl State {
         State {
             user,
             queue,
+            shard: ShardId::FIRST,
             delegations: Vec::new(),
             idle_after,
             lease: None,

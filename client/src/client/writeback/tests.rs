@@ -5,7 +5,7 @@ use super::jobs::{Commit, Job};
 use super::queue::{Position, Queue, Step};
 use super::state::{Answer, Lease, Now, Reporter, Request, State};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{Gid, InodeId, SessionId, Uid};
+use quarry_common::ids::{Gid, InodeId, SessionId, ShardId, Uid};
 use quarry_common::wire::meta::delegation::{BATCH_STEPS_MAX, Grant, InodeRange};
 use quarry_common::wire::meta::{Attr, Caller, FileKind, Op, RenameMode, SetAttr};
 use std::time::Duration;
@@ -91,7 +91,7 @@ impl Holder {
             default_acl: None,
         };
         let now = self.now.instant;
-        assert!(self.state.begin_request(now));
+        assert!(self.state.begin_request(ShardId::FIRST, now));
         let granted = Delegation::new(SESSION, (&attr, name.as_bytes()), &grant, now);
         self.state.handle_requested(Some(granted.unwrap()));
     }
@@ -303,10 +303,24 @@ fn a_refused_batch_discards_the_rest_of_its_tree_and_is_reported() {
 }
 
 #[test]
+fn delegations_are_held_in_one_shard_at_a_time() {
+    let (mut holder, other) = (Holder::new(), ShardId(2));
+    assert!(!holder.state.begin_request(other, holder.now.instant));
+    holder.pass(IDLE);
+    holder.give_back();
+    assert!(holder.state.begin_request(other, holder.now.instant));
+    assert!(
+        !holder
+            .state
+            .begin_request(ShardId::FIRST, holder.now.instant)
+    );
+}
+
+#[test]
 fn idle_and_unknown_delegations_are_returned() {
     let (mut holder, unknown) = (Holder::new(), InodeId(200_000));
     let now = holder.now.instant;
-    assert!(holder.state.begin_request(now));
+    assert!(holder.state.begin_request(ShardId::FIRST, now));
     assert!(!holder.state.handle_recalled(SESSION, &[unknown], now));
     assert!(
         matches!(holder.job(), Job::Sleep(_)),
@@ -314,7 +328,10 @@ fn idle_and_unknown_delegations_are_returned() {
     );
     holder.state.handle_requested(None);
     assert!(holder.state.handle_recalled(SESSION, &[unknown], now));
-    assert!(!holder.state.begin_request(now), "the other client is next");
+    assert!(
+        !holder.state.begin_request(ShardId::FIRST, now),
+        "the other client is next"
+    );
     holder.give_back();
     assert_eq!(holder.state.delegations.len(), 1);
     holder.pass(IDLE);

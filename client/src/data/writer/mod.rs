@@ -17,7 +17,7 @@ use crate::transport::{Peer, WriteStream};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Kind, Result};
-use quarry_common::ids::DiskId;
+use quarry_common::ids::{DiskId, ShardId};
 use quarry_common::limits::{FRAME_LEN_MAX, FREED_AFTER, STREAM_SILENCE_MAX};
 use quarry_common::retry::Backoff;
 use quarry_common::token::{Receipt, receipt};
@@ -89,8 +89,8 @@ impl Drop for RangeWriter {
 }
 
 impl RangeWriter {
-    /// Starts a range.
-    pub fn start(link: Arc<DataLink>) -> RangeWriter {
+    /// Starts a range of a file in `shard`.
+    pub fn start(link: Arc<DataLink>, shard: ShardId) -> RangeWriter {
         let shared = Arc::new(Shared {
             core: Mutex::default(),
             fed: Notify::new(),
@@ -98,6 +98,7 @@ impl RangeWriter {
         });
         let runner = Runner {
             link,
+            shard,
             shared: shared.clone(),
             parts: Vec::new(),
         };
@@ -152,6 +153,7 @@ impl RangeWriter {
 
 struct Runner {
     link: Arc<DataLink>,
+    shard: ShardId,
     shared: Arc<Shared>,
     parts: Vec<WrittenPart>,
 }
@@ -200,7 +202,7 @@ impl From<Error> for Failure {
 
 impl Runner {
     async fn run(mut self) -> Result<Vec<WrittenPart>> {
-        let mut retry = RetryPolicy::new(self.link.clone());
+        let mut retry = RetryPolicy::new(self.link.clone(), self.shard);
         loop {
             let plan = self.shared.core().plan();
             let before = self.shared.core().acknowledged();
@@ -216,7 +218,7 @@ impl Runner {
             };
             let worked = done.as_ref().is_err_and(|failure| !failure.idle.is_zero());
             if worked || self.shared.core().acknowledged() > before {
-                retry = RetryPolicy::new(self.link.clone());
+                retry = RetryPolicy::new(self.link.clone(), self.shard);
             }
             if let Err(failure) = done {
                 retry.handle(failure).await?;
@@ -227,7 +229,7 @@ impl Runner {
 
     async fn small(&mut self, data: Bytes, deadline: Instant) -> Result<(), Failure> {
         let (len, crc) = (data.len() as u32, Crc::of(&data));
-        let (target, macs) = small::write(&self.link, data, crc, deadline).await?;
+        let (target, macs) = small::write(&self.link, self.shard, data, crc, deadline).await?;
         self.link.handle_written(&target);
         let part = self.shared.core().handle_small_written(len, crc, macs);
         self.keep(part, target);
@@ -250,7 +252,7 @@ impl Runner {
     }
 
     async fn stream(&mut self, capacity: u32, deadline: Instant) -> Result<(), Failure> {
-        let target = self.link.target(false, deadline).await?;
+        let target = self.link.target(self.shard, false, deadline).await?;
         let header = WriteChunk {
             target: target.wire(),
             capacity,
@@ -392,6 +394,7 @@ fn stalled(what: &str) -> Error {
 /// Decides after each failure whether and when to retry.
 struct RetryPolicy {
     link: Arc<DataLink>,
+    shard: ShardId,
     /// The start and deadline of the current run of failures. It starts at the first failure, since a healthy range may
     /// take any time.
     since_and_deadline: Option<(Instant, Instant)>,
@@ -403,7 +406,7 @@ struct RetryPolicy {
 }
 
 impl RetryPolicy {
-    fn new(link: Arc<DataLink>) -> RetryPolicy {
+    fn new(link: Arc<DataLink>, shard: ShardId) -> RetryPolicy {
         RetryPolicy {
             since_and_deadline: None,
             backoff: Backoff::new(Duration::from_millis(30), Duration::from_secs(2)),
@@ -412,6 +415,7 @@ impl RetryPolicy {
             full_count: 0,
             count: 0,
             link,
+            shard,
         }
     }
 
@@ -462,7 +466,8 @@ impl RetryPolicy {
                 // The remaining IDs share the refused capability.
                 let map = self.link.map.get();
                 let pools = map.topology.pools.keys();
-                pools.for_each(|pool| self.link.sessions.discard_ranges(*pool));
+                let sessions = &self.link.shards.get(self.shard).sessions;
+                pools.for_each(|pool| sessions.discard_ranges(*pool));
                 match self.refusals.handle(now) {
                     None => deadline = now,
                     Some(Duration::ZERO) => {}

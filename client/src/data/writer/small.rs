@@ -5,7 +5,7 @@ use crate::data::{DataLink, Target};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Kind};
-use quarry_common::ids::DiskId;
+use quarry_common::ids::{DiskId, ShardId};
 use quarry_common::token::MemberMac;
 use quarry_common::wire::data::{DataReply, DataRequest};
 use std::time::{Duration, Instant};
@@ -16,18 +16,19 @@ const PIPELINE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Writes `data` as a new chunk, and returns the chunk with the MACs of its members.
 pub(super) async fn write(
     link: &DataLink,
+    shard: ShardId,
     data: Bytes,
     crc: Crc,
     deadline: Instant,
 ) -> Result<(Target, Vec<MemberMac>), Failure> {
-    let mut target = link.target(true, deadline).await?;
+    let mut target = link.target(shard, true, deadline).await?;
     let fan_out = link.batches.fan_out(&link.map.get(), &target, &data, crc);
     if let Some(fan_out) = fan_out {
         match fan_out.macs().await {
             Ok(macs) => return Ok((target, macs)),
             // A member was rolled back to a release without batches. The others may have the chunk, so its id is spent.
             Err((_, error)) if error.code == Code::NotSupported => {
-                target = link.target(true, deadline).await?;
+                target = link.target(shard, true, deadline).await?;
             }
             Err((disk, error)) => return Err(Failure::of(Some(disk), error)),
         }

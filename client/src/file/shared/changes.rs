@@ -50,7 +50,7 @@ impl SharedFile {
 
     async fn append_once(&self, bytes: Bytes) -> Result<u64> {
         let len = bytes.len() as u64;
-        let mut record = Assembler::new(self.context.shared.data.clone());
+        let mut record = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
         record.write(0, bytes).await?;
         let written = record.take().await?;
         let Batch { extents, receipts } = Batch::of(&written);

@@ -81,7 +81,12 @@ impl SharedFile {
         if act_as.is_some_and(|caller| !caller.superuser) {
             return Ok(None);
         }
-        let known = self.context.shared.meta.cache.attr(self.inode);
+        let known = self
+            .context
+            .shared
+            .shards
+            .cache_of(self.inode)
+            .attr(self.inode);
         let Some(mut shown) = known.filter(is_superuser_only) else {
             return Ok(None);
         };

@@ -105,9 +105,10 @@ impl SharedFile {
     /// Waits until another attempt may succeed.
     async fn wait_for_turn(&self, lock: Lock) -> Result<()> {
         let shared = &self.context().shared;
+        let shard = shared.shards.of(self.inode());
         loop {
             let deadline = self.context().meta_deadline();
-            let session = shared.sessions.session(deadline).await?;
+            let session = shard.sessions.session(deadline).await?;
             let _place = shared.locks.place().await;
             let wait = LockWait {
                 session,
@@ -115,7 +116,7 @@ impl SharedFile {
                 lock,
                 gives_up: false,
             };
-            match shared
+            match shard
                 .meta
                 .call(None, MetaBody::WaitForLock(wait), deadline)
                 .await
@@ -124,7 +125,7 @@ impl SharedFile {
                 Ok(MetaReply::LockTurn(false)) => {}
                 Ok(_) => return Err(unexpected("the result of a lock wait")),
                 Err(error) if error.code == Code::SessionLost => {
-                    shared.sessions.handle_lost(session);
+                    shard.sessions.handle_lost(session);
                     return Ok(());
                 }
                 Err(error) => return Err(error),
@@ -135,8 +136,8 @@ impl SharedFile {
     fn leave_lock_queue(self: &Arc<Self>, lock: Lock) {
         let file = Arc::clone(self);
         tokio::spawn(async move {
-            let shared = &file.context().shared;
-            let Some(session) = shared.sessions.current() else {
+            let shard = file.context().shared.shards.of(file.inode());
+            let Some(session) = shard.sessions.current() else {
                 return;
             };
             let wait = LockWait {
@@ -146,9 +147,7 @@ impl SharedFile {
                 gives_up: true,
             };
             let deadline = Instant::now() + LEAVE_WITHIN;
-            let left = shared
-                .meta
-                .call(None, MetaBody::WaitForLock(wait), deadline);
+            let left = shard.meta.call(None, MetaBody::WaitForLock(wait), deadline);
             if let Err(error) = left.await {
                 tracing::debug!(%error, "cannot cancel a lock wait; the leader will time it out");
             }
@@ -227,7 +226,8 @@ impl SharedFile {
     /// # Errors
     /// Same as [`Client::read`](crate::Client::read).
     pub async fn conflicting_lock(&self, lock: Lock) -> Result<Option<(Lock, bool)>> {
-        let own = self.context().shared.sessions.current().unwrap_or_default();
+        let sessions = self.context().shared.sessions_of(self.inode());
+        let own = sessions.current().unwrap_or_default();
         let read = Read::Blocker {
             view: View::Live,
             inode: self.inode(),

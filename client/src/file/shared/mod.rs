@@ -123,7 +123,7 @@ impl SharedFile {
     /// Opens the file that `reader` reads. The caller registers it in `table`.
     fn from_reader(reader: Reader, table: Arc<SharedFiles>, is_shared: bool) -> Arc<SharedFile> {
         let context = reader.context.clone();
-        let assembler = Assembler::new(context.shared.data.clone());
+        let assembler = Assembler::new(context.shared.data.clone(), reader.inode.shard());
         let budget = context.shared.budget.clone();
         Arc::new(SharedFile {
             context,
@@ -276,12 +276,9 @@ impl SharedFile {
         self.sync_siblings().await;
         // Otherwise this write would be ordered before earlier timestamp changes and appends.
         self.flush_deferred().await?;
-        let shared = &self.context.shared;
+        let shard = self.context.shared.shards.of(self.inode);
         loop {
-            let session = shared
-                .sessions
-                .session(self.context.meta_deadline())
-                .await?;
+            let session = shard.sessions.session(self.context.meta_deadline()).await?;
             let origin = self.state().origin;
             if origin.is_some_and(|origin| origin.session != session) {
                 // Otherwise this write would be checked for conflicts as if it belonged to the lost session.
@@ -302,7 +299,7 @@ impl SharedFile {
                 let now = Instant::now();
                 let first = state.written.map_or(now, |(first, ..)| first);
                 state.written = Some((first, now, Nanos::now()));
-                let seen = shared.meta.seen();
+                let seen = shard.meta.seen();
                 state.origin.get_or_insert(Origin { session, seen });
                 Ok(Some(state.dirty.fresh_len()))
             });

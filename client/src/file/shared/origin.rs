@@ -19,7 +19,7 @@ use std::ops::Range;
 pub(super) struct Origin {
     /// The session in which the data was written.
     pub session: SessionId,
-    /// The newest metadata version that the client had seen at that time.
+    /// The newest metadata version that the client had seen in the file's shard at that time.
     pub seen: Version,
 }
 
@@ -27,7 +27,7 @@ impl SharedFile {
     /// Records that this client changed or locked the file. Earlier changes by other clients then cannot conflict,
     /// unless the session was lost in between.
     pub(crate) fn handle_changed_here(&self, attr: &Attr) {
-        let session = self.context.shared.sessions.current();
+        let session = self.context.shared.sessions_of(self.inode).current();
         self.handle_changed_in(session, attr);
     }
 
@@ -56,7 +56,7 @@ impl SharedFile {
     /// `Io` if there is a conflict; otherwise as for any metadata request.
     pub(super) async fn commit_session(&self) -> Result<(SessionId, Option<Version>)> {
         let (shared, deadline) = (&self.context.shared, self.context.meta_deadline());
-        let session = shared.sessions.session(deadline).await?;
+        let session = shared.sessions_of(self.inode).session(deadline).await?;
         let origin = self.state().origin;
         let Some(origin) = origin.filter(|origin| origin.session != session) else {
             return Ok((session, None));

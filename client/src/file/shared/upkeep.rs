@@ -5,10 +5,11 @@ use super::table::SharedFiles;
 use crate::context::locks::PAUSE;
 use crate::context::{RequestContext, Shared};
 use quarry_common::error::{Code, Error};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::OPEN_FILE_TOKEN_LIFETIME;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
 
 /// Timeout of one attempt to open a new session.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -21,28 +22,34 @@ const RENEW_EVERY: Duration = Duration::from_secs(3600);
 
 const _: () = assert!(RENEW_EVERY.as_secs() * 4 < OPEN_FILE_TOKEN_LIFETIME.as_secs());
 
-/// Starts the task that moves open files and locks to a new session whenever a session is lost.
-pub(crate) fn spawn_session_recovery(shared: &Arc<Shared>, table: &Arc<SharedFiles>) {
-    let mut lost = shared.sessions.lost();
+/// Starts the task that moves open files and locks to a new session whenever `lost` names a shard.
+pub(crate) fn spawn_session_recovery(
+    shared: &Arc<Shared>,
+    table: &Arc<SharedFiles>,
+    mut lost: mpsc::Receiver<ShardId>,
+) {
     let (shared, table) = (Arc::downgrade(shared), Arc::downgrade(table));
     tokio::spawn(async move {
-        while lost.changed().await.is_ok() {
+        while let Some(shard) = lost.recv().await {
             let (Some(shared), Some(table)) = (shared.upgrade(), table.upgrade()) else {
                 return;
             };
-            recover(&RequestContext::new(shared), &table).await;
+            // A shard that is down must not delay the others.
+            tokio::spawn(async move { recover(&RequestContext::new(shared), &table, shard).await });
         }
     });
 }
 
-/// Opens a new session, fails the open files that were purged in the meantime, and reacquires locks.
-async fn recover(context: &RequestContext, table: &SharedFiles) {
-    let (files, locked) = (table.live(), context.shared.locks.all());
+/// Opens a new session with a shard, fails the open files that were purged in the meantime, and reacquires locks.
+async fn recover(context: &RequestContext, table: &SharedFiles, shard: ShardId) {
+    let (mut files, mut locked) = (table.live(), context.shared.locks.all());
+    files.retain(|file| file.inode().shard() == shard);
+    locked.retain(|locked| locked.inode().shard() == shard);
     if files.is_empty() && locked.is_empty() {
         return;
     }
     // Do this first: a deleted file is purged soon unless a session reports it as open.
-    let sessions = &context.shared.sessions;
+    let sessions = &context.shared.shards.get(shard).sessions;
     while let Err(error) = sessions.announce(Instant::now() + SESSION_TIMEOUT).await {
         tracing::warn!(%error, "cannot open a new session yet");
         tokio::time::sleep(PAUSE).await;

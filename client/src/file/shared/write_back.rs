@@ -47,7 +47,10 @@ impl WriteBack {
 impl SharedFile {
     /// Discards all uncommitted data, and records the cause.
     pub(super) fn lose(&self, write_back: &mut WriteBack, why: Error) {
-        *write_back = WriteBack::new(Assembler::new(self.context.shared.data.clone()));
+        *write_back = WriteBack::new(Assembler::new(
+            self.context.shared.data.clone(),
+            self.inode.shard(),
+        ));
         self.change(|state| {
             state.dirty.discard();
             state.deferred = DeferredAttrs::default();
@@ -253,7 +256,7 @@ impl SharedFile {
 
     /// Rewrites the data of each range to new chunks of its own.
     async fn write_again(&self, ranges: &[Range<u64>]) -> Result<Vec<Written>> {
-        let mut assembler = Assembler::new(self.context.shared.data.clone());
+        let mut assembler = Assembler::new(self.context.shared.data.clone(), self.inode.shard());
         for range in ranges {
             assembler.end_range().await?;
             let pieces = self.state().dirty.in_flight(range);

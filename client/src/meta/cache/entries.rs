@@ -8,8 +8,11 @@
 //! other name does not exist. Every change to a directory also invalidates its attributes, even if the affected name
 //! was never looked up. A removal by this client can take effect before its reply arrives, so the directory is not
 //! complete until then.
+//!
+//! Each shard has a cache of its own, for its inodes and the names in its directories. A reply may also show those of
+//! other shards. They are not cached, because their changes are not reported on this shard's stream.
 
-use quarry_common::ids::{InodeId, Version};
+use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::wire::meta::{Attr, Changes, DirEntry, FileKind, Shown, Watched};
 use std::collections::HashMap;
 use std::collections::hash_map::RandomState;
@@ -31,6 +34,7 @@ const RECENT_MAX: usize = 1 << 13;
 /// still current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CacheGeneration {
+    shard: ShardId,
     stream: u64,
     changed: u64,
 }
@@ -72,12 +76,13 @@ pub struct OwnChange {
     pub contents: Option<(Version, Version)>,
 }
 
-/// Attribute and dentry cache, valid while the invalidation lease holds.
+/// Attribute and dentry cache of one shard, valid while the invalidation lease holds.
 ///
-/// Obtain it with [`Client::metadata_cache`](crate::Client::metadata_cache). Lookups take the current time, and find
-/// nothing once the lease has expired.
+/// Obtain it with [`Client::metadata_cache_of`](crate::Client::metadata_cache_of). Lookups take the current time, and
+/// find nothing once the lease has expired.
 #[derive(Debug, Default)]
 pub struct MetadataCache {
+    shard: ShardId,
     /// The number of streams opened so far. The latest is valid until `until`.
     stream: u64,
     until: Option<Instant>,
@@ -97,6 +102,24 @@ pub struct MetadataCache {
 }
 
 impl MetadataCache {
+    /// Creates an empty cache for a shard.
+    pub(crate) fn of_shard(shard: ShardId) -> MetadataCache {
+        MetadataCache {
+            shard,
+            ..MetadataCache::default()
+        }
+    }
+
+    /// Returns the shard whose inodes and names this cache holds.
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Returns whether an inode, and the names in it, belong to this cache's shard.
+    pub fn covers(&self, inode: InodeId) -> bool {
+        inode.shard() == self.shard
+    }
+
     /// Records that a new invalidation stream is open, with a lease until `until`.
     pub fn handle_opened(&mut self, until: Instant) {
         self.stream += 1;
@@ -156,6 +179,7 @@ impl MetadataCache {
         self.until
             .filter(|until| now < *until && !self.is_in_doubt)?;
         Some(CacheGeneration {
+            shard: self.shard,
             stream: self.stream,
             changed: self.changed,
         })
@@ -168,7 +192,7 @@ impl MetadataCache {
 
     /// Returns whether a generation belongs to the current invalidation stream.
     pub fn is_current_stream(&self, generation: CacheGeneration) -> bool {
-        self.until.is_some() && generation.stream == self.stream
+        self.until.is_some() && (generation.shard, generation.stream) == (self.shard, self.stream)
     }
 
     fn key(&self, inode: InodeId, name: Option<&[u8]>) -> u64 {
@@ -194,7 +218,7 @@ impl MetadataCache {
         now: Instant,
     ) -> Option<bool> {
         self.generation(now)
-            .filter(|now| now.stream == since.stream)
+            .filter(|_| self.is_current_stream(since) && self.covers(inode))
             .map(|_| self.is_fresh(since, self.key(inode, None)))
     }
 
@@ -369,7 +393,9 @@ impl MetadataCache {
         let is_changed_here = |name: (InodeId, &[u8])| names_have(&watched.here, name);
         // Decide what to cache from the state at the time of the request.
         let (mut attrs, mut names) = (Vec::new(), Vec::new());
-        let is_as_asked = |parent, name| self.is_fresh(sent_at, self.key(parent, Some(name)));
+        let is_as_asked = |parent, name| {
+            self.covers(parent) && self.is_fresh(sent_at, self.key(parent, Some(name)))
+        };
         for thing in shown {
             match *thing {
                 Shown::Inode(_, Some(attr)) => attrs.push(attr),
@@ -407,7 +433,9 @@ impl MetadataCache {
             .into_iter()
             .map(|(inode, before)| (inode, before, first(inode)))
             .collect();
-        attrs.retain(|attr| self.is_fresh(sent_at, self.key(attr.inode, None)));
+        attrs.retain(|attr| {
+            self.covers(attr.inode) && self.is_fresh(sent_at, self.key(attr.inode, None))
+        });
         self.handle_changed(&watched.here);
         let mut gone = Names::new();
         for attr in attrs {

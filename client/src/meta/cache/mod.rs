@@ -1,11 +1,11 @@
-//! The metadata cache as shared by a connection: it is filled from replies, and reports invalidations to an
+//! The metadata cache of one shard, as shared by a connection: it is filled from replies, and reports invalidations to an
 //! [`InvalidationHandler`]. The `invalidation` module maintains the stream that keeps it valid.
 
 mod entries;
 
 pub use entries::{CacheGeneration, MetadataCache, Names, OwnChange};
 
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{
     Attr, Changes, MetaAnswer, MetaBody, MetaReply, Watched, left_by_op, shown_by_op, shown_by_read,
 };
@@ -33,8 +33,8 @@ pub trait InvalidationHandler: Send + Sync + 'static {
     /// Called when `names` are evicted from the metadata cache. No further invalidations arrive for them.
     fn forgotten(&self, names: Names);
 
-    /// Called when the invalidation stream has ended, so anything may have changed. `names` are the names that were
-    /// cached.
+    /// Called when the invalidation stream of a shard has ended, so anything in that shard may have changed. `names` are
+    /// its names that were cached.
     fn all_changed(&self, names: Names) -> BoxFuture<'_>;
 }
 
@@ -52,7 +52,7 @@ pub(super) enum Phase {
     Resuming,
 }
 
-/// The metadata cache of a connection, and its handler.
+/// The metadata cache of a connection for one shard, and its handler.
 #[derive(Default)]
 pub struct SharedCache {
     entries: RwLock<MetadataCache>,
@@ -103,6 +103,15 @@ impl Drop for PendingRequest<'_> {
 }
 
 impl SharedCache {
+    /// Creates the cache of a shard whose stream opens on demand.
+    pub(super) fn suspended(shard: ShardId) -> SharedCache {
+        SharedCache {
+            entries: RwLock::new(MetadataCache::of_shard(shard)),
+            phase: watch::Sender::new(Phase::Suspended),
+            ..SharedCache::default()
+        }
+    }
+
     /// Locks the cache for reading. The guard delays invalidations, so hold it briefly and never across an `await`.
     pub fn entries(&self) -> RwLockReadGuard<'_, MetadataCache> {
         self.entries.read().expect("no holder of this lock panics")

@@ -1,5 +1,5 @@
-//! The client's session. It is opened by the first mutation or by a file that stays open for long, renewed in the
-//! background, and closed with the client.
+//! The client's session with one shard. It is opened by the first mutation or by a file that stays open for long, renewed
+//! in the background, and closed with the client.
 
 pub mod core;
 mod open_inodes;
@@ -11,14 +11,14 @@ use self::ranges::{LeaderTime, OpenChunk, Ranges};
 use crate::meta::tokens::Credentials;
 use crate::meta::{MetaLink, unexpected};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId};
+use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId, ShardId};
 use quarry_common::limits::{
     OPEN_INODES_MAX, OPEN_REQUESTS_MAX, SESSION_LEASE, SESSION_RENEW_EVERY,
 };
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio::task::JoinHandle;
 
 /// Chunk IDs per grant: enough for 256 GiB of large chunks, or a few seconds of small files.
@@ -34,7 +34,7 @@ const HELD_LONG: Duration = Duration::from_secs(10);
 const _: () =
     assert!(HELD_LONG.as_secs() + SESSION_RENEW_EVERY.as_secs() < SESSION_LEASE.as_secs() / 2);
 
-/// The session of a client.
+/// The session of a client with one shard.
 pub struct Sessions {
     state: Arc<State>,
     opening: Semaphore,
@@ -50,8 +50,8 @@ struct State {
     leader_time: Mutex<LeaderTime>,
     granted: Notify,
     open_inodes: Mutex<OpenInodes>,
-    /// How many sessions were lost.
-    lost: watch::Sender<u64>,
+    /// Gets the shard whenever a session is lost.
+    lost: mpsc::Sender<ShardId>,
     /// The interval between renewals, which follows from the lease that the metaserver granted.
     renew_every: Mutex<Duration>,
 }
@@ -119,7 +119,8 @@ impl State {
             tracing::warn!("the session was lost; uncommitted data will be written again");
             self.ranges().handle_lost();
             self.answered.notify_waiters();
-            self.lost.send_modify(|lost| *lost += 1);
+            // The receiver never waits, and is gone only if the connection is.
+            self.lost.try_send(self.meta.shard()).ok();
         }
     }
 
@@ -185,8 +186,8 @@ fn is_lost(error: &Error) -> bool {
 }
 
 impl Sessions {
-    /// Creates the state, without opening a session.
-    pub fn new(meta: Arc<MetaLink>) -> Sessions {
+    /// Creates the state, without opening a session. `lost` gets the shard whenever a session is lost.
+    pub fn new(meta: Arc<MetaLink>, lost: mpsc::Sender<ShardId>) -> Sessions {
         let state = State {
             meta,
             core: Mutex::default(),
@@ -195,7 +196,7 @@ impl Sessions {
             leader_time: Mutex::default(),
             granted: Notify::new(),
             open_inodes: Mutex::default(),
-            lost: watch::Sender::new(0),
+            lost,
             renew_every: Mutex::new(SESSION_RENEW_EVERY),
         };
         Sessions {
@@ -221,11 +222,6 @@ impl Sessions {
             state: self.state.clone(),
             inode,
         })
-    }
-
-    /// Returns a receiver that changes whenever a session is lost.
-    pub fn lost(&self) -> watch::Receiver<u64> {
-        self.state.lost.subscribe()
     }
 
     /// Returns the current session, if any.
@@ -491,6 +487,7 @@ fn spawn_keeper(state: Arc<State>) -> Keeper {
         };
         // An unanswered renewal must not delay closing.
         tokio::select! {
+            biased;
             _ = stopped.changed() => {}
             () = renewing => {}
         }

@@ -5,7 +5,7 @@ mod reopened;
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::tree::{Keep, Transfer, copy_file, copy_tree, join, path_of, set_owner, set_xattrs};
+use crate::tree::{Keep, Transfer, copy_file, join, path_of, restore_tree, set_owner, set_xattrs};
 use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -88,8 +88,8 @@ impl Swap {
 pub enum Replaced {
     /// They remain under this path, because one of them has snapshots.
     Kept(Vec<u8>),
-    /// They were deleted under this path, because the caller may not remove a whole tree in one operation. Undelete
-    /// this path to recover them.
+    /// They were deleted under this path, because the caller may not remove a whole tree in one operation, or one of
+    /// them spans shards. Undelete this path to recover them.
     Removed(Vec<u8>),
 }
 
@@ -217,7 +217,7 @@ impl Client {
         if attr.kind != FileKind::Directory {
             return copy_file(self, path, attr, aside, Keep::All, false, transfer).await;
         }
-        let copied = copy_tree(self, path, attr, aside, Keep::All, transfer).await;
+        let copied = restore_tree(self, path, attr, aside, transfer).await;
         let failed = match &copied {
             Ok(report) => report.failed.len() + report.skipped.len(),
             Err(_) => 0,
@@ -335,8 +335,12 @@ impl Client {
                 most = some.len() / 2;
                 continue;
             }
-            // Only a superuser removes a whole tree or moves a read-only directory.
-            let may_not = matches!(error.code, Code::NotPermitted | Code::AccessDenied);
+            // Only a superuser removes a whole tree or moves a read-only directory. Nobody removes a tree that spans
+            // shards in one step.
+            let may_not = matches!(
+                error.code,
+                Code::NotPermitted | Code::AccessDenied | Code::NotSupported
+            );
             if may_not && std::mem::take(&mut removes_trees) {
                 for attr in swaps[done..].iter().flat_map(|swap| &swap.moved) {
                     reopened.open(self, attr).await?;

@@ -26,7 +26,7 @@ impl Context {
     }
 
     /// Creates the top of a copy, or opens the existing directory, following a symbolic link.
-    pub(super) async fn top(&self, from: &[u8], attr: &Attr, to: &[u8]) -> Result<Made> {
+    pub(super) async fn top(&mut self, from: &[u8], attr: &Attr, to: &[u8]) -> Result<Made> {
         if self.source.view() == View::Live {
             let nearest = match self.client.stat(to).await {
                 Err(error) if error.code == Code::NotFound => {
@@ -39,12 +39,28 @@ impl Context {
                 return Err(into_itself(shown(to)).context(shown(from)));
             }
         }
-        let (made, is_new) = match self.client.mkdir(to, self.open_mode(attr)).await {
+        let (made, is_new) = match self.make_top(attr, to).await {
             Err(error) if error.code == Code::Exists => (self.client.stat(to).await?, false),
             made => (made?, true),
         };
         let made = self.take(from, attr, to, (made, is_new)).await;
         made.map_err(|error| error.context(shown(from)))
+    }
+
+    async fn make_top(&mut self, attr: &Attr, to: &[u8]) -> Result<Attr> {
+        let mode = self.open_mode(attr);
+        if self.keeps_shards {
+            match self
+                .client
+                .mkdir_in_shard(to, mode, attr.inode.shard())
+                .await
+            {
+                // A cluster at feature level 1 has one shard.
+                Err(error) if error.code == Code::NotSupported => self.keeps_shards = false,
+                made => return made,
+            }
+        }
+        self.client.mkdir(to, mode).await
     }
 
     /// Prepares the new or existing directory `there` to be filled.
@@ -164,10 +180,18 @@ impl Context {
             }
         }
         listed.has_more = listed.entries.len() + below.len() == LIST_OPS_MAX;
-        let mkdir = |entry: &Entry| Op::Mkdir {
-            parent: entry.parent,
-            name: entry.name.clone(),
-            mode: self.open_mode(&entry.attr),
+        let mkdir = |entry: &Entry| {
+            let (parent, name) = (entry.parent, entry.name.clone());
+            let (mode, shard) = (self.open_mode(&entry.attr), entry.attr.inode.shard());
+            match self.keeps_shards {
+                true => Op::MkdirInShard {
+                    parent,
+                    name,
+                    mode,
+                    shard,
+                },
+                false => Op::Mkdir { parent, name, mode },
+            }
         };
         let made = self.each(below.iter().map(mkdir).collect()).await;
         for (entry, made) in below.into_iter().zip(made) {

@@ -3,7 +3,7 @@
 use super::steps::{STEP_LEN, Steps};
 use super::{Context, Entry, Keep, owner_of};
 use crate::client::namespace::shown;
-use crate::context::attr_of;
+use crate::context::{attr_of, shard_of};
 use crate::tree::mismatch::Mismatch;
 use crate::tree::naming::{set_owner, set_xattrs};
 use crate::tree::path_of;
@@ -39,6 +39,11 @@ pub(super) struct Planned {
 }
 
 impl Planned {
+    /// Whether one command can share all chunks and publish the copy.
+    pub(super) fn fits_one_step(&self) -> bool {
+        self.entry.attr.size <= STEP_LEN && self.early.is_empty() && !self.entry.crosses_shards()
+    }
+
     /// Lets a copy share the chunks of a range.
     fn share(&self, view: View, to: InodeId, (offset, len): (u64, u64)) -> Op {
         Op::Clone(CloneRange {
@@ -105,12 +110,26 @@ impl Context {
         }
     }
 
-    /// Does several things in one step; where that is refused each by itself, as long as somebody answers.
+    /// Applies independent operations in order, with one request for each run of them that goes to one shard. After a
+    /// request without a reply, the rest is not tried.
     pub(super) async fn each(&self, ops: Vec<Op>) -> Vec<Result<OpReply>> {
+        let mut done: Vec<Result<OpReply>> = Vec::with_capacity(ops.len());
+        for run in ops.chunk_by(|one, other| shard_of(one) == shard_of(other)) {
+            let replies = match done.last() {
+                Some(Err(error)) if is_silence(error.code) => vec![Err(error.clone()); run.len()],
+                _ => self.each_in_shard(run).await,
+            };
+            done.extend(replies);
+        }
+        done
+    }
+
+    /// Applies operations in one request, or one by one if that is refused.
+    async fn each_in_shard(&self, ops: &[Op]) -> Vec<Result<OpReply>> {
         if ops.len() > 1 {
             let list = Op::List {
                 expectations: Vec::new(),
-                ops: ops.clone(),
+                ops: ops.to_vec(),
             };
             match self.client.mutate(list).await {
                 Ok(OpReply::List(replies)) if replies.len() == ops.len() => {
@@ -126,7 +145,7 @@ impl Context {
         for op in ops {
             let one = match done.last() {
                 Some(Err(error)) if is_silence(error.code) => Err(error.clone()),
-                _ => self.client.mutate(op).await,
+                _ => self.client.mutate(op.clone()).await,
             };
             done.push(one);
         }
@@ -140,7 +159,14 @@ impl Context {
     ) -> Vec<(Entry, Result<Option<InodeId>>)> {
         let (mut planned, mut symlinks) = (Vec::new(), Vec::new());
         let mut done: Vec<(Entry, Result<Option<InodeId>>)> = Vec::with_capacity(entries.len());
-        for (entry, first) in entries {
+        for (entry, mut first) in entries {
+            if first
+                .take_if(|copy| copy.shard() != entry.parent.shard())
+                .is_some()
+            {
+                self.transfer
+                    .warn(path_of(&entry.to), vec![Mismatch::hard_link()]);
+            }
             // One answer that does not come is waited for: minutes.
             if let Some(silence) = silence_of(&done) {
                 done.push((entry, Err(silence)));
@@ -310,15 +336,17 @@ impl Context {
         for (file, copy) in files.iter().zip(&copies) {
             let size = file.entry.attr.size;
             if let Ok(copy) = copy
-                && size <= STEP_LEN
-                && file.early.is_empty()
+                && file.fits_one_step()
             {
                 ops.push(file.share(view, copy.inode, (0, size)));
                 ops.push(self.publish(file, Contents::Unnamed(copy.inode)));
             }
         }
         // What is wrong, and with which of them, is told when each is done by itself.
-        if ops.len() == 2 * files.len() {
+        let is_in_one_shard = ops
+            .iter()
+            .all(|op| shard_of(op) == files[0].entry.parent.shard());
+        if ops.len() == 2 * files.len() && is_in_one_shard {
             let count = ops.len();
             // Lengths and times are those of the listing.
             let as_listed = files.iter().map(|file| Expectation::Data {
@@ -363,7 +391,11 @@ impl Context {
         let mut tries = 1;
         loop {
             self.look_again(&mut file.entry.attr).await?;
-            match self.share_all(file, copy).await {
+            let filled = match file.entry.crosses_shards() {
+                true => Box::pin(self.copy_data(file, copy)).await,
+                false => self.share_all(file, copy).await,
+            };
+            match filled {
                 Err(error) if error.code == Code::Changed && tries < TRIES_MAX => tries += 1,
                 Err(error) if error.code == Code::Changed => {
                     let text = "keeps changing during the copy: take a snapshot and copy from that";

@@ -1,9 +1,13 @@
-//! Copies files and trees within the cluster. A copy shares the chunks of its source, so no data moves.
+//! Copies files and trees within the cluster. Within a shard a copy shares the chunks of its source, so no data
+//! moves.
 
+mod crossing;
 mod directories;
 mod making;
 mod sharing;
 mod steps;
+
+pub use crossing::move_by_copy;
 
 use super::transfer::is_silence;
 use super::xattrs::Xattrs;
@@ -92,6 +96,7 @@ pub async fn copy_file(
             source: client.clone(),
             transfer: transfer.clone(),
             keep,
+            keeps_shards: false,
         };
         if !context.admit(&entry).await? {
             return Ok(());
@@ -128,6 +133,7 @@ pub(crate) async fn copy_entry(
         source: source.clone(),
         transfer: transfer.clone(),
         keep: Keep::All,
+        keeps_shards: false,
     };
     let entry = Entry {
         from: from.to_vec(),
@@ -146,7 +152,8 @@ pub(crate) async fn copy_entry(
 /// files are replaced, and hard links are preserved. If `client` is a snapshot view, the source is read from the
 /// snapshot.
 ///
-/// Entries that fail are listed in the report and do not stop the copy.
+/// Entries that fail are listed in the report and do not stop the copy. New directories get their shard as any others
+/// do. A file that goes to another shard is read and written, and hard links between shards become separate files.
 ///
 /// # Errors
 /// Only if the copy cannot start: `to` cannot be created, or is `from` or inside it.
@@ -158,15 +165,45 @@ pub async fn copy_tree(
     keep: Keep,
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    let context = Arc::new(Context {
+    let context = Context {
         client: client.live(),
         source: client.clone(),
         transfer: transfer.clone(),
         keep,
-    });
+        keeps_shards: false,
+    };
+    copy_directory(context, from, attr, to).await
+}
+
+/// Like [`copy_tree`] with [`Keep::All`], but creates each directory in the shard of its source, so that the files in it
+/// share their chunks.
+pub(crate) async fn restore_tree(
+    client: &Client,
+    from: &[u8],
+    attr: Attr,
+    to: &[u8],
+    transfer: &Arc<Transfer>,
+) -> Result<TreeReport> {
+    let context = Context {
+        client: client.live(),
+        source: client.clone(),
+        transfer: transfer.clone(),
+        keep: Keep::All,
+        keeps_shards: true,
+    };
+    copy_directory(context, from, attr, to).await
+}
+
+async fn copy_directory(
+    mut context: Context,
+    from: &[u8],
+    attr: Attr,
+    to: &[u8],
+) -> Result<TreeReport> {
     let top = context.top(from, &attr, to).await?;
+    let transfer = context.transfer.clone();
     let mut copy = Copy {
-        context,
+        context: Arc::new(context),
         report: TreeReport::default(),
         top: top.copy.inode,
         running: JoinSet::new(),
@@ -471,4 +508,6 @@ struct Context {
     source: Client,
     transfer: Arc<Transfer>,
     keep: Keep,
+    /// Whether each new directory goes to the shard of its source.
+    keeps_shards: bool,
 }

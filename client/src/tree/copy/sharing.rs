@@ -2,7 +2,6 @@
 //! takes the longer way in `making`.
 
 use super::making::Planned;
-use super::steps::STEP_LEN;
 use super::{Context, Entry, Keep, owner_of};
 use crate::client::namespace::shown;
 use crate::context::attr_of;
@@ -29,9 +28,9 @@ impl Context {
     pub(super) async fn make_files(&self, files: Vec<Planned>) -> Vec<(Planned, Result<Attr>)> {
         let support = self.client.file_ops();
         let is_supported = support.is_likely();
-        let (simple, mut rest): (Vec<_>, Vec<_>) = files.into_iter().partition(|file| {
-            is_supported && file.entry.attr.size <= STEP_LEN && file.early.is_empty()
-        });
+        let (simple, mut rest): (Vec<_>, Vec<_>) = files
+            .into_iter()
+            .partition(|file| is_supported && file.fits_one_step());
         let submit = |file: &Planned| {
             let contents = Contents::Shared(SharedContents {
                 view: self.source.view(),
@@ -48,12 +47,16 @@ impl Context {
                     support.handle_refused();
                     rest.push(file);
                 }
-                // The source has changed or has many extents. The other two errors may concern either side, which the
-                // separate steps tell apart.
+                // The source has changed or has many extents, or the copy replaces a remote entry. The other two errors
+                // may concern either side, which the separate steps tell apart.
                 Err(error)
                     if matches!(
                         error.code,
-                        Code::Changed | Code::TooBig | Code::Stale | Code::AccessDenied
+                        Code::Changed
+                            | Code::TooBig
+                            | Code::CrossDevice
+                            | Code::Stale
+                            | Code::AccessDenied
                     ) =>
                 {
                     rest.push(file);

@@ -78,6 +78,9 @@ impl Uploader<'_> {
         if let Some(links) = self.links.filter(|_| meta.nlink() > 1) {
             match links.turn(key_of(meta)).await {
                 Turn::Copy(guard) => slot = Some(guard),
+                Turn::Link(inode) if inode.shard() != entry.parent.shard() => {
+                    transfer.warn(to, vec![Mismatch::hard_link()]);
+                }
                 Turn::Link(inode) => {
                     Box::pin(transfer.link(client, inode, place)).await?;
                     transfer.copied(&entry.path, to);

@@ -78,6 +78,33 @@ impl World {
 }
 
 #[test]
+fn only_the_inodes_and_names_of_the_own_shard_are_cached() {
+    let mut world = World::new();
+    let remote = Attr {
+        inode: InodeId::new(ShardId(1).slot(), 9),
+        ..attr(1)
+    };
+    let shown = [
+        Shown::Name(DIR, b"remote", Some(remote.inode)),
+        Shown::Inode(remote.inode, Some(&remote)),
+        Shown::Name(remote.inode, b"below", None),
+    ];
+    let sent_at = world.generation();
+    world.answer(sent_at, &shown, &Watched::default());
+    let (known, now) = (&world.known, world.now);
+    assert_eq!(world.leads_to("remote"), Some(Some(remote.inode.0)));
+    assert_eq!(known.attr(remote.inode, now), None);
+    assert_eq!(known.name(remote.inode, b"below", now), None);
+    assert_eq!(known.is_unchanged(sent_at, remote.inode, now), None);
+
+    let mut other = MetadataCache::of_shard(ShardId(1));
+    other.handle_opened(now + Duration::from_secs(1));
+    assert_eq!(other.is_unchanged(sent_at, remote.inode, now), None);
+    let own = other.generation(now).unwrap();
+    assert_eq!(other.is_unchanged(own, remote.inode, now), Some(true));
+}
+
+#[test]
 fn an_answer_that_was_on_its_way_when_others_changed_something_is_not_kept() {
     let mut world = World::new();
     let attr = attr(1);

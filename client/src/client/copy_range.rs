@@ -1,0 +1,65 @@
+//! Copies a range of one file to another, also between shards, whose files cannot share chunks.
+
+use super::publish::EXTENTS_AT_ONCE;
+use crate::client::Client;
+use crate::data::assembler::Assembler;
+use crate::file::{Piece, Reader, SequentialReader};
+use quarry_common::error::Result;
+use quarry_common::ids::InodeId;
+use std::sync::Arc;
+
+impl Client {
+    /// Copies up to `len` bytes into a range that holds no data yet, normally of an unnamed file. `from` and `to` are pairs
+    /// of an inode and an offset. Returns the number of bytes copied, which is 0 at the end of the source.
+    ///
+    /// Within a shard this is [`Client::clone_range`], and no data moves. Between shards the data passes through this
+    /// client, and holes stay holes. That is not atomic: compare the source's data version before and after.
+    ///
+    /// # Errors
+    /// Same as [`Client::clone_range`] and [`Client::publish`].
+    pub async fn copy_range(
+        &self,
+        from: (InodeId, u64),
+        to: (InodeId, u64),
+        len: u64,
+    ) -> Result<u64> {
+        match from.0.shard() == to.0.shard() {
+            true => Ok(self.clone_range(from, to, len).await?.0),
+            false => Box::pin(self.copy_data(from, to, len)).await,
+        }
+    }
+
+    async fn copy_data(
+        &self,
+        (from, from_offset): (InodeId, u64),
+        (to, to_offset): (InodeId, u64),
+        len: u64,
+    ) -> Result<u64> {
+        let reader = Reader::new(self.clone(), from, format!("inode {from}"))?;
+        let end = reader.size().await?.min(from_offset.saturating_add(len));
+        if end <= from_offset {
+            return Ok(0);
+        }
+        let mut pieces = SequentialReader::new(Arc::new(reader), from_offset..end);
+        let mut assembler = Assembler::new(self.context.shared.data.clone(), to.shard());
+        let (live, mut at) = (self.live(), to_offset);
+        while let Some(piece) = pieces.next().await? {
+            let len = match piece {
+                Piece::Data(bytes) => {
+                    let len = bytes.len() as u64;
+                    assembler.write(at, bytes).await?;
+                    len
+                }
+                Piece::Zeros(len) => len,
+            };
+            at = at.saturating_add(len);
+            if assembler.done_count() >= EXTENTS_AT_ONCE {
+                live.commit_invisible(to, &assembler.take_done(), None)
+                    .await?;
+            }
+        }
+        let rest = assembler.take().await?;
+        live.commit_invisible(to, &rest, Some(at)).await?;
+        Ok(at - to_offset)
+    }
+}

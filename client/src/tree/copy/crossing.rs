@@ -1,0 +1,109 @@
+//! Copies and moves of files between shards, whose files can share neither chunks nor inodes.
+
+use super::making::Planned;
+use super::{Context, Entry, copy_entry};
+use crate::client::Client;
+use crate::client::namespace::{not_found, shown};
+use crate::tree::Transfer;
+use quarry_common::error::{Code, Error, Result};
+use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::wire::meta::{Expectation, FileKind, Op, View};
+use std::sync::Arc;
+
+impl Entry {
+    /// Whether the copy goes to another shard than its source is in.
+    pub(super) fn crosses_shards(&self) -> bool {
+        self.attr.inode.shard() != self.parent.shard()
+    }
+}
+
+impl Context {
+    /// Reads a file and writes it to the empty file `copy`.
+    ///
+    /// # Errors
+    /// `Changed` if the file was modified meanwhile, other than by an append.
+    pub(super) async fn copy_data(&self, file: &Planned, copy: InodeId) -> Result<()> {
+        let (inode, len) = (file.entry.attr.inode, file.entry.attr.size);
+        let unchanged_since = file.entry.attr.data_version;
+        let held = self.transfer.hold(len).await?;
+        let copied = self.source.copy_range((inode, 0), (copy, 0), len).await?;
+        drop(held);
+        if self.source.view() != View::Live {
+            return Ok(());
+        }
+        let now = self.source.stat_inodes(&[inode]).await?.swap_remove(0)?;
+        if now.data_version == unchanged_since {
+            return Ok(());
+        }
+        let changed = || Error::new(Code::Changed, "the file was modified during the copy");
+        if copied < len || now.size <= len {
+            return Err(changed());
+        }
+        let untouched = Expectation::Range {
+            inode,
+            offset: FileOffset(0),
+            len,
+            unchanged_since,
+        };
+        let check = Op::List {
+            expectations: vec![untouched],
+            ops: Vec::new(),
+        };
+        match self.client.mutate(check).await {
+            Err(error) if error.code == Code::TooBig => Err(changed()),
+            checked => checked.map(drop),
+        }
+    }
+}
+
+/// Moves anything but a directory by copying it with its attributes and then removing the source, as mv(1) does between
+/// file systems. Use this when [`Client::rename`] fails with `CrossDevice`: a file with several names cannot have one of
+/// them in another shard.
+///
+/// The copy appears atomically. An interruption after that leaves both names.
+///
+/// # Errors
+/// Those of [`copy_file`](crate::copy_file); `Changed` if the source was modified or replaced meanwhile, in which case
+/// it is kept.
+pub async fn move_by_copy(
+    client: &Client,
+    from: &[u8],
+    to: &[u8],
+    transfer: &Arc<Transfer>,
+) -> Result<()> {
+    let here = client.resolve_parent(from).await?;
+    let attr = here.attr.ok_or_else(|| not_found(from))?;
+    if attr.kind == FileKind::Directory {
+        let text = format!("{}: a directory cannot be moved by a copy", shown(from));
+        return Err(Error::new(Code::IsDirectory, text));
+    }
+    let there = client.resolve_parent(to).await?;
+    copy_entry(
+        client,
+        from,
+        &attr,
+        to,
+        there.parent.inode,
+        &there.name,
+        transfer,
+    )
+    .await?;
+    let (parent, name, inode) = (here.parent.inode, here.name, attr.inode);
+    let expectations = vec![
+        Expectation::Dentry {
+            parent,
+            name: name.clone(),
+            inode: Some(inode),
+        },
+        Expectation::Data {
+            inode,
+            data_version: attr.data_version,
+        },
+    ];
+    let ops = vec![Op::Unlink { parent, name }];
+    let removed = client.mutate(Op::List { expectations, ops }).await;
+    removed.map(drop).map_err(|error| {
+        let (from, to) = (shown(from), shown(to));
+        error.context(format!("{from} was copied to {to}, but cannot be removed"))
+    })
+}
