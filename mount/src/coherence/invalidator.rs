@@ -264,7 +264,11 @@ impl Invalidator {
     /// Invalidates everything that the kernel may use without a request, except the pages of open
     /// files. Unlike an invalidation that a mutation waits for, this has no timeout.
     pub async fn empty_caches(&self, state: &MountState) {
-        let names = state.client.metadata_cache().names();
+        let names: CachedNames = state
+            .client
+            .metadata_caches()
+            .flat_map(|cache| cache.names())
+            .collect();
         state.inodes.handle_dentries_evicted();
         let expired = self.invalidate_dentries(dentries(state, names), DentryAction::Expire);
         self.invalidate_all(state, &CachedNames::new()).await;

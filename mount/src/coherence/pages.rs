@@ -22,8 +22,9 @@ use crate::coherence::invalidator::PAGES_TIMEOUT;
 use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
 use crate::state::MountState;
 use quarry_common::error::Code;
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::Attr;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
@@ -80,7 +81,7 @@ impl MountState {
             return false;
         }
         let is_truncated = || {
-            let cached = self.client.metadata_cache();
+            let cached = self.client.metadata_cache_of(inode);
             let now = cached.attr(inode, Instant::now());
             now.is_some_and(|now| now.data_version > attr.data_version && now.size < attr.size)
         };
@@ -161,36 +162,56 @@ impl MountState {
     }
 }
 
-/// Polls open files for changes while there is no invalidation stream, and once more when a new
-/// stream starts.
+/// Polls open files for changes while their shard has no invalidation stream, and once more when a
+/// new stream starts.
 pub async fn poll_open_files(state: Arc<MountState>) {
-    let mut polled_under = None;
+    // For each shard, the stream under which all of its open files were polled.
+    let mut polled_under: HashMap<ShardId, u64> = HashMap::new();
     loop {
         sleep(POLL_INTERVAL).await;
-        let stream = state.client.metadata_cache().stream_id(Instant::now());
-        // The stream is suspended only while no file is open for reading.
-        if state.activity.is_suspended() || stream.is_some() && stream == polled_under {
+        let streams: HashMap<ShardId, Option<u64>> = (state.client.metadata_caches())
+            .map(|cache| (cache.shard(), cache.stream_id(Instant::now())))
+            .collect();
+        let mut due: HashSet<ShardId> = streams.keys().copied().collect();
+        due.retain(|shard| {
+            streams[shard].is_none_or(|stream| polled_under.get(shard) != Some(&stream))
+        });
+        // The streams are suspended only while no file is open for reading.
+        if state.activity.is_suspended() || due.is_empty() {
             continue;
         }
-        let mut all_seen = true;
+        let mut missed = HashSet::new();
         for open in state.files.all() {
-            if open.in_snapshot || state.inodes.pages(open.file.inode()) == PageState::None {
+            let inode = open.file.inode();
+            if open.in_snapshot
+                || !due.contains(&inode.shard())
+                || state.inodes.pages(inode) == PageState::None
+            {
                 continue;
             }
+            let mut is_seen = true;
             match timeout(POLL_TIMEOUT, open.file.attr()).await {
                 // The kernel cuts asynchronous direct reads (libaio, io_uring) at its cached size
                 // without revalidating it.
                 Ok(Ok(attr)) if !state.uses_invalidations => {
-                    all_seen &= state.page_invalidator.try_grow(attr.inode, attr.size).await
+                    is_seen = state.page_invalidator.try_grow(attr.inode, attr.size).await
                 }
                 Ok(Ok(attr)) => state.revalidate_pages(&attr).await,
                 // The file is no longer readable.
                 Ok(Err(_)) if open.file.check().is_err() => {}
                 Ok(Err(error)) if error.code == Code::Stale => {}
                 // Poll again: the stream does not report changes from before it started.
-                Ok(Err(_)) | Err(_) => all_seen = false,
+                Ok(Err(_)) | Err(_) => is_seen = false,
+            }
+            if !is_seen {
+                missed.insert(inode.shard());
             }
         }
-        polled_under = stream.filter(|_| all_seen);
+        for shard in due {
+            match streams[&shard].filter(|_| !missed.contains(&shard)) {
+                Some(stream) => polled_under.insert(shard, stream),
+                None => polled_under.remove(&shard),
+            };
+        }
     }
 }

@@ -27,7 +27,7 @@ impl MountState {
     /// Those of any metadata read, except `AccessDenied`, which each lookup reports itself.
     pub async fn fetch_search_permission(&self, dir: InodeId) -> Result<()> {
         let is_wanted = self.caches_dentries() && {
-            let cached = self.client.metadata_cache();
+            let cached = self.client.metadata_cache_of(dir);
             !self.caches_dentries_in(&cached, dir) && cached.stream_id(Instant::now()).is_some()
         };
         if is_wanted
@@ -52,7 +52,7 @@ impl MountState {
             return;
         };
         let names: Vec<_> = {
-            let (cached, parent) = (self.client.metadata_cache(), self.inodes.number(dir));
+            let (cached, parent) = (self.client.metadata_cache_of(dir), self.inodes.number(dir));
             if self.caches_dentries_in(&cached, dir) {
                 return;
             }

@@ -58,6 +58,8 @@ impl MountState {
     /// The TTLs for a reply with these attributes and, optionally, this dentry. They are long only
     /// if the reply matches the metadata cache, which the invalidation stream covers.
     ///
+    /// `cached` is the cache of the dentry's directory or, without a dentry, of the inode.
+    ///
     /// Hold `cached` until the reply is written, so that a concurrent invalidation reaches the
     /// kernel after the reply.
     pub fn ttl_for(&self, cached: &MetadataCache, named: Option<Dentry<'_>>, attr: &Attr) -> Ttl {
@@ -78,6 +80,8 @@ impl MountState {
             _ if attr.kind == FileKind::Directory && self.stale_dirs.contains(attr.inode) => {
                 ttl.attributes = Duration::ZERO;
             }
+            // The inode is in another shard than its name, so the kernel must ask for it separately.
+            _ if !cached.covers(attr.inode) => ttl.attributes = Duration::ZERO,
             // The reported block count is valid only while the file may be mapped.
             Some(cached) if cached == attr && self.may_hide_data(attr) => {}
             Some(cached) if cached == attr => ttl.attributes = LEASED,

@@ -233,7 +233,7 @@ impl MountState {
     ) -> FsResult<()> {
         let cached = self
             .client
-            .metadata_cache()
+            .metadata_cache_of(inode)
             .attr(inode, Instant::now())
             .map(|attr| attr.mode);
         let mode = cached.or_else(|| self.inodes.mode(inode, self.ttl.attributes));

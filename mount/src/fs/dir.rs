@@ -58,6 +58,10 @@ impl Listed {
     /// attributes would truncate a file or undo a mode change.
     fn is_as_found(&self, cached: &MetadataCache, found: &DirEntry) -> bool {
         let now = Instant::now();
+        if !cached.covers(found.inode) {
+            // Only a lookup can vouch for the attributes of an inode in another shard.
+            return false;
+        }
         if cached.stream_id(now).is_none() {
             return self.are_new;
         }
@@ -171,7 +175,7 @@ impl DirReply for ReplyDirectoryPlus {
 
 /// Replies with the listed entries.
 pub fn listed<R: DirReply>(state: &MountState, mut reply: R, listed: Listed) {
-    let cached = state.client.metadata_cache();
+    let cached = state.client.metadata_cache_of(listed.open.dir.inode);
     state.fill(&listed, &cached, &mut reply);
     reply.send();
 }
@@ -231,7 +235,7 @@ impl MountState {
     fn claim_pages(&self, open: &mut OpenDir) {
         let dir = open.dir.inode;
         // Hold the lock, so that a concurrent invalidation sees the claim.
-        let cached = self.client.metadata_cache();
+        let cached = self.client.metadata_cache_of(dir);
         let Some((claim, kept)) =
             stamp(&cached, &open.dir).and_then(|now| self.dir_cache.claim(dir, now))
         else {
@@ -259,7 +263,7 @@ impl MountState {
     ) {
         let dir = open.dir.inode;
         // Hold the cache's lock, as in `claim_pages`.
-        let is_old = |claim| is_old(claim, stamp(&self.client.metadata_cache(), &open.dir));
+        let is_old = |claim| is_old(claim, stamp(&self.client.metadata_cache_of(dir), &open.dir));
         if open.claim.as_ref().is_some_and(is_old) {
             self.invalidate_pages(dir).await;
         }

@@ -156,7 +156,7 @@ impl MountState {
         let contents = PageState::Of(self.contents(attr));
         let has_invalidations = self
             .client
-            .metadata_cache()
+            .metadata_cache_of(attr.inode)
             .stream_id(Instant::now())
             .is_some();
         if has_invalidations && self.inodes.pages(attr.inode) == contents {

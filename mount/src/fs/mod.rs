@@ -314,7 +314,7 @@ fn ttl_for_created(
 }
 
 fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
-    let cached = state.client.metadata_cache();
+    let cached = state.client.metadata_cache_of(named.parent);
     let ttl = ttl_for_created(state, &cached, Some(named), &attr);
     let shown = state.file_attr(&attr);
     reply.entry_with_ttls(&ttl.attributes, &ttl.names, &shown, Generation(0));
@@ -322,7 +322,7 @@ fn made(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Attr) {
 
 /// Replies to a lookup, with a negative dentry if the name's absence can be cached.
 fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<Attr>) {
-    let cached = state.client.metadata_cache();
+    let cached = state.client.metadata_cache_of(named.parent);
     if let Some(attr) = attr {
         state.inodes.add_lookup(&attr);
         let ttl = state.ttl_for(&cached, Some(named), &attr);
@@ -337,7 +337,7 @@ fn found(state: &MountState, reply: ReplyEntry, named: Dentry<'_>, attr: Option<
 
 fn attributes(state: &MountState, reply: ReplyAttr, attr: Attr) {
     state.inodes.note(&attr);
-    let cached = state.client.metadata_cache();
+    let cached = state.client.metadata_cache_of(attr.inode);
     let ttl = state.ttl_for(&cached, None, &attr);
     reply.attr(&ttl.attributes, &state.file_attr(&attr));
 }
@@ -365,11 +365,12 @@ fn renamed(state: &MountState, reply: ReplyEmpty, places: Vec<(INodeNo, Vec<u8>)
     if !state.caches_dentries() {
         return;
     }
-    let cached = state.client.metadata_cache();
     let is_unknown = |(parent, name): &(INodeNo, Vec<u8>)| {
         let (dir, now) = (state.inodes.inode(*parent), Instant::now());
+        let cached = state.client.metadata_cache_of(dir);
         let is_covered =
             state.caches_dentries_in(&cached, dir) && cached.name(dir, name, now).is_some();
+        drop(cached);
         // A dentry in a delegated tree expires before the delegation ends.
         !is_covered && !state.is_delegated(dir)
     };
@@ -387,7 +388,8 @@ fn created(
 ) {
     let (version, flags) = (open.version, open.flags());
     let handle = state.files.add(open);
-    let cached = state.client.metadata_cache();
+    let home = named.as_ref().map_or(attr.inode, |named| named.parent);
+    let cached = state.client.metadata_cache_of(home);
     let ttl = ttl_for_created(state, &cached, named, &attr);
     state
         .inodes

@@ -59,7 +59,7 @@ impl MountState {
     async fn fetch_attr(&self, parent: InodeId, name: &[u8]) -> FsResult<Attr> {
         let dir = self
             .client
-            .metadata_cache()
+            .metadata_cache_of(parent)
             .attr(parent, Instant::now())
             .cloned();
         if dir.is_some_and(|dir| {
@@ -84,13 +84,21 @@ impl MountState {
     /// # Errors
     /// `ENOENT` if the name is known not to exist.
     fn cached_attr(&self, parent: InodeId, name: &[u8]) -> Result<Option<Attr>, Errno> {
-        let (cached, now) = (self.client.metadata_cache(), Instant::now());
+        let (cached, now) = (self.client.metadata_cache_of(parent), Instant::now());
         if !self.caches_dentries_in(&cached, parent) {
             return Ok(None);
         }
         match cached.name(parent, name, now) {
             Some(None) => Err(Errno::ENOENT),
-            Some(Some(inode)) => Ok(cached.attr(inode, now).cloned()),
+            Some(Some(inode)) if cached.covers(inode) => Ok(cached.attr(inode, now).cloned()),
+            Some(Some(inode)) => {
+                drop(cached);
+                Ok(self
+                    .client
+                    .metadata_cache_of(inode)
+                    .attr(inode, now)
+                    .cloned())
+            }
             // Answer the first miss from the complete listing. The kernel can cache a negative
             // dentry only if the leader tracks this exact name, so a repeated miss goes to the
             // leader.
@@ -256,7 +264,7 @@ impl MountState {
     ) -> FsResult<()> {
         let found = self
             .client
-            .metadata_cache()
+            .metadata_cache_of(parent)
             .name(parent, name, Instant::now());
         match found.flatten() {
             Some(inode) if !self.permissions.is_trusted(requester) => {

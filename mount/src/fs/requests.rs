@@ -110,7 +110,7 @@ impl Filesystem for FileSystem {
         let operation = Operation::inspecting("statx", number);
         self.answer(request, operation, reply, work, |state, reply, attr| {
             state.inodes.note(&attr);
-            let cached = state.client.metadata_cache();
+            let cached = state.client.metadata_cache_of(attr.inode);
             let ttl = state.ttl_for(&cached, None, &attr);
             reply.attr(&ttl.attributes, &state.file_attr(&attr));
         });
@@ -287,7 +287,7 @@ impl Filesystem for FileSystem {
             let inode = state.inodes.inode(number);
             let handle = state.files.add(open);
             // Hold the lock, so that a concurrent invalidation sees the new page state.
-            let (cached, now) = (state.client.metadata_cache(), Instant::now());
+            let (cached, now) = (state.client.metadata_cache_of(inode), Instant::now());
             let version_now = cached.attr(inode, now).map(|attr| attr.data_version);
             let is_old = cached.stream_id(now).is_some() && version_now != Some(version.version);
             let pages = match is_old {

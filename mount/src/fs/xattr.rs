@@ -60,8 +60,9 @@ impl MountState {
         if let Some(snap) = self.snapshots.inodes.get(number) {
             return !snap.xattrs.any;
         }
-        let cached = self.client.metadata_cache();
-        let attr = cached.attr(self.inodes.inode(number), Instant::now());
+        let inode = self.inodes.inode(number);
+        let cached = self.client.metadata_cache_of(inode);
+        let attr = cached.attr(inode, Instant::now());
         attr.is_some_and(|attr| !attr.has_xattrs)
     }
 
@@ -76,7 +77,7 @@ impl MountState {
             return false;
         }
         let (snap, now) = (self.snapshots.inodes.get(number), Instant::now());
-        let cached = self.client.metadata_cache();
+        let cached = self.client.metadata_cache_of(inode);
         let has = match snap {
             Some(snap) => Some(snap.xattrs),
             None if cached.stream_id(now).is_some() => cached.attr(inode, now).map(HasXattrs::of),
@@ -99,7 +100,7 @@ impl MountState {
     /// invalidated at once if the next change would not do so.
     async fn has_acl(&self, inode: InodeId) -> FsResult<bool> {
         let attr = self.client.stat_inode(inode).await?;
-        let ttl = self.ttl_for(&self.client.metadata_cache(), None, &attr);
+        let ttl = self.ttl_for(&self.client.metadata_cache_of(inode), None, &attr);
         if ttl.attributes.is_zero() {
             self.invalidate_attrs(inode);
         }

@@ -65,7 +65,11 @@ async fn until_idle(state: &MountState) -> u64 {
         let sample = Sample {
             requests: counts.requests,
             is_busy: counts.in_flight > 0 || has_delegations || has_readers(),
-            cached_inodes: state.client.metadata_cache().inode_count(),
+            cached_inodes: state
+                .client
+                .metadata_caches()
+                .map(|cache| cache.inode_count())
+                .sum(),
         };
         if timer.is_idle(sample, Instant::now()) {
             return counts.requests;

@@ -202,7 +202,7 @@ impl MountState {
         let place = (dir, name.to_vec());
         let known = found().get(&place).cloned();
         let (is_known, asked) = {
-            let (cache, now) = (self.client.metadata_cache(), Instant::now());
+            let (cache, now) = (self.client.metadata_cache_of(dir), Instant::now());
             let is_same = |point| cache.is_unchanged(point, dir, now) == Some(true);
             let is_known = known.as_ref().is_some_and(|(point, ..)| is_same(*point));
             (is_known, cache.generation(now))

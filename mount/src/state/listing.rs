@@ -220,7 +220,7 @@ impl Listing {
 
     /// The complete listing from the metadata cache, if it is there and fits in one page.
     fn known(&self, client: &Client, limit: u32) -> Option<Page> {
-        let known = client.metadata_cache();
+        let known = client.metadata_cache_of(self.dir);
         let entries = known.entries(self.dir, limit as usize, Instant::now());
         let entries = entries.filter(|_| self.with_attrs)?;
         Some(Page {
@@ -249,7 +249,13 @@ impl Listing {
         let mut state = self.state.lock().await;
         let State { places, ahead } = &mut *state;
         let limit = page_len(match self.with_attrs {
-            true if client.metadata_cache().stream_id(Instant::now()).is_none() => UNLEASED_ENTRIES,
+            true if client
+                .metadata_cache_of(self.dir)
+                .stream_id(Instant::now())
+                .is_none() =>
+            {
+                UNLEASED_ENTRIES
+            }
             true => PAGE_ENTRIES.1,
             false => PAGE_ENTRIES.0,
         });
