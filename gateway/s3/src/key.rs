@@ -1,6 +1,7 @@
 //! Maps buckets to directories and keys to paths.
 
 use quarry_client::SNAPSHOT_FOLDER;
+use quarry_common::ids::InodeId;
 use quarry_common::limits::NAME_LEN_MAX;
 use quarry_common::wire::meta::object::{OBJECT_KEY_LEN_MAX, ObjectPath};
 use s3s::{S3Result, s3_error};
@@ -63,6 +64,7 @@ pub(crate) fn path(root: &[u8], bucket: &str, key: &str) -> S3Result<ObjectPath>
     let bucket = bucket_path(root, bucket)?;
     check(key)?;
     Ok(ObjectPath {
+        base: InodeId::ROOT,
         bucket,
         key: key.into(),
     })

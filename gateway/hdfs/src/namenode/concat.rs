@@ -1,4 +1,4 @@
-//! Concatenates files atomically by sharing their chunks. No data moves.
+//! Concatenates files atomically by sharing their chunks. No data moves, except from a source in another shard.
 //!
 //! Blocks are only ranges of a file here, so the sources may have any length, block size and directory.
 
@@ -61,7 +61,9 @@ pub(super) async fn concat(call: &Call, request: ConcatRequest) -> Result<Concat
     }
     let parts = find_parts(call, &request).await?;
     let joined = match append_sources(call, &parts).await {
-        Err(error) if error.code == Code::TooBig => replace_target(call, &parts).await,
+        Err(error) if matches!(error.code, Code::TooBig | Code::CrossDevice) => {
+            replace_target(call, &parts).await
+        }
         joined => joined,
     };
     let doing = format!("cannot concatenate to {}", request.trg);
@@ -108,7 +110,8 @@ async fn find_parts(call: &Call, request: &ConcatRequest) -> Result<Vec<Part>> {
     Ok(parts)
 }
 
-/// Does all in one command. Fails with `TooBig` if there are too many sources or extents for that.
+/// Does all in one command. Fails with `TooBig` if there are too many sources or extents for that, and with
+/// `CrossDevice` if the files are in several shards.
 async fn append_sources(call: &Call, parts: &[Part]) -> Result<(), Error> {
     let (target, sources) = (parts[0].attr.inode, &parts[1..]);
     if 2 * sources.len() > LIST_OPS_MAX {
@@ -125,8 +128,8 @@ async fn append_sources(call: &Call, parts: &[Part]) -> Result<(), Error> {
 async fn replace_target(call: &Call, parts: &[Part]) -> Result<(), Error> {
     let (client, target) = (&call.client, &parts[0]);
     if target.attr.links > 1 || (target.attr.uid != call.caller.uid && !call.caller.superuser) {
-        let text = "a concatenation of this size replaces the target, which must be yours and have \
-                    no hard links: use fewer or smaller sources";
+        let text = "a concatenation of this size, or across shards, replaces the target, which must be \
+                    yours and have no hard links: use fewer or smaller sources";
         return Err(Error::new(Code::NotPermitted, text));
     }
     let staged = client.create_unnamed(target.parent, 0o600).await?;
@@ -167,9 +170,9 @@ async fn assemble(call: &Call, parts: &[Part], staged: &Attr) -> Result<(), Erro
         let mut done = 0;
         while done < part.attr.size {
             let (from, to) = ((part.attr.inode, done), (staged.inode, part.offset + done));
-            match client.clone_range(from, to, part.attr.size - done).await? {
-                (0, _) => return Err(Error::new(Code::Changed, "a source was truncated")),
-                (len, _) => done += len,
+            match client.copy_range(from, to, part.attr.size - done).await? {
+                0 => return Err(Error::new(Code::Changed, "a source was truncated")),
+                len => done += len,
             }
         }
     }

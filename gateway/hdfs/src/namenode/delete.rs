@@ -27,7 +27,9 @@ pub(super) async fn delete(call: &Call, request: DeleteRequest) -> Result<Delete
     let result = match once::transact(call, None, step).await {
         Ok(()) => true,
         Err(error) if error.code == Code::NotFound => false,
-        Err(error) if error.code == Code::TooBig && request.recursive => {
+        Err(error)
+            if matches!(error.code, Code::TooBig | Code::CrossDevice) && request.recursive =>
+        {
             delete_large_tree(call, &path).await?;
             true
         }

@@ -129,8 +129,8 @@ async fn join(client: &Client, parts: &[&Part], to: InodeId) -> S3Result<()> {
         }
         match client.mutate(Op::List { expectations, ops }).await {
             Ok(_) => {}
-            // The parts have more extents than one command may change.
-            Err(error) if error.code == Code::TooBig => {
+            // The parts have more extents than one command may change, or one was moved here from another shard.
+            Err(error) if matches!(error.code, Code::TooBig | Code::CrossDevice) => {
                 for (part, offset) in some.iter().zip(offsets) {
                     object::clone_into(client, &part.attr, 0..part.attr.size, to, offset).await?;
                 }

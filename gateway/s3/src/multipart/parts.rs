@@ -40,7 +40,8 @@ pub(crate) async fn upload_part(
             ));
         }
     }
-    let (staged, digest) = object::receive(&context.client, body).await?;
+    let path = upload.part_path(number);
+    let (staged, digest) = Box::pin(object::receive(&context.client, &path, body)).await?;
     let contents = staged.contents();
     store(context, &upload, number, contents, &digest, Some(staged)).await?;
     let mut output = UploadPartOutput {

@@ -8,6 +8,7 @@ use crate::object::{Digest, Metadata};
 use crate::{buckets, error, key};
 use quarry_client::Client;
 use quarry_common::Error;
+use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::key_listing::{KeyEntry, KeyQuery};
 use quarry_common::wire::meta::object::{OBJECT_XATTR, ObjectPath};
 use quarry_common::wire::meta::{Attr, FileKind, XattrMode};
@@ -116,6 +117,7 @@ impl Upload {
     /// Where a part is stored. The path stops leading anywhere when the upload ends.
     pub(super) fn part_path(&self, number: u16) -> ObjectPath {
         ObjectPath {
+            base: InodeId::ROOT,
             bucket: self.path.clone(),
             key: names::part_name(number).into_bytes(),
         }

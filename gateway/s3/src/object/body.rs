@@ -10,6 +10,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use http::{HeaderMap, StatusCode};
 use quarry_client::{Client, StagedObject};
+use quarry_common::wire::meta::object::ObjectPath;
 use s3s::dto::StreamingBlob;
 use s3s::stream::ByteStream;
 use s3s::{S3Error, S3Result, StdError, TrailingHeaders, s3_error};
@@ -242,12 +243,13 @@ impl Upload {
     }
 }
 
-/// Makes a body durable and verifies it. Receiving, hashing and writing overlap.
+/// Makes the body for the object at `path` durable and verifies it. Receiving, hashing and writing overlap.
 pub(crate) async fn receive(
     client: &Client,
+    path: &ObjectPath,
     mut upload: Upload,
 ) -> S3Result<(StagedObject, Digest)> {
-    let mut writer = client.object_writer();
+    let mut writer = client.object_writer(path).await;
     let mut hashing = Hashing::new(upload.algorithm);
     while let Some(block) = upload.next_block().await? {
         hashing = hashing.update(block.clone()).await?;

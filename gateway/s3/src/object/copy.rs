@@ -153,12 +153,14 @@ impl NewCopy<'_> {
             }),
         };
         match self.commit(contents).await {
-            Err(error) if error.code == Code::TooBig => self.store_in_steps(source, dir).await,
+            Err(error) if matches!(error.code, Code::TooBig | Code::CrossDevice) => {
+                self.store_in_steps(source, dir).await
+            }
             result => self.outcome(result),
         }
     }
 
-    /// Assembles the copy in an unnamed file, because the source has too many extents for one command.
+    /// Assembles the copy in an unnamed file, because it involves two shards or too many extents for one command.
     async fn store_in_steps(&self, source: &Object, dir: InodeId) -> S3Result<Option<Attr>> {
         let client = &self.context.client;
         let unnamed = Box::pin(client.create_unnamed(dir, 0o600_u16)).await;

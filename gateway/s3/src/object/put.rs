@@ -34,7 +34,7 @@ pub(crate) async fn put_object(
         },
         _ => prepare(client, path, if_match, if_none_match).await?.0,
     };
-    let (staged, digest) = Box::pin(receive(client, upload)).await?;
+    let (staged, digest) = Box::pin(receive(client, &target.path, upload)).await?;
     let put = target.put(context, staged.contents(), Some(&digest), &metadata);
     let stored = Box::pin(client.put_object(put, Some(staged))).await;
     stored.map_err(|error| target.error(error))?;

@@ -151,8 +151,8 @@ fn source_error(error: Error) -> S3Error {
     }
 }
 
-/// Makes the unnamed file `to` share a range of `source` from `offset` on. Fails if the source has changed since it was
-/// found, so the result never mixes two versions.
+/// Makes the unnamed file `to` share a range of `source` from `offset` on, or copies the range from another shard.
+/// Fails if the source has changed since it was found, so the result never mixes two versions.
 pub(crate) async fn clone_into(
     client: &Client,
     source: &Attr,
@@ -163,10 +163,10 @@ pub(crate) async fn clone_into(
     let mut at = range.start;
     while at < range.end {
         let target = (to, offset + (at - range.start));
-        let cloned = Box::pin(client.clone_range((source.inode, at), target, range.end - at)).await;
+        let cloned = Box::pin(client.copy_range((source.inode, at), target, range.end - at)).await;
         match cloned.map_err(source_error)? {
-            (0, _) => return Err(modified()),
-            (len, _) => at += len,
+            0 => return Err(modified()),
+            len => at += len,
         }
     }
     let inodes = [source.inode];
