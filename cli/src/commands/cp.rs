@@ -19,8 +19,8 @@ use std::ffi::OsString;
 
 /// Copy files or directories within the cluster
 ///
-/// A copy shares its chunks with the original, so no data is transferred. Each copy
-/// appears atomically. With -r, hard links within the copied files are preserved.
+/// A copy shares its chunks with the original, so no data is transferred unless it goes
+/// to another metadata shard. Each copy appears atomically. With -r, hard links within the copied files are preserved.
 /// When you copy a single file onto a symbolic link, the link is followed.
 #[derive(Debug, clap::Args)]
 #[command(

@@ -6,10 +6,11 @@ use crate::files::canonical::prefixes;
 use crate::files::verbose::{Verbose, quoted};
 use crate::os::umask::{new_mode, umask};
 use crate::parse::mode::{ModeChange, parse_mode};
-use crate::parse::path::RemotePath;
-use anyhow::Result;
+use crate::parse::path::{RemotePath, escaped};
+use anyhow::{Result, ensure};
 use quarry_client::Client;
 use quarry_common::Code;
+use quarry_common::ids::ShardId;
 use quarry_common::wire::meta::{FileKind, NewMode};
 use std::ffi::OsString;
 
@@ -23,6 +24,9 @@ pub struct Mkdir {
     /// Permissions of the final directory, octal or symbolic [default: 777 minus the umask]
     #[arg(short, long, value_name = "MODE", value_parser = parse_mode)]
     mode: Option<ModeChange>,
+    /// Metadata shard of the final directory and of everything created below it [default: as the parent's placement says]
+    #[arg(long, value_name = "N")]
+    shard: Option<ShardId>,
     /// Print each directory that is created
     #[arg(short, long)]
     verbose: bool,
@@ -48,9 +52,9 @@ impl Mkdir {
             .with_client(async |client| {
                 for_each(context, &paths, async |path| {
                     if self.parents {
-                        return create_all(client, path.bytes(), mode, &verbose).await;
+                        return create_all(client, path.bytes(), mode, self.shard, &verbose).await;
                     }
-                    client.mkdir(path.bytes(), mode).await?;
+                    create(client, path.bytes(), mode, self.shard).await?;
                     note(&verbose, path.bytes());
                     Ok(())
                 })
@@ -61,10 +65,37 @@ impl Mkdir {
     }
 }
 
-/// Creates a directory with `mode`, and its missing parents with the default mode.
-async fn create_all(client: &Client, path: &[u8], mode: NewMode, verbose: &Verbose) -> Result<()> {
+async fn create(
+    client: &Client,
+    path: &[u8],
+    mode: NewMode,
+    shard: Option<ShardId>,
+) -> quarry_common::Result<()> {
+    match shard {
+        Some(shard) => client.mkdir_in_shard(path, mode, shard).await.map(drop),
+        None => client.mkdir(path, mode).await.map(drop),
+    }
+}
+
+/// Creates a directory with `mode` in `shard`, and its missing parents with the default mode and placement.
+async fn create_all(
+    client: &Client,
+    path: &[u8],
+    mode: NewMode,
+    shard: Option<ShardId>,
+    verbose: &Verbose,
+) -> Result<()> {
     let existing = client.stat(path).await;
-    if existing.is_ok_and(|attr| attr.kind == FileKind::Directory) {
+    if let Some(dir) = existing
+        .ok()
+        .filter(|attr| attr.kind == FileKind::Directory)
+    {
+        let found = dir.inode.shard();
+        ensure!(
+            shard.is_none_or(|shard| shard == found),
+            "{}: already exists in shard {found}",
+            escaped(path)
+        );
         return Ok(());
     }
     // As POSIX requires, the owner can create entries in the parents, whatever the umask.
@@ -75,13 +106,13 @@ async fn create_all(client: &Client, path: &[u8], mode: NewMode, verbose: &Verbo
     let mut missing = Vec::new();
     for dir in prefixes(path).rev().skip(1) {
         match client.stat(dir).await {
-            Err(error) if error.code == Code::NotFound => missing.push((dir, parent_mode)),
+            Err(error) if error.code == Code::NotFound => missing.push((dir, parent_mode, None)),
             _ => break,
         }
     }
-    for (dir, mode) in missing.into_iter().rev().chain([(path, mode)]) {
-        match client.mkdir(dir, mode).await {
-            Ok(_) => note(verbose, dir),
+    for (dir, mode, shard) in missing.into_iter().rev().chain([(path, mode, shard)]) {
+        match create(client, dir, mode, shard).await {
+            Ok(()) => note(verbose, dir),
             // This accepts an existing directory, and otherwise names the obstacle.
             Err(error) if matches!(error.code, Code::Exists | Code::AccessDenied) => {
                 client.mkdir_all(dir, mode).await?;

@@ -8,15 +8,18 @@ use crate::files::placement::{Arrivals, Destination, Overwrite, leads_to, same_f
 use crate::files::target::Target;
 use crate::files::verbose::{Verbose, quoted};
 use crate::parse::at::At;
-use crate::parse::path::RemotePath;
+use crate::parse::path::{RemotePath, escaped};
 use anyhow::{Result, bail};
-use quarry_client::Client;
+use quarry_client::{Client, Transfer, TransferEvent, TreeOptions};
+use quarry_common::Code;
 use quarry_common::wire::meta::{FileKind, Op, RenameMode};
 use std::ffi::OsString;
+use std::sync::Arc;
 
 /// Move or rename files and directories
 ///
-/// Each move is atomic. Of -f, -i and -n, the last one applies.
+/// Each move is atomic, except that a file with several hard links is copied and then removed if it goes to another
+/// metadata shard. Of -f, -i and -n, the last one applies.
 #[derive(Debug, clap::Args)]
 #[command(
     args_override_self = true,
@@ -131,11 +134,37 @@ impl Mv {
                 mode,
             },
         };
-        let moved = client.mutate(op).await;
+        let moved = match client.mutate(op).await {
+            Err(error) if error.code == Code::CrossDevice && source.kind != FileKind::Directory => {
+                Box::pin(move_by_copy(client, from, to, mode)).await
+            }
+            moved => moved.map(drop),
+        };
         moved.map_err(|error| error.context(format!("{} to {}", from.shown(), to.shown())))?;
         arrivals.add(&there, from.shown());
         Ok(true)
     }
+}
+
+async fn move_by_copy(
+    client: &Client,
+    from: &RemotePath,
+    to: &RemotePath,
+    mode: RenameMode,
+) -> quarry_common::Result<()> {
+    let options = TreeOptions {
+        replace: mode == RenameMode::Replace,
+        ..TreeOptions::default()
+    };
+    let transfer = Transfer::new(options, Arc::default()).with_listener(|event| {
+        if let TransferEvent::Warning(path, text) = event {
+            eprintln!(
+                "quarry: mv: warning: {}: {text}",
+                escaped(path.as_os_str().as_encoded_bytes())
+            );
+        }
+    });
+    quarry_client::move_by_copy(client, from.bytes(), to.bytes(), &Arc::new(transfer)).await
 }
 
 async fn exchange(

@@ -1,4 +1,4 @@
-//! `quarry policy`: shows and sets the policies that a directory passes on to its descendants.
+//! `quarry policy`: shows and sets a directory's undelete period and the placement of its subdirectories.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -7,7 +7,8 @@ use crate::parse::path::{RemotePath, json_object};
 use crate::parse::value::whole_seconds;
 use anyhow::Result;
 use clap::Subcommand;
-use quarry_client::Client;
+use quarry_client::{Client, Placement};
+use quarry_common::Code;
 use quarry_common::typed::clean;
 use serde_json::json;
 use std::ffi::OsString;
@@ -30,32 +31,40 @@ enum Action {
     ///
     /// undelete=7d keeps files deleted from now on restorable for seven days (see 'quarry undelete'). undelete=0 turns
     /// undelete off. undelete=inherit uses the policy of the parent directory.
+    ///
+    /// placement=spread creates the directory's new direct subdirectories in all metadata shards in turn, and is not
+    /// inherited. placement=local, the default, creates them in the directory's own shard.
     Set {
         /// Directory in the cluster that you own
         dir: OsString,
-        /// Policy to set, such as undelete=7d
-        #[arg(required = true, value_name = "NAME=VALUE", value_parser = undelete)]
-        settings: Vec<Undelete>,
+        /// Policy to set, such as undelete=7d or placement=spread
+        #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
+        settings: Vec<Setting>,
     },
 }
 
-/// Seconds, or nothing for what is inherited.
+/// One `NAME=VALUE` argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Undelete(Option<u32>);
+enum Setting {
+    /// Seconds, or `None` to inherit.
+    Undelete(Option<u32>),
+    Placement(Placement),
+}
 
-fn undelete(typed: &str) -> std::result::Result<Undelete, String> {
-    let setting = typed.split_once('=');
-    let Some((_, value)) = setting.filter(|(name, _)| clean(name).eq_ignore_ascii_case("undelete"))
-    else {
-        return Err("expected undelete=DURATION, the only policy".into());
-    };
-    match clean(value).to_ascii_lowercase().as_str() {
-        "inherit" => Ok(Undelete(None)),
-        "off" => Ok(Undelete(Some(0))),
-        _ => match whole_seconds(value) {
-            Ok(seconds) => Ok(Undelete(Some(seconds))),
+fn setting(typed: &str) -> std::result::Result<Setting, String> {
+    let (name, value) = typed.split_once('=').unwrap_or_default();
+    let word = |text| clean(text).to_ascii_lowercase();
+    match (word(name).as_str(), word(value).as_str()) {
+        ("undelete", "inherit") => Ok(Setting::Undelete(None)),
+        ("undelete", "off") => Ok(Setting::Undelete(Some(0))),
+        ("undelete", _) => match whole_seconds(value) {
+            Ok(seconds) => Ok(Setting::Undelete(Some(seconds))),
             Err(error) => Err(format!("{error} (undelete also takes 0 and inherit)")),
         },
+        ("placement", "spread") => Ok(Setting::Placement(Placement::Spread)),
+        ("placement", "local") => Ok(Setting::Placement(Placement::Local)),
+        ("placement", _) => Err("expected placement=spread or placement=local".into()),
+        _ => Err("expected undelete=DURATION or placement=spread".into()),
     }
 }
 
@@ -68,35 +77,62 @@ impl Policy {
         match self.action {
             Action::Get { dir } => get(context, &RemotePath::parse(&dir)?).await,
             Action::Set { dir, settings } => {
-                let dir = RemotePath::parse(&dir)?;
-                let [Undelete(seconds)] = settings[..] else {
-                    return Err(UsageError::new("undelete can be given only once").into());
-                };
-                let set =
-                    async |client: &Client| Ok(client.set_undelete(dir.bytes(), seconds).await?);
-                context.with_client(set).await
+                set(context, &RemotePath::parse(&dir)?, &settings).await
             }
         }
     }
 }
 
+async fn set(context: &Context, dir: &RemotePath, settings: &[Setting]) -> Result<()> {
+    let (mut undelete, mut placement) = (None, None);
+    for setting in settings {
+        let (name, is_repeated) = match *setting {
+            Setting::Undelete(seconds) => ("undelete", undelete.replace(seconds).is_some()),
+            Setting::Placement(value) => ("placement", placement.replace(value).is_some()),
+        };
+        if is_repeated {
+            return Err(UsageError::new(format!("{name} can be given only once")).into());
+        }
+    }
+    let apply = async |client: &Client| {
+        if let Some(seconds) = undelete {
+            client.set_undelete(dir.bytes(), seconds).await?;
+        }
+        if let Some(placement) = placement {
+            client.set_placement(dir.bytes(), placement).await?;
+        }
+        Ok(())
+    };
+    context.with_client(apply).await
+}
+
 async fn get(context: &Context, dir: &RemotePath) -> Result<()> {
     let ask = async |client: &Client| {
         let inode = client.stat(dir.bytes()).await?.inode;
-        Ok((inode, client.policy(dir.bytes()).await?))
+        let policy = client.policy(dir.bytes()).await?;
+        let is_spread = match client.placement(dir.bytes()).await {
+            // Unlike the undelete period, the placement is visible only to those who may read the directory.
+            Err(error) if error.code == Code::AccessDenied => false,
+            placement => placement? == Placement::Spread,
+        };
+        Ok((inode, policy, is_spread))
     };
-    let (inode, policy) = context.with_client(ask).await?;
+    let (inode, policy, is_spread) = context.with_client(ask).await?;
     let is_own = policy.undelete_from == inode;
     if context.json {
-        let fields = json!({
+        let mut fields = json!({
             "undelete_seconds": policy.undelete,
             "undelete_inherited": !is_own,
         });
+        if is_spread {
+            fields["placement"] = json!("spread");
+        }
         return context.print_json(&json_object(&[("path", dir.bytes())], fields));
     }
     let inherited = if is_own { "" } else { "  (inherited)" };
+    let placement = if is_spread { "placement=spread\n" } else { "" };
     context.print(&format!(
-        "undelete={}{inherited}\n",
+        "undelete={}{inherited}\n{placement}",
         exactly(policy.undelete)
     ))
 }
@@ -106,13 +142,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_is_set_as_it_is_shown() {
+    fn a_policy_is_set_as_it_is_shown() {
         for (typed, seconds) in [("7d", 604_800), ("36h", 129_600), ("90s", 90), ("0", 0)] {
-            let set = undelete(&format!("undelete={typed}")).unwrap();
-            assert_eq!(set, Undelete(Some(seconds)), "{typed}");
+            let set = setting(&format!("undelete={typed}")).unwrap();
+            assert_eq!(set, Setting::Undelete(Some(seconds)), "{typed}");
             assert_eq!(exactly(seconds), typed);
         }
-        assert_eq!(undelete("undelete=inherit"), Ok(Undelete(None)));
+        assert_eq!(setting("undelete=inherit"), Ok(Setting::Undelete(None)));
+        assert_eq!(
+            setting("Placement=Spread"),
+            Ok(Setting::Placement(Placement::Spread))
+        );
+        assert_eq!(
+            setting("placement=local"),
+            Ok(Setting::Placement(Placement::Local))
+        );
         for wrong in [
             "undelete",
             "undelete=",
@@ -121,9 +165,11 @@ mod tests {
             "undelete=7",
             "undelete=0.5s",
             "undelete=200y",
+            "placement",
+            "placement=everywhere",
             "replicas=3",
         ] {
-            assert!(undelete(wrong).is_err(), "{wrong}");
+            assert!(setting(wrong).is_err(), "{wrong}");
         }
     }
 }
