@@ -5,8 +5,10 @@ use super::{Bed, Callers, Clients};
 use crate::output::format::counted;
 use crate::parse::path::join;
 use anyhow::Result;
-use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{Op, RenameMode};
+use quarry_client::Placement;
+use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::wire::meta::{Op, RenameMode, SetAttr};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Options of `bench meta`.
@@ -21,6 +23,9 @@ pub struct Meta {
     /// Files per round; a round with one client and one caller uses a tenth of this
     #[arg(long, default_value_t = 50_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     count: u64,
+    /// Spread the callers' directories over all metadata shards
+    #[arg(long)]
+    spread: bool,
 }
 
 /// The directories of a round, one for each caller.
@@ -65,6 +70,9 @@ impl Meta {
         syncs: f64,
     ) -> Result<Vec<Figure>> {
         bed.client.mkdir(dir, 0o700).await?;
+        if self.spread {
+            bed.client.set_placement(dir, Placement::Spread).await?;
+        }
         let mut dirs = Vec::new();
         for caller in 0..callers.count() {
             let path = join(dir, format!("d{caller}").as_bytes());
@@ -74,6 +82,9 @@ impl Meta {
             clients: bed.clients(callers.clients).await?,
             dirs: Arc::new(dirs),
         };
+        if self.spread {
+            round.open_sessions(callers.clients).await?;
+        }
         let count = if callers.count() == 1 {
             self.count.div_ceil(10)
         } else {
@@ -125,6 +136,18 @@ impl Meta {
 }
 
 impl Round {
+    /// Lets every client find the leader of every shard and open a session there, which it does only once.
+    async fn open_sessions(&self, clients: u32) -> Result<()> {
+        let by_shard: BTreeMap<ShardId, InodeId> =
+            self.dirs.iter().map(|dir| (dir.shard(), *dir)).collect();
+        for client in (0..clients).map(|number| self.clients.of(number)) {
+            for dir in by_shard.values() {
+                client.set_attr_inode(*dir, SetAttr::default()).await?;
+            }
+        }
+        Ok(())
+    }
+
     fn dir(&self, number: u64) -> InodeId {
         self.dirs[(number % self.dirs.len() as u64) as usize]
     }

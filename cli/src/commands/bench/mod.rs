@@ -7,6 +7,7 @@ mod fill;
 mod limits;
 mod link;
 mod meta;
+mod rename;
 mod report;
 mod scan;
 mod small;
@@ -29,8 +30,8 @@ use tokio::task::JoinSet;
 
 /// Benchmark the cluster and compare it with this machine's hardware limits
 ///
-/// The benchmarks write, read, small and meta run in their own directory, /bench-..., and remove it at the end. CPU time
-/// and context switches cover this process and all servers that run on this machine.
+/// The benchmarks write, read, small, meta and rename run in their own directory, /bench-..., and remove it at the end.
+/// CPU time and context switches cover this process and all servers that run on this machine.
 #[derive(Debug, clap::Args)]
 pub struct Bench {
     #[command(subcommand)]
@@ -65,6 +66,8 @@ enum Workload {
     Small(small::Small),
     /// Create, stat, rename and remove empty files
     Meta(meta::Meta),
+    /// Rename files one at a time, within a metadata shard and across two and three
+    Rename(rename::Rename),
     /// Read existing files and discard their data
     Scan(scan::Scan),
     /// Create many files and keep them, then access a random sample
@@ -141,6 +144,7 @@ impl Bench {
             Workload::Read(stream) => stream.read(&bed).await?,
             Workload::Small(small) => small.run(&bed).await?,
             Workload::Meta(meta) => meta.run(&bed).await?,
+            Workload::Rename(rename) => rename.run(&bed).await?,
             Workload::Scan(scan) => scan.run(&bed).await?,
             Workload::Fill(fill) => fill.run(&bed).await?,
         };
