@@ -167,8 +167,13 @@ pub struct Site {
 impl Site {
     /// Starts a cluster with this many gateways.
     pub fn start(gateways: usize) -> Result<Site> {
+        Site::start_with(gateways, &[])
+    }
+
+    /// Like [`Site::start`], with more flags for `quarry dev`.
+    pub fn start_with(gateways: usize, flags: &[&'static str]) -> Result<Site> {
         let scratch = tempfile::tempdir()?;
-        let dev = Dev::start(&scratch.path().join("cluster"), 3)?;
+        let dev = Dev::start_with(&scratch.path().join("cluster"), 3, flags)?;
         prepare(|args| dev.quarry(args))?;
         let credentials = scratch.path().join("gateway.toml");
         ok(dev

@@ -15,10 +15,13 @@ use anyhow::{Context, Result, bail, ensure};
 use call::{Call, Kind, Step, sequences};
 use look::{Times, contents, difference, differs, look};
 use proptest::test_runner::{Config, RngSeed, TestCaseError, TestError, TestRunner};
-use rustix::fs::{AtFlags, CWD, Timespec, Timestamps};
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::op::{PLACEMENT_SPREAD, PLACEMENT_XATTR};
+use rustix::fs::{AtFlags, CWD, RenameFlags, Timespec, Timestamps, XattrFlags};
+use rustix::io::Errno;
 use side::{Seen, Side, join_group};
 use std::cell::RefCell;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File, Metadata, Permissions};
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use unsynced::{Unsynced, inode};
@@ -36,11 +39,14 @@ pub struct Arena<'a> {
     /// Mounts again what was killed, at the same place.
     mount: &'a dyn Fn(&Path) -> Result<Mount>,
     cases: u32,
+    /// Whether the directories of a sequence are spread over the cluster's shards.
+    is_spread: bool,
 }
 
 /// Both sides of a sequence.
 struct Case {
     name: String,
+    is_spread: bool,
     local: Side,
     mount: Side,
     times: (Times, Times),
@@ -64,7 +70,15 @@ impl<'a> Arena<'a> {
             mounts: mounts.collect::<Result<_>>()?,
             mount,
             cases: 0,
+            is_spread: false,
         })
+    }
+
+    /// Spreads the directories of each sequence over the cluster's shards.
+    #[must_use]
+    pub fn spread(mut self) -> Arena<'a> {
+        self.is_spread = true;
+        self
     }
 
     /// Runs sequences of these seeds.
@@ -101,7 +115,10 @@ impl<'a> Arena<'a> {
             };
             let calls: Vec<String> = few.iter().map(|step| format!("  {step:?}")).collect();
             let calls = calls.join("\n");
-            let kind = format!("{kind:?}").to_lowercase();
+            let kind = match arena.borrow().is_spread {
+                true => "shards".to_owned(),
+                false => format!("{kind:?}").to_lowercase(),
+            };
             bail!("{found}\nafter:\n{calls}\nto see it again: scripts/model.sh {kind} {seed}");
         }
         Ok(())
@@ -117,6 +134,9 @@ impl<'a> Arena<'a> {
         for dir in [&local, &first.at(&name)] {
             fs::create_dir(dir)?;
             fs::set_permissions(dir, Permissions::from_mode(0o777))?;
+            if self.is_spread {
+                rustix::fs::setxattr(dir, PLACEMENT_XATTR, PLACEMENT_SPREAD, XattrFlags::empty())?;
+            }
         }
         let roots = self.mounts.iter().map(|mount| mount.at(&name));
         if kind == Kind::Racing {
@@ -126,6 +146,7 @@ impl<'a> Arena<'a> {
             local: Side::new(vec![local.clone()]),
             mount: Side::new(roots.collect()),
             name,
+            is_spread: self.is_spread,
             times: Default::default(),
             unsynced: Unsynced::default(),
         };
@@ -183,13 +204,56 @@ impl Case {
             | Call::Sync(slot, _) => inode(&self.local, slot),
             _ => None,
         };
-        let (local, mount) = (self.local.call(step), self.mount.call(step));
+        let mount = self.mount.call(step);
+        let is_refused = mount == Seen::of::<(), _>(Err(Errno::XDEV));
+        if self.is_spread && is_refused && self.needs_one_shard(step) {
+            // The local disk skips the call, so the next comparison shows if the refusal changed anything.
+            return Ok(None);
+        }
+        let local = self.local.call(step);
         let failed = |seen: &Seen| matches!(seen, Seen::Text(text) if text.contains("os error"));
         if let (Some(inode), false) = (closed, failed(&mount)) {
             self.unsynced.handle_sync(inode);
         }
         self.unsynced.note(&self.local)?;
         Ok(differs(&local, &mount))
+    }
+
+    /// Whether a call would give an inode several names, one of them in a directory of another shard.
+    fn needs_one_shard(&self, step: &Step) -> bool {
+        let root = self.mount.root(step.via);
+        let shard = |meta: &Metadata| InodeId(meta.ino()).shard();
+        let entry = |name: &str| fs::symlink_metadata(root.join(name)).ok();
+        let is_remote = |file: &Metadata, name: &str| {
+            let path = root.join(name);
+            let dir = path.parent().and_then(|dir| fs::metadata(dir).ok());
+            dir.is_some_and(|dir| shard(&dir) != shard(file))
+        };
+        let moves_link = |from: &str, to: &str| {
+            entry(from)
+                .is_some_and(|file| !file.is_dir() && file.nlink() > 1 && is_remote(&file, to))
+        };
+        match step.call {
+            Call::Link(from, to) => {
+                entry(from).is_some_and(|file| is_remote(&file, from) || is_remote(&file, to))
+            }
+            Call::LinkOpen(slot, to) => {
+                let open = self.mount.handles[slot].as_ref();
+                let Some(file) = open.and_then(|open| open.file.metadata().ok()) else {
+                    return false;
+                };
+                let has_remote_name = look::walk(root).unwrap_or_default().iter().any(|path| {
+                    let name = path.to_string_lossy();
+                    entry(&name)
+                        .is_some_and(|other| other.ino() == file.ino() && is_remote(&file, &name))
+                });
+                has_remote_name || is_remote(&file, to)
+            }
+            Call::Rename(from, to, flags) => {
+                moves_link(from, to) || flags == RenameFlags::EXCHANGE && moves_link(to, from)
+            }
+            _ => false,
+        }
     }
 
     fn look(&mut self, via: usize) -> Result<Option<String>> {

@@ -17,6 +17,7 @@ mod permissions;
 mod races;
 mod revoked;
 mod rules;
+mod shards;
 mod snapshots;
 mod suites;
 mod sync;

@@ -19,11 +19,17 @@ fn check(kind: Kind, mounts: usize, few: u64) -> Result<()> {
 
 /// `options` go to every mount but the witness.
 fn check_with(kind: Kind, mounts: usize, few: u64, options: &str) -> Result<()> {
+    check_in(false, kind, mounts, few, options)
+}
+
+/// With `is_spread`, the directories of each sequence lie in three shards.
+fn check_in(is_spread: bool, kind: Kind, mounts: usize, few: u64, options: &str) -> Result<()> {
     let scratch = tempfile::tempdir()?;
     // Other users call as well.
     fs::set_permissions(scratch.path(), Permissions::from_mode(0o755))?;
     let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
-    let mut dev = Dev::start(&disk.path().join("cluster"), 3)?;
+    let flags: &[&str] = if is_spread { &["--shards", "3"] } else { &[] };
+    let mut dev = Dev::start_with(&disk.path().join("cluster"), 3, flags)?;
     let local = disk.path().join("local");
     fs::create_dir(&local)?;
     let places: Vec<_> = (0..mounts)
@@ -38,7 +44,11 @@ fn check_with(kind: Kind, mounts: usize, few: u64, options: &str) -> Result<()> 
             });
             Mount::new(command, place)
         };
-        Arena::new(&local, &places, &mount)?.check(kind, seeds(few)?)?;
+        let mut arena = Arena::new(&local, &places, &mount)?;
+        if is_spread {
+            arena = arena.spread();
+        }
+        arena.check(kind, seeds(few)?)?;
     }
     dev.stop()
 }
@@ -80,5 +90,25 @@ mod long {
     #[test]
     fn two_writeback_mounts_that_race_keep_nothing_old() -> Result<()> {
         check_with(Kind::Racing, 3, 8, "writeback")
+    }
+
+    #[test]
+    fn over_three_shards_a_mount_does_what_a_local_disk_does() -> Result<()> {
+        check_in(true, Kind::One, 1, 12, "defaults")
+    }
+
+    #[test]
+    fn over_three_shards_two_mounts_are_one_file_system() -> Result<()> {
+        check_in(true, Kind::Two, 2, 8, "defaults")
+    }
+
+    #[test]
+    fn over_three_shards_racing_mounts_keep_nothing_stale() -> Result<()> {
+        check_in(true, Kind::Racing, 3, 8, "defaults")
+    }
+
+    #[test]
+    fn over_three_shards_a_writeback_mount_does_what_a_local_disk_does() -> Result<()> {
+        check_in(true, Kind::One, 1, 2, "writeback")
     }
 }

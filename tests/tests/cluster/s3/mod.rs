@@ -54,3 +54,8 @@ fn pytest(dataservers: u32, dev_flags: &[&'static str], selection: &[&str]) -> R
 fn boto3_stores_lists_and_reads_objects() -> Result<()> {
     pytest(3, &[], &["-m", "gate", "--ignore", "test_tables.py"])
 }
+
+#[test]
+fn a_bucket_can_span_shards() -> Result<()> {
+    pytest(1, &["--shards", "3"], &["test_shards.py"])
+}
