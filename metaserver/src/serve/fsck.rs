@@ -1,9 +1,11 @@
 //! Answers the requests of `quarry fsck`. Each one reads for a short time, so that neither it nor other requests time
 //! out.
 
+use super::Service;
 use super::caller::Peer;
-use super::{Service, lookup};
+use crate::gather;
 use crate::kv::{Family, KvRead};
+use crate::plane::group_chunks;
 use crate::raft::blocking;
 use crate::state::command::Action;
 use crate::state::fsck::{self, Findings, Limits, Recount};
@@ -151,7 +153,7 @@ impl Service {
                     return Err(Error::new(Code::Invalid, text));
                 }
                 let (chunks, next) =
-                    blocking(|| lookup::group_chunks(&*self.kv.view(), pool, slice, from))?;
+                    blocking(|| group_chunks(&*self.kv.view(), pool, slice, from))?;
                 self.fsck_page(peer, pool, chunks, next)
             }
             FsckOp::Lookup { pool, chunks } => {
@@ -166,6 +168,9 @@ impl Service {
                     fsck::files_using(&*self.kv.view(), &selection, from.as_deref(), &mut more)
                 })?;
                 Ok(FsckReply::Files { files, next })
+            }
+            FsckOp::Borders { from } => {
+                Box::pin(gather::check_borders(self, from.as_deref())).await
             }
             FsckOp::Recount(number) => {
                 let result = self.recounts.advance(number, || self.kv.view()).await?;

@@ -3,13 +3,12 @@
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
 use crate::state::keys::{self, SystemKey};
 use crate::state::purge;
-use crate::state::records::{ChunkRecord, NumberRecord, Record};
+use crate::state::records::NumberRecord;
 use crate::state::txn::load;
 use crate::state::undelete;
-use quarry_common::ids::{ChunkId, InodeId, PgId, PoolId, Version};
+use quarry_common::Result;
+use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
-use quarry_common::wire::meta::CommittedChunk;
-use quarry_common::{Code, Error, Result};
 use std::collections::HashSet;
 use std::ops::ControlFlow;
 
@@ -48,55 +47,6 @@ pub fn orphans(
     Ok(orphans)
 }
 
-/// The limit on the chunks returned and the records scanned for one page, which takes a few milliseconds.
-const GROUP_PAGE: usize = 8_192;
-
-/// What is referenced in a group, from `from` on in the order of the state, and where the next page begins.
-///
-/// # Errors
-/// `Invalid` for a chunk of another group.
-pub fn group_chunks(
-    state: &dyn KvRead,
-    pool: PoolId,
-    (pg, pg_count): (PgId, u32),
-    from: Option<ChunkId>,
-) -> Result<(Vec<CommittedChunk>, Option<ChunkId>)> {
-    let (first, end) = keys::chunks_of_pg(pool, pg, pg_count);
-    let start = from.map_or(first.clone(), |chunk| keys::chunk(pool, chunk));
-    if start < first || end.as_ref().is_some_and(|end| start >= *end) {
-        let text = format!(
-            "a page of placement group {pool}.{pg} cannot start at a chunk of another group"
-        );
-        return Err(Error::new(Code::Invalid, text));
-    }
-    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
-    try_scan(
-        state,
-        Family::Chunks,
-        &start,
-        end.as_deref(),
-        |key, value| {
-            let (_, chunk) = keys::parse_chunk(key)?;
-            if seen == GROUP_PAGE {
-                next = Some(chunk);
-                return Ok(ControlFlow::Break(()));
-            }
-            seen += 1;
-            let ChunkRecord {
-                references,
-                len,
-                crc,
-                ..
-            } = ChunkRecord::from_bytes(value)?;
-            if references > 0 {
-                chunks.push(CommittedChunk { chunk, len, crc });
-            }
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
-    Ok((chunks, next))
-}
-
 /// A counter of the state.
 pub fn number(state: &dyn KvRead, key: SystemKey) -> Result<u64> {
     let record = load::<NumberRecord>(state, Family::System, &keys::system(key))?;
@@ -127,10 +77,7 @@ pub fn fragmented(state: &dyn KvRead, after: InodeId, max: usize) -> Result<Vec<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::state::data_testing::{POOL, commit};
     use crate::state::testing::{World, root};
-    use quarry_common::map::pg_of;
-    use std::collections::BTreeSet;
 
     #[test]
     fn orphans_that_are_held_keep_no_others_from_being_found() {
@@ -179,55 +126,5 @@ mod tests {
         assert_eq!(find(world, first, &[]), []);
         let c = remove(world, "c");
         assert_eq!(find(world, first, &[]), [c]);
-    }
-
-    #[test]
-    fn a_group_lists_its_referenced_chunks_alone() {
-        let world = &mut World::in_memory();
-        world.add_disks(3);
-        let range = world.grant(400);
-        let mut kept = BTreeSet::new();
-        for sequence in 0..400 {
-            let chunk = ChunkId(range.first.0 + sequence);
-            let file = world.put(InodeId::ROOT, &format!("f{sequence}"), b"");
-            let receipt = world.receipt(chunk, 5);
-            world
-                .op(&root(), commit(file.inode, 0, 5, receipt))
-                .unwrap();
-            if sequence % 3 == 0 {
-                // Its record stays, without references.
-                let cut = quarry_common::wire::meta::SetAttr {
-                    size: Some(0),
-                    ..Default::default()
-                };
-                let op = quarry_common::wire::meta::Op::SetAttr {
-                    inode: file.inode,
-                    set: cut,
-                };
-                world.op(&root(), op).unwrap();
-            } else {
-                kept.insert(chunk);
-            }
-        }
-        let mut found = BTreeSet::new();
-        for pg in (0..64).map(PgId) {
-            let (chunks, next) = group_chunks(&*world.kv, POOL, (pg, 64), None).unwrap();
-            assert_eq!(next, None);
-            assert!(
-                chunks
-                    .iter()
-                    .all(|known| pg_of(known.chunk, 64) == pg && known.len == 5)
-            );
-            if let [_, second, ..] = chunks[..] {
-                let (rest, _) =
-                    group_chunks(&*world.kv, POOL, (pg, 64), Some(second.chunk)).unwrap();
-                assert_eq!(rest, chunks[1..]);
-                let other = (PgId(pg.0 ^ 1), 64);
-                let refused = group_chunks(&*world.kv, POOL, other, Some(second.chunk));
-                assert_eq!(refused.unwrap_err().code, Code::Invalid);
-            }
-            found.extend(chunks.iter().map(|known| known.chunk));
-        }
-        assert_eq!(found, kept);
     }
 }

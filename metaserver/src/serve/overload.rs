@@ -5,6 +5,7 @@
 
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
+use quarry_common::wire::meta::border::{BorderRead, Goal};
 use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::files::FileRead;
 use quarry_common::wire::meta::{Op, Read};
@@ -96,6 +97,10 @@ fn is_scan(read: &Read) -> bool {
     match read {
         Read::Stat { inodes, .. } => inodes.len() > POINT_READS_MAX,
         Read::Files { read, .. } => matches!(read, FileRead::List { .. }),
+        Read::Border {
+            read: BorderRead::Path(cursor),
+            ..
+        } => matches!(cursor.goal, Goal::Keys(_)),
         Read::Resolve { .. }
         | Read::ResolveParent { .. }
         | Read::Lookup { .. }

@@ -1,12 +1,12 @@
 //! A full consistency check of the state, for tests.
 
-use super::fsck::{Limits, Recount};
+use super::border::{is_hidden, is_kept, removed_from};
+use super::fsck::{Limits, Recount, check_shards};
 use super::keys::{self, SessionKey};
 use super::locks;
 use super::records::{
     DentryRecord, ExtentRecord, Flags, InodeRecord, NumberRecord, Record, UsageRecord, XattrRecord,
 };
-use super::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY};
 use super::undelete::RemovedRecord;
 use crate::kv::{Family, KvRead};
 use quarry_common::ids::InodeId;
@@ -14,7 +14,20 @@ use quarry_common::wire::meta::FileKind;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::ControlFlow;
 
-/// Everything that does not fit together.
+/// Everything that does not fit together in the states of all shards, which are indexed by shard.
+pub(crate) fn faults_of_shards(states: &[&dyn KvRead]) -> Vec<String> {
+    let mut all = check_shards(states).unwrap();
+    for (shard, state) in states.iter().enumerate() {
+        all.extend(
+            faults(*state)
+                .iter()
+                .map(|fault| format!("shard {shard}: {fault}")),
+        );
+    }
+    all
+}
+
+/// Everything that does not fit together in one shard.
 pub(crate) fn faults(state: &dyn KvRead) -> Vec<String> {
     let whole = Whole::load(state);
     let mut faults = Vec::new();
@@ -76,6 +89,11 @@ fn check_locks(state: &dyn KvRead, faults: &mut Vec<String>) {
             "sessions list {listed:?} and count {counted:?} locks, and have {expected:?} and {counts:?}"
         ));
     }
+}
+
+/// Whether an inode is the top of a tree.
+fn is_top(inode: InodeId) -> bool {
+    inode == InodeId::ROOT || is_hidden(inode)
 }
 
 type Name = (InodeId, Vec<u8>);
@@ -187,10 +205,18 @@ impl Whole {
         whole
     }
 
+    /// The inodes without the shadows.
+    fn own_inodes(&self) -> impl Iterator<Item = (&InodeId, &InodeRecord)> {
+        self.inodes.iter().filter(|(_, record)| !record.is_shadow())
+    }
+
     /// Links, primary names and the `names` family are what the dentries say.
     fn check_names(&self, faults: &mut Vec<String>) {
         let mut names: BTreeMap<InodeId, Vec<&Name>> = BTreeMap::new();
         for (name, dentry) in &self.dentries {
+            if dentry.inode.shard() != name.0.shard() {
+                continue;
+            }
             names.entry(dentry.inode).or_default().push(name);
             match self.inodes.get(&dentry.inode) {
                 Some(record) if record.kind == dentry.kind => {}
@@ -203,9 +229,21 @@ impl Whole {
         let mut expected = BTreeSet::new();
         for (inode, record) in &self.inodes {
             let names = names.get(inode).map(Vec::as_slice).unwrap_or_default();
-            if [InodeId::ROOT, HIDDEN_DIRECTORY, KEPT_DIRECTORY].contains(inode) {
+            if is_top(*inode) {
                 if !names.is_empty() || record.links != 1 || record.parent != *inode {
                     faults.push(format!("{inode} has names, or links {}", record.links));
+                }
+                continue;
+            }
+            if record.is_shadow() || record.parent.shard() != inode.shard() {
+                let has_parent = self.inodes.contains_key(&record.parent);
+                if !has_parent
+                    || !names.is_empty()
+                    || record.links != u32::from(record.parent != *inode)
+                {
+                    faults.push(format!(
+                        "{inode} has its name in another shard, and is {record:?}"
+                    ));
                 }
                 continue;
             }
@@ -260,7 +298,7 @@ impl Whole {
                 for _ in 0..self.inodes.len() {
                     at = self.inodes.get(&at).map_or(at, |record| record.parent);
                 }
-                if ![InodeId::ROOT, HIDDEN_DIRECTORY, KEPT_DIRECTORY].contains(&at) {
+                if !is_top(at) {
                     faults.push(format!(
                         "{inode} is not below the root: its way ends at {at}"
                     ));
@@ -278,7 +316,7 @@ impl Whole {
     fn check_orphans(&self, faults: &mut Vec<String>) {
         let mut expected = BTreeSet::new();
         let mut held = BTreeSet::new();
-        for (inode, record) in &self.inodes {
+        for (inode, record) in self.own_inodes() {
             match (record.links, record.orphaned_at) {
                 (0, Some(_)) if record.removed_names > 0 => {}
                 (0, Some(at)) => drop(expected.insert((at.0, *inode))),
@@ -338,7 +376,7 @@ impl Whole {
                 "removed names that do not count are {listed:?} and not {spares:?}"
             ));
         }
-        for (inode, record) in &self.inodes {
+        for (inode, record) in self.own_inodes() {
             let count = counts.remove(inode).unwrap_or_default();
             if count != record.removed_names {
                 faults.push(format!(
@@ -349,8 +387,7 @@ impl Whole {
             if record.links == 0 && record.removed_name().is_some() != (count > 0) {
                 faults.push(format!("{inode} counts for none of its {count} removed names, or for one that it has not"));
             }
-            let is_kept = record.parent == KEPT_DIRECTORY && *inode != KEPT_DIRECTORY;
-            if is_kept && count != 1 {
+            if is_kept(record.parent) && !is_kept(*inode) && count != 1 {
                 faults.push(format!("{inode} is kept for {count} removed names"));
             }
         }
@@ -360,7 +397,7 @@ impl Whole {
     }
 
     fn check_contents(&self, faults: &mut Vec<String>) {
-        for (inode, record) in &self.inodes {
+        for (inode, record) in self.own_inodes() {
             let extents = self
                 .extents
                 .get(inode)
@@ -411,7 +448,7 @@ impl Whole {
     /// The sums are what adding up says.
     fn check_usage(&self, faults: &mut Vec<String>) {
         let mut expected: BTreeMap<InodeId, UsageRecord> = BTreeMap::new();
-        for (inode, record) in &self.inodes {
+        for (inode, record) in self.own_inodes() {
             let mut at = *inode;
             while let Some(parent) = self
                 .inodes
@@ -430,10 +467,17 @@ impl Whole {
                 }
             }
         }
+        let mut kept_in = Vec::new();
         for (key, removed) in &self.removed {
-            let (mut at, ..) = keys::parse_removed(key).unwrap();
+            kept_in.push((keys::parse_removed(key).unwrap().0, removed.bytes));
+        }
+        for (inode, shadow) in self.inodes.iter().filter(|(_, record)| record.is_shadow()) {
+            let inside = self.usage.get(inode).copied().unwrap_or_default();
+            kept_in.extend(removed_from(shadow).map(|dir| (dir, inside.bytes + inside.removed)));
+        }
+        for (mut at, bytes) in kept_in {
             loop {
-                expected.entry(at).or_default().removed += removed.bytes;
+                expected.entry(at).or_default().removed += bytes;
                 match self.inodes.get(&at).map(|record| record.parent) {
                     Some(parent) if parent != at => at = parent,
                     _ => break,

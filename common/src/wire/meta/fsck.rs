@@ -43,6 +43,11 @@ pub enum FsckOp {
     Recount(u64),
     /// Applies the safe corrections that a finished recount found. Needs feature level 2. → `Done`
     CorrectCounts(u64),
+    /// Compares a page of this shard's remote entries and shadows with the other shards. → `Borders`
+    Borders {
+        /// The `next` of the previous page.
+        from: Option<Vec<u8>>,
+    },
 }
 
 /// The reply to an [`FsckOp`].
@@ -61,6 +66,13 @@ pub enum FsckReply {
     Counts(Option<WrongCounts>),
     /// The request succeeded.
     Done,
+    /// Records on which two shards disagree.
+    Borders {
+        /// One count for each, none of them repairable.
+        wrong: Vec<WrongCount>,
+        /// Where the next page begins, if there is one.
+        next: Option<Vec<u8>>,
+    },
 }
 
 /// Referenced chunks of one pool.
@@ -213,6 +225,10 @@ pub enum Count {
     UsageDirectories,
     /// The bytes that undelete keeps below a directory.
     UsageRemovedBytes,
+    /// The remote entries of an inode that both the directory's shard and the inode's shard have.
+    RemoteEntries,
+    /// The shadows of a directory that agree with the directory's own shard.
+    Shadows,
 }
 
 impl Count {
@@ -235,6 +251,8 @@ impl Count {
             Count::UsageFiles => "usage_files",
             Count::UsageDirectories => "usage_directories",
             Count::UsageRemovedBytes => "usage_removed_bytes",
+            Count::RemoteEntries => "remote_entries",
+            Count::Shadows => "shadows",
         }
     }
 }

@@ -5,6 +5,7 @@
 //! for it. [`shown_by_read`] and [`shown_by_op`] define what a reply exposes, both for the leader, which
 //! tracks it, and for the client, which caches it.
 
+use super::border::{Border, BorderRead};
 use super::delegation::{DelegationOp, DelegationReply};
 use super::files::{FileRead, FileReply};
 use super::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
@@ -113,7 +114,15 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
         (Read::Lookup { parent, name, .. }, Err(error)) if error.code == Code::NotFound => {
             vec![Shown::Name(*parent, name, None)]
         }
-        (_, Ok(ReadReply::Files(FileReply::File { attr, .. }))) => vec![of_attr(attr)],
+        (_, Ok(ReadReply::Files(FileReply::File { attr, .. })))
+        | (
+            Read::Border {
+                read: BorderRead::Path(_),
+                ..
+            },
+            Ok(ReadReply::Attr(attr)),
+        ) => vec![of_attr(attr)],
+        (_, Ok(ReadReply::Border(border))) => shown_at_border(read, border),
         (Read::Stat { .. }, Ok(ReadReply::Attrs(attrs))) => {
             attrs.iter().flatten().map(of_attr).collect()
         }
@@ -147,6 +156,31 @@ pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -
     }
 }
 
+/// A shard shows the names of its remote entries, and the shards of the inodes show their attributes.
+fn shown_at_border<'a>(read: &'a Read, border: &'a Border) -> Vec<Shown<'a>> {
+    match (read, border) {
+        (Read::Lookup { parent, name, .. }, Border::Path(cursor)) => {
+            vec![Shown::Name(*parent, name, Some(cursor.at))]
+        }
+        (
+            Read::List { dir, .. }
+            | Read::Files {
+                read: FileRead::List { dir, .. },
+                ..
+            },
+            Border::Page { page, .. },
+        ) => {
+            let mut shown = Vec::new();
+            for entry in &page.entries {
+                shown.push(Shown::Name(*dir, &entry.name, Some(entry.inode)));
+                shown.extend(entry.attr.as_ref().map(of_attr));
+            }
+            shown
+        }
+        _ => Vec::new(),
+    }
+}
+
 /// What the answer to an operation shows.
 pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
     match (op, reply) {
@@ -158,6 +192,7 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
         (
             Op::Create { parent, name, .. }
             | Op::Mkdir { parent, name, .. }
+            | Op::MkdirInShard { parent, name, .. }
             | Op::MakeNode { parent, name, .. }
             | Op::Symlink { parent, name, .. }
             | Op::Link { parent, name, .. }

@@ -1,4 +1,4 @@
-//! Namespace reads. Each read sees one consistent state.
+//! Namespace reads. Each read sees one consistent state of one shard.
 
 #![expect(
     missing_docs,
@@ -140,6 +140,11 @@ pub enum Read {
         view: View,
         read: super::files::FileRead,
     },
+    /// Completes a read that reached another shard.
+    Border {
+        view: View,
+        read: super::border::BorderRead,
+    },
 }
 
 impl Read {
@@ -160,6 +165,7 @@ impl Read {
             | Read::Blocker { view, .. }
             | Read::Gateway { view, .. }
             | Read::Files { view, .. }
+            | Read::Border { view, .. }
             | Read::Open { view, .. } => *view,
             Read::Snapshots { .. }
             | Read::Touched { .. }
@@ -234,6 +240,10 @@ pub enum ReadReply {
     Gateway(super::GatewayAnswer),
     /// Entries or a file, with the contents of small ones.
     Files(super::files::FileReply),
+    /// The read reached another shard. The client library completes such a reply before it returns it.
+    Border(Box<super::border::Border>),
+    /// Inodes, described for a key listing.
+    KeyEntries(Vec<super::key_listing::KeyEntry>),
 }
 
 /// The result of resolving a path.

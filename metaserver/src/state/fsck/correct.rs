@@ -11,7 +11,7 @@ use crate::state::chunks;
 use crate::state::data_records::Present;
 use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::{OpError, OpResult};
-use crate::state::records::InodeRecord;
+use crate::state::records::{DentryRecord, InodeRecord};
 use crate::state::txn::Txn;
 use crate::state::undelete;
 use crate::state::usage::UsageChange;
@@ -146,8 +146,16 @@ fn note_usage(txn: &mut Txn<'_>, directory: InodeId, change: UsageChange) -> OpR
     Ok(fits)
 }
 
+/// The record of an inode, unless it is missing or belongs to another shard.
+fn own_inode(txn: &Txn<'_>, inode: InodeId) -> OpResult<Option<InodeRecord>> {
+    match inode.shard() == txn.shard() {
+        true => txn.find_inode(inode),
+        false => Ok(None),
+    }
+}
+
 fn kept_bytes(txn: &mut Txn<'_>, inode: InodeId, change: i128) -> OpResult<bool> {
-    let record = txn.find_inode(inode)?;
+    let record = own_inode(txn, inode)?;
     let Some(key) = record.as_ref().and_then(InodeRecord::removed_name) else {
         return Ok(false);
     };
@@ -162,7 +170,7 @@ fn kept_bytes(txn: &mut Txn<'_>, inode: InodeId, change: i128) -> OpResult<bool>
 fn has_cyclic_ancestry(txn: &Txn<'_>, mut at: InodeId) -> OpResult<bool> {
     let mut seen = BTreeSet::new();
     while seen.insert(at) {
-        let Some(record) = txn.find_inode(at)? else {
+        let Some(record) = txn.find_ancestor(at)? else {
             return Ok(false);
         };
         let removed_from = record.removed_name().map(keys::parse_removed);
@@ -176,7 +184,7 @@ fn has_cyclic_ancestry(txn: &Txn<'_>, mut at: InodeId) -> OpResult<bool> {
 }
 
 fn inode_field(txn: &mut Txn<'_>, inode: InodeId, count: Count, change: i128) -> OpResult<bool> {
-    let record = txn.find_inode(inode)?;
+    let record = own_inode(txn, inode)?;
     let Some(record) = record.and_then(|record| with_change(record, count, change)) else {
         return Ok(false);
     };
@@ -219,7 +227,8 @@ fn has_names(txn: &Txn<'_>, inode: InodeId, record: &InodeRecord) -> OpResult<bo
         names.push((record.parent, record.name.clone()));
     }
     for (parent, name) in &names {
-        let dentry = txn.dentry(*parent, name)?;
+        let key = keys::dentry(*parent, name);
+        let dentry: Option<DentryRecord> = txn.get(Family::Dentries, &key)?;
         if dentry.is_none_or(|dentry| dentry.inode != inode) {
             return Ok(false);
         }

@@ -2,7 +2,9 @@
 //!
 //! [`Recount`] finds wrong counts, and [`correct`] is the command that fixes them. [`files_using`] finds the files that
 //! use given chunks. The readers work in steps: they call `more` after each record, and pause when it returns false.
+//! [`borders`] lists what a shard must agree on with others.
 
+pub mod borders;
 mod correct;
 mod files;
 mod paths;
@@ -11,6 +13,7 @@ mod tally;
 #[cfg(test)]
 mod tests;
 
+pub use borders::check_shards;
 pub use correct::{Correction, Corrections, correct};
 pub use files::files_using;
 pub use recount::{Findings, Limits, Recount};

@@ -9,6 +9,7 @@ use super::correct::{Correction, Corrections, correct_one};
 use super::paths::Paths;
 use super::tally::{Pass, Side};
 use crate::kv::KvRead;
+use crate::state::border::shadowing_shards;
 use crate::state::keys::SystemKey;
 use crate::state::txn::Txn;
 use quarry_common::Result;
@@ -165,7 +166,9 @@ impl Recount {
                 count,
                 change,
             };
-            let is_safe = change > 0 || self.may_lower(subject, count, &wrong);
+            let is_safe = change > 0
+                || self.may_lower(subject, count, &wrong)
+                    && !counts_remote_entries(state, subject, count)?;
             let repairable = is_safe && correct_one(&mut txn, &correction)?;
             if repairable {
                 findings.corrections.list.push(correction);
@@ -202,6 +205,17 @@ impl Recount {
             Count::StoredBytes => !is_high(Count::Extents),
             _ => true,
         }
+    }
+}
+
+/// Whether a count may include remote entries. The links of their inodes are in other shards, so nothing here shows
+/// that none is missing.
+fn counts_remote_entries(state: &dyn KvRead, subject: Subject, count: Count) -> Result<bool> {
+    match (subject, count) {
+        (Subject::Inode(dir), Count::Entries | Count::Subdirectories) => {
+            Ok(!shadowing_shards(state, dir)?.is_empty())
+        }
+        _ => Ok(false),
     }
 }
 

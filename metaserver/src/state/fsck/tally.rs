@@ -2,17 +2,18 @@
 //!
 //! A record contributes the counts that it stores, and its share of the counts of others. A count is right if both
 //! sides add up to the same number. A directory's usage is compared with that of its direct children, so no record needs
-//! more than one further read.
+//! more than one further read. A remote entry counts as a link in its inode's shard, and `borders` checks that it exists.
 
 use super::after;
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
+use crate::state::border;
 use crate::state::history::HistoryRecord;
 use crate::state::keys::{self, SystemKey};
 use crate::state::records::{
     ChunkRecord, DentryRecord, ExtentRecord, ExtentSource, InodeRecord, NumberRecord, Record,
     UsageRecord,
 };
-use crate::state::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, load};
+use crate::state::txn::load;
 use crate::state::undelete::RemovedRecord;
 use crate::state::usage::UsageChange;
 use quarry_common::Result;
@@ -103,6 +104,9 @@ impl Pass {
 
 fn inode(state: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
     let (id, record) = (keys::parse_inode(key)?, InodeRecord::from_bytes(value)?);
+    if record.is_shadow() {
+        return shadow(state, id, &record, sink);
+    }
     let subject = Subject::Inode(id);
     for (count, recorded) in [
         (Count::Links, u64::from(record.links)),
@@ -115,8 +119,8 @@ fn inode(state: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result
     ] {
         sink(subject, count, Side::Recorded, recorded.into());
     }
-    if [InodeId::ROOT, HIDDEN_DIRECTORY, KEPT_DIRECTORY].contains(&id) {
-        // These have one link and no name.
+    if id == InodeId::ROOT || border::is_hidden(id) || record.parent.shard() != id.shard() {
+        // These have one link and no name in this shard.
         sink(subject, Count::Links, Side::Counted, 1);
     }
     let mut total = UsageChange::file(record.size);
@@ -135,10 +139,25 @@ fn inode(state: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result
     Ok(())
 }
 
+/// A shadow has no counts of its own, and only passes on the usage below it.
+fn shadow(state: &dyn KvRead, id: InodeId, record: &InodeRecord, sink: Sink<'_>) -> Result<()> {
+    let below: Option<UsageRecord> = load(state, Family::Usage, &keys::inode(id))?;
+    let total: UsageChange = below.unwrap_or_default().into();
+    if let Some(directory) = border::removed_from(record) {
+        let kept = UsageChange::removed(total.bytes.wrapping_add(total.removed));
+        usage_of(directory, Side::Counted, kept, sink);
+    } else if record.parent != id {
+        usage_of(record.parent, Side::Counted, total, sink);
+    }
+    Ok(())
+}
+
 fn dentry(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()> {
-    let parent = Subject::Inode(keys::parse_dentry(key)?.0);
-    let record = DentryRecord::from_bytes(value)?;
-    sink(Subject::Inode(record.inode), Count::Links, Side::Counted, 1);
+    let directory = keys::parse_dentry(key)?.0;
+    let (parent, record) = (Subject::Inode(directory), DentryRecord::from_bytes(value)?);
+    if record.inode.shard() == directory.shard() {
+        sink(Subject::Inode(record.inode), Count::Links, Side::Counted, 1);
+    }
     sink(parent, Count::Entries, Side::Counted, 1);
     if record.kind == FileKind::Directory {
         sink(parent, Count::Subdirectories, Side::Counted, 1);

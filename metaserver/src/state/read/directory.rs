@@ -9,19 +9,39 @@ use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PAGE_ENTRIES_MAX;
 use quarry_common::token::OpenFileToken;
-use quarry_common::wire::meta::{DirEntry, Page};
+use quarry_common::wire::meta::border::Border;
+use quarry_common::wire::meta::{DirEntry, Page, ReadReply};
 use std::ops::ControlFlow;
 
 impl Reader<'_> {
-    /// Entries after a name. A caller who may read the directory but not search it gets no attributes. `visit` receives
-    /// the record of each entry that has attributes, in order.
     pub(super) fn list(
         &self,
         dir: InodeId,
         after: Option<&[u8]>,
         limit: u32,
         with_attrs: bool,
-        mut visit: impl FnMut(InodeId, InodeRecord) -> Result<()>,
+    ) -> Result<ReadReply> {
+        let mut has_remote = false;
+        let page = self.entries(dir, after, limit, with_attrs, |_, record| {
+            has_remote |= record.is_none();
+            Ok(())
+        })?;
+        let contents = Vec::new();
+        Ok(match has_remote {
+            true => ReadReply::Border(Box::new(Border::Page { page, contents })),
+            false => ReadReply::Page(page),
+        })
+    }
+
+    /// Entries after a name. A caller who may read the directory but not search it gets no attributes. Otherwise
+    /// `visit` receives the record of each entry in order, or `None` for a remote entry, which has no attributes.
+    pub(super) fn entries(
+        &self,
+        dir: InodeId,
+        after: Option<&[u8]>,
+        limit: u32,
+        with_attrs: bool,
+        mut visit: impl FnMut(InodeId, Option<InodeRecord>) -> Result<()>,
     ) -> Result<Page> {
         let record = self.directory(dir)?;
         if !self.caller.has_open(dir, OpenFileToken::READ) {
@@ -54,8 +74,10 @@ impl Reader<'_> {
         )?;
         if with_attrs {
             for entry in &mut page.entries {
-                let record = self.found(entry.inode)?;
-                entry.attr = Some(self.attr(entry.inode, &record)?);
+                let record = self.local(entry.inode)?;
+                if let Some(record) = &record {
+                    entry.attr = Some(self.attr(entry.inode, record)?);
+                }
                 visit(entry.inode, record)?;
             }
         }

@@ -1,56 +1,73 @@
 //! Answers the reads that return the contents of small files together with their attributes.
 
-use super::Reader;
+use super::path::{Last, Walk};
+use super::{Capabilities, Reached, Reader};
 use crate::state::access::AccessMask;
 use crate::state::extents::span::Span;
 use crate::state::records::InodeRecord;
-use quarry_common::ids::{ChunkId, InodeId, PoolId};
-use quarry_common::token::Capability;
+use quarry_common::Result;
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::files::{
     FileRead, FileReply, LISTED_EXTENTS_MAX, LISTED_FILES_MAX, LISTED_LEN_MAX, ListedContents,
 };
-use quarry_common::wire::meta::{ExtentPage, FileKind};
-use quarry_common::{Error, Result};
+use quarry_common::wire::meta::{ExtentPage, FileKind, ReadReply};
 
 impl Reader<'_> {
-    pub(super) fn files(
-        &self,
-        read: &FileRead,
-        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
-    ) -> Result<FileReply> {
+    pub(super) fn files(&self, read: &FileRead, capability: Capabilities<'_>) -> Result<ReadReply> {
         match read {
             FileRead::List {
                 dir,
                 after,
                 with_extents,
-            } => {
-                let mut contents = Vec::new();
-                let describe = |inode, record: InodeRecord| {
-                    contents.push(match record.kind {
-                        FileKind::Symlink => Some(ListedContents::Target(record.target)),
-                        _ if *with_extents => self
-                            .small_file(inode, &record, capability)?
-                            .map(ListedContents::Extents),
-                        _ => None,
-                    });
-                    Ok(())
-                };
-                let limit = LISTED_FILES_MAX as u32;
-                let page = self.list(*dir, after.as_deref(), limit, true, describe)?;
-                // A caller who may not search the directory gets only names.
-                contents.resize(page.entries.len(), None);
-                Ok(FileReply::Page { page, contents })
-            }
-            FileRead::Resolve { base, path } => {
-                let attr = self.resolve(*base, path, true)?.attr;
-                let attr = attr.ok_or_else(|| Error::bug("a resolved path has no inode"))?;
-                let extents = self.small_file(attr.inode, &self.found(attr.inode)?, capability)?;
-                Ok(FileReply::File { attr, extents })
-            }
+            } => self.list_files(*dir, after.as_deref(), *with_extents, capability),
+            FileRead::Resolve { base, path } => self.file(Walk::new(*base, path), capability),
             FileRead::Object(path) => {
-                Ok(FileReply::Object(Box::new(self.object(path, capability)?)))
+                self.object(Walk::new(path.base, &path.bucket), path, capability)
             }
         }
+    }
+
+    fn list_files(
+        &self,
+        dir: InodeId,
+        after: Option<&[u8]>,
+        with_extents: bool,
+        capability: Capabilities<'_>,
+    ) -> Result<ReadReply> {
+        let (mut contents, mut has_remote) = (Vec::new(), false);
+        let describe = |inode, record: Option<InodeRecord>| {
+            has_remote |= record.is_none();
+            contents.push(match record {
+                Some(link) if link.kind == FileKind::Symlink => {
+                    Some(ListedContents::Target(link.target))
+                }
+                Some(file) if with_extents => self
+                    .small_file(inode, &file, capability)?
+                    .map(ListedContents::Extents),
+                _ => None,
+            });
+            Ok(())
+        };
+        let page = self.entries(dir, after, LISTED_FILES_MAX as u32, true, describe)?;
+        // A caller who may not search the directory gets only names.
+        contents.resize(page.entries.len(), None);
+        Ok(match has_remote {
+            true => ReadReply::Border(Box::new(Border::Page { page, contents })),
+            false => ReadReply::Files(FileReply::Page { page, contents }),
+        })
+    }
+
+    /// What a path leads to, with the extents of a small file.
+    pub(super) fn file(&self, walk: Walk<'_>, capability: Capabilities<'_>) -> Result<ReadReply> {
+        let reached = self.walk(walk, Last::Follow)?;
+        let reached = reached.then(|| Goal::File, |end| Ok(Reached::Here(end.at)))?;
+        reached.reply(|at| {
+            Ok(ReadReply::Files(FileReply::File {
+                attr: self.attr(at.inode, &at.record)?,
+                extents: self.small_file(at.inode, &at.record, capability)?,
+            }))
+        })
     }
 
     /// All extents of an inode, if it is a small file that the caller may read.
@@ -58,7 +75,7 @@ impl Reader<'_> {
         &self,
         inode: InodeId,
         file: &InodeRecord,
-        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
+        capability: Capabilities<'_>,
     ) -> Result<Option<ExtentPage>> {
         // The count includes extents that a truncation has hidden, so it bounds the scan.
         let is_small = file.kind == FileKind::File
@@ -84,7 +101,7 @@ mod tests {
     use quarry_common::Code;
     use quarry_common::wire::meta::files::SharedContents;
     use quarry_common::wire::meta::{
-        Attr, Caller, Contents, Op, OpReply, Publish, Read, ReadReply, SetAttr, View,
+        Attr, Caller, Contents, Op, OpReply, Publish, Read, SetAttr, View,
     };
 
     const ROOT: InodeId = InodeId::ROOT;

@@ -1,6 +1,7 @@
 //! Answers the reads of gateways.
 
 use super::Reader;
+use super::path::Walk;
 use crate::kv::Family;
 use crate::state::access::AccessMask;
 use crate::state::extents::span::Span;
@@ -13,12 +14,12 @@ use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::wire::meta::{
-    FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, SAMPLED_EXTENTS_MAX,
+    FileRange, GatewayAnswer, GatewayRead, LAYOUT_XATTR, Layout, ReadReply, SAMPLED_EXTENTS_MAX,
 };
 
 impl Reader<'_> {
-    pub(super) fn gateway(&self, read: &GatewayRead) -> Result<GatewayAnswer> {
-        Ok(match read {
+    pub(super) fn gateway(&self, read: &GatewayRead) -> Result<ReadReply> {
+        Ok(ReadReply::Gateway(match read {
             GatewayRead::Lease(inode) => {
                 self.inode(*inode)?;
                 GatewayAnswer::Lease(leases::of(self.state, *inode)?)
@@ -35,8 +36,10 @@ impl Reader<'_> {
             GatewayRead::Chunks(ranges) => {
                 GatewayAnswer::Chunks(ranges.iter().map(|range| self.chunks_of(range)).collect())
             }
-            GatewayRead::Keys(query) => GatewayAnswer::Keys(Box::new(self.list_keys(query)?)),
-        })
+            GatewayRead::Keys(query) => {
+                return self.list_keys(Walk::new(query.base, &query.path), query);
+            }
+        }))
     }
 
     fn layout(&self, inode: InodeId) -> Result<Option<Layout>> {

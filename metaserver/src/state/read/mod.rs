@@ -1,12 +1,15 @@
 //! Answers reads from one consistent view of the state, with POSIX permission checks.
 
+mod border;
 mod directory;
 pub mod extents;
 mod files;
 mod gateway;
+mod inode_paths;
 mod key_listing;
 pub(crate) mod object;
 mod open;
+pub mod part;
 mod path;
 mod removed;
 mod snapshots;
@@ -20,46 +23,61 @@ use super::keys;
 use super::locks;
 use super::records::{DentryRecord, Flags, InodeRecord};
 use super::text::quoted;
-use super::txn::{attr, load, stale};
+use super::txn::{attr, load, shard_of, stale};
 use crate::kv::{Family, KvRead};
+use border::{Reached, in_other_shard};
+use path::{Last, Walk};
 use quarry_common::ids::{ChunkId, InodeId, PoolId, Version};
-use quarry_common::limits::{NAME_LEN_MAX, PAGE_ENTRIES_MAX};
+use quarry_common::limits::{NAME_LEN_MAX, PAGE_ENTRIES_MAX, SHARDS_MAX};
 use quarry_common::token::Capability;
+use quarry_common::wire::meta::border::Goal;
 use quarry_common::wire::meta::{Attr, Caller, FileKind, Read, ReadReply, Resolved, View};
 use quarry_common::{Code, Error, Result};
 
-/// Answers one read. `capability` makes the right to read a chunk, for extents.
+/// Issues the right to read a chunk.
+type Capabilities<'a> = &'a dyn Fn(PoolId, ChunkId) -> Capability;
+
+/// Answers one read from this shard's state. `capability` makes the right to read a chunk, for extents. For a directory
+/// that other shards shadow, the answer may be only this shard's [`part`].
 ///
-/// Errors are those of POSIX, or of the backing of the state.
+/// Errors are those of POSIX, or of the backing of the state. `CrossDevice` means that the read names an inode of
+/// another shard.
 pub fn read(
     state: &dyn KvRead,
     caller: &Caller,
     read: &Read,
     capability: &dyn Fn(PoolId, ChunkId) -> Capability,
 ) -> Result<ReadReply> {
-    match read.view() {
-        View::Live => Reader {
+    in_view(state, caller, read.view(), |reader| {
+        reader.answer(read, capability)
+    })
+}
+
+/// Calls `answer` with a reader of the live tree or of a snapshot.
+fn in_view(
+    state: &dyn KvRead,
+    caller: &Caller,
+    view: View,
+    answer: impl FnOnce(&Reader<'_>) -> Result<ReadReply>,
+) -> Result<ReadReply> {
+    let View::Snapshot { dir, at } = view else {
+        return answer(&Reader {
             state,
             caller,
             snapshot: None,
-        }
-        .answer(read, capability),
-        View::Snapshot { dir, at } => {
-            history::find(state, dir, at)?;
-            // What it has open is open as it is now.
-            let caller = Caller {
-                opened: Vec::new(),
-                ..caller.clone()
-            };
-            let snapshot = Snapshot { state, dir, at };
-            Reader {
-                state: &AtSnapshot::new(state, at),
-                caller: &caller,
-                snapshot: Some(snapshot),
-            }
-            .answer(read, capability)
-        }
-    }
+        });
+    };
+    history::find(state, dir, at)?;
+    // What it has open is open as it is now.
+    let caller = Caller {
+        opened: Vec::new(),
+        ..caller.clone()
+    };
+    answer(&Reader {
+        state: &AtSnapshot::new(state, at),
+        caller: &caller,
+        snapshot: Some(Snapshot { state, dir, at }),
+    })
 }
 
 /// What [`resolve`] looks for at the end of a path.
@@ -71,7 +89,7 @@ pub(crate) enum PathEnd {
     Name,
 }
 
-/// Resolves an absolute path in the live tree.
+/// Resolves an absolute path in the live tree. Fails with `CrossDevice` if it leads through another shard.
 pub(crate) fn resolve(
     state: &dyn KvRead,
     caller: &Caller,
@@ -83,10 +101,11 @@ pub(crate) fn resolve(
         caller,
         snapshot: None,
     };
-    match end {
-        PathEnd::Existing { follow } => reader.resolve(InodeId::ROOT, path, follow),
-        PathEnd::Name => reader.resolve_parent(InodeId::ROOT, path),
-    }
+    let last = match end {
+        PathEnd::Existing { follow } => Last::existing(follow),
+        PathEnd::Name => Last::Parent,
+    };
+    reader.resolve(Walk::new(InodeId::ROOT, path), last)?.here()
 }
 
 /// The snapshot that is being read.
@@ -97,7 +116,7 @@ struct Snapshot<'a> {
     at: Version,
 }
 
-/// The attributes of those inodes that exist.
+/// The attributes of those inodes that exist in this shard.
 ///
 /// # Errors
 /// Of the backing of the state.
@@ -105,6 +124,7 @@ pub fn attrs(state: &dyn KvRead, inodes: &[InodeId]) -> Result<Vec<Attr>> {
     let mut attrs = Vec::with_capacity(inodes.len());
     for inode in inodes {
         let found = load::<InodeRecord>(state, Family::Inodes, &keys::inode(*inode))?;
+        let found = found.filter(|record| !record.is_shadow());
         if let Some(record) = found.filter(|record| !record.flags.has(Flags::PURGED)) {
             attrs.push(attr(state, *inode, &record)?);
         }
@@ -120,19 +140,17 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    fn answer(
-        &self,
-        read: &Read,
-        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
-    ) -> Result<ReadReply> {
+    fn answer(&self, read: &Read, capability: Capabilities<'_>) -> Result<ReadReply> {
         match read {
             Read::Resolve {
                 base, path, follow, ..
-            } => self.resolve(*base, path, *follow).map(ReadReply::Resolved),
+            } => self.resolved(Walk::new(*base, path), Last::existing(*follow)),
             Read::ResolveParent { base, path, .. } => {
-                self.resolve_parent(*base, path).map(ReadReply::Resolved)
+                self.resolved(Walk::new(*base, path), Last::Parent)
             }
-            Read::Lookup { parent, name, .. } => self.lookup(*parent, name).map(ReadReply::Attr),
+            Read::Lookup { parent, name, .. } => self
+                .lookup(*parent, name)?
+                .reply(|attr| Ok(ReadReply::Attr(attr))),
             Read::Stat { inodes, .. } => self.stat(inodes).map(ReadReply::Attrs),
             Read::List {
                 dir,
@@ -140,9 +158,7 @@ impl Reader<'_> {
                 limit,
                 with_attrs,
                 ..
-            } => self
-                .list(*dir, after.as_deref(), *limit, *with_attrs, |_, _| Ok(()))
-                .map(ReadReply::Page),
+            } => self.list(*dir, after.as_deref(), *limit, *with_attrs),
             Read::ReadLink { inode, .. } => self.read_link(*inode).map(ReadReply::Bytes),
             Read::GetXattr { inode, name, .. } => {
                 self.get_xattr(*inode, name).map(ReadReply::Bytes)
@@ -153,8 +169,7 @@ impl Reader<'_> {
             } => self
                 .extents(*inode, *offset, *len, capability)
                 .map(ReadReply::Extents),
-            Read::Usage { dir, .. } => self.usage(*dir),
-            Read::Paths { base, inodes, .. } => self.paths(*base, inodes).map(ReadReply::Paths),
+            Read::Paths { base, inodes, .. } => self.paths(*base, inodes, false),
             Read::Blocker {
                 inode,
                 session,
@@ -169,38 +184,68 @@ impl Reader<'_> {
                 Ok(ReadReply::Blocker(blocker.map(|lock| lock.told())))
             }
             Read::Open { inode, want, .. } => self.open(*inode, *want),
-            Read::Snapshots { dir, after } => self.snapshots(*dir, *after),
-            Read::Touched {
-                dir,
-                older,
-                newer,
-                after,
-            } => self.touched(*dir, (*older, *newer), after.as_deref()),
-            Read::SnapshotUsage { dir } => self.snapshot_usage(*dir),
-            Read::Removed { dir, after } => self.removed(*dir, after.as_ref()),
+            Read::Usage { dir, .. }
+            | Read::Touched { dir, .. }
+            | Read::SnapshotUsage { dir }
+            | Read::Removed { dir, .. } => {
+                self.check(*dir, &self.directory(*dir)?, AccessMask::READ)?;
+                self.part(read)
+            }
+            Read::Snapshots { dir, .. } | Read::Settled { dir } => {
+                self.check(*dir, &self.directory(*dir)?, AccessMask::SEARCH)?;
+                self.part(read)
+            }
             Read::Policy { dir } => self.policy(*dir),
             Read::Schedules { dir } => self.schedules(*dir),
-            Read::Gateway { read, .. } => self.gateway(read).map(ReadReply::Gateway),
-            Read::Files { read, .. } => self.files(read, capability).map(ReadReply::Files),
-            Read::Settled { dir } => self.settled(*dir),
+            Read::Gateway { read, .. } => self.gateway(read),
+            Read::Files { read, .. } => self.files(read, capability),
+            Read::Border { read, .. } => self.border(read, capability),
         }
     }
 
-    /// An inode that the caller names. `Stale` if it is gone, or not in the snapshot.
-    fn inode(&self, inode: InodeId) -> Result<InodeRecord> {
+    fn resolved(&self, walk: Walk<'_>, last: Last) -> Result<ReadReply> {
+        let reached = self.resolve(walk, last)?;
+        reached.reply(|resolved| Ok(ReadReply::Resolved(resolved)))
+    }
+
+    /// An inode that the caller names, or `None` if it is in another shard. `Stale` if it is gone, or not in the
+    /// snapshot.
+    fn named(&self, inode: InodeId) -> Result<Option<InodeRecord>> {
         if let Some(Snapshot { state, dir, at }) = self.snapshot
             && !history::is_held(state, (dir, at), inode, &mut 0)?
         {
+            // The root is in no snapshot but its own, whichever shard is asked.
+            if inode != InodeId::ROOT && self.is_foreign(inode)? {
+                return Ok(None);
+            }
             return Err(stale(inode).context("in the snapshot"));
         }
-        self.found(inode)
+        self.local(inode)
     }
 
-    /// An inode to which another record leads. `Stale` if it is gone.
+    /// An inode to which another record leads, or `None` if it is in another shard. `Stale` if it is gone.
+    fn local(&self, inode: InodeId) -> Result<Option<InodeRecord>> {
+        match load::<InodeRecord>(self.state, Family::Inodes, &inode.0.to_be_bytes())? {
+            Some(record) if record.is_shadow() => Ok(None),
+            Some(record) if !record.flags.has(Flags::PURGED) => Ok(Some(record)),
+            None if self.is_foreign(inode)? => Ok(None),
+            _ => Err(stale(inode)),
+        }
+    }
+
+    fn is_foreign(&self, inode: InodeId) -> Result<bool> {
+        let shard = inode.shard();
+        Ok(u64::from(shard.0) < SHARDS_MAX as u64 && shard != shard_of(self.state)?)
+    }
+
+    /// Like [`Reader::named`], and `CrossDevice` for an inode of another shard.
+    fn inode(&self, inode: InodeId) -> Result<InodeRecord> {
+        self.named(inode)?.ok_or_else(|| in_other_shard(inode))
+    }
+
+    /// Like [`Reader::local`], and `CrossDevice` for an inode of another shard.
     fn found(&self, inode: InodeId) -> Result<InodeRecord> {
-        let found = load::<InodeRecord>(self.state, Family::Inodes, &inode.0.to_be_bytes())?;
-        let found = found.filter(|record| !record.flags.has(Flags::PURGED));
-        found.ok_or_else(|| stale(inode))
+        self.local(inode)?.ok_or_else(|| in_other_shard(inode))
     }
 
     /// A directory. `Stale`, `NotDirectory`.
@@ -246,7 +291,7 @@ impl Reader<'_> {
         load(self.state, Family::Dentries, &keys::dentry(parent, name))
     }
 
-    fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Attr> {
+    fn lookup(&self, parent: InodeId, name: &[u8]) -> Result<Reached<Attr>> {
         let record = self.directory(parent)?;
         let dentry = self.dentry(parent, &record, name)?;
         let not_found = || {
@@ -258,7 +303,11 @@ impl Reader<'_> {
             Error::new(Code::NotFound, text)
         };
         let inode = dentry.ok_or_else(not_found)?.inode;
-        self.attr(inode, &self.found(inode)?)
+        let Some(found) = self.local(inode)? else {
+            let entry = (self.attr(parent, &record)?, name.to_vec());
+            return Ok(Reached::at(inode, Some(entry), Goal::Lookup));
+        };
+        self.attr(inode, &found).map(Reached::Here)
     }
 
     fn stat(&self, inodes: &[InodeId]) -> Result<Vec<Result<Attr>>> {

@@ -1,20 +1,22 @@
 //! Finds an object by bucket and key, without following symbolic links.
 
-use super::Reader;
+use super::path::{Last, Place, Walk};
+use super::{Capabilities, Reached, Reader};
 use crate::kv::{Family, KvRead};
 use crate::state::access::AccessMask;
 use crate::state::keys;
 use crate::state::ops::names::check_name;
-use crate::state::records::{InodeRecord, XattrRecord};
+use crate::state::records::XattrRecord;
 use crate::state::text::quoted;
 use crate::state::txn::load;
-use quarry_common::ids::{ChunkId, InodeId, PoolId};
-use quarry_common::token::Capability;
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::border::Goal;
+use quarry_common::wire::meta::files::FileReply;
 use quarry_common::wire::meta::object::{
     FoundObject, MARKER, METADATA_XATTR, OBJECT_KEY_LEN_MAX, OBJECT_XATTR, ObjectLookup,
     ObjectPath, TAGS_XATTR,
 };
-use quarry_common::wire::meta::{Attr, Caller, FileKind};
+use quarry_common::wire::meta::{Attr, Caller, FileKind, ReadReply};
 use quarry_common::{Code, Error, Result};
 
 /// How far a key leads.
@@ -38,14 +40,16 @@ impl Location {
     }
 }
 
-/// Follows a key in the live tree.
+/// Follows a key in the live tree. Fails with `CrossDevice` if it leads through another shard.
 pub(crate) fn locate(state: &dyn KvRead, caller: &Caller, path: &ObjectPath) -> Result<Location> {
     let reader = Reader {
         state,
         caller,
         snapshot: None,
     };
-    reader.locate(path)
+    reader
+        .locate(Walk::new(path.base, &path.bucket), path)?
+        .here()
 }
 
 /// The value of an extended attribute, or nothing if it is missing. The caller checks permissions.
@@ -57,26 +61,35 @@ pub(crate) fn xattr_or_empty(state: &dyn KvRead, inode: InodeId, name: &[u8]) ->
 impl Reader<'_> {
     pub(super) fn object(
         &self,
+        bucket: Walk<'_>,
         path: &ObjectPath,
-        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
-    ) -> Result<ObjectLookup> {
-        let location = self.locate(path)?;
-        let dir = location.dir;
-        let found = location
-            .object()
-            .map(|attr| self.describe_object(attr, capability));
-        Ok(ObjectLookup {
-            dir,
-            may_add: self.permits(dir, &self.found(dir)?, AccessMask::CHANGE_NAMES)?,
-            found: found.transpose()?,
+        capability: Capabilities<'_>,
+    ) -> Result<ReadReply> {
+        self.locate(bucket, path)?.reply(|location| {
+            let dir = location.dir;
+            let may_add = self.permits(dir, &self.found(dir)?, AccessMask::CHANGE_NAMES)?;
+            self.object_reply(dir, may_add, location.object(), capability)
         })
     }
 
-    fn describe_object(
+    pub(super) fn object_reply(
         &self,
-        attr: &Attr,
-        capability: &dyn Fn(PoolId, ChunkId) -> Capability,
-    ) -> Result<FoundObject> {
+        dir: InodeId,
+        may_add: bool,
+        object: Option<&Attr>,
+        capability: Capabilities<'_>,
+    ) -> Result<ReadReply> {
+        let found = object.map(|attr| self.describe_object(attr, capability));
+        Ok(ReadReply::Files(FileReply::Object(Box::new(
+            ObjectLookup {
+                dir,
+                may_add,
+                found: found.transpose()?,
+            },
+        ))))
+    }
+
+    fn describe_object(&self, attr: &Attr, capability: Capabilities<'_>) -> Result<FoundObject> {
         let record = self.found(attr.inode)?;
         let is_readable = self.permits(attr.inode, &record, AccessMask::READ)?;
         let value = |name: &[u8]| match is_readable && attr.has_xattrs {
@@ -93,7 +106,8 @@ impl Reader<'_> {
         })
     }
 
-    fn locate(&self, path: &ObjectPath) -> Result<Location> {
+    /// Follows the path of the bucket, and then the key.
+    fn locate(&self, bucket: Walk<'_>, path: &ObjectPath) -> Result<Reached<Location>> {
         if path.key.len() > OBJECT_KEY_LEN_MAX {
             let len = path.key.len();
             let text =
@@ -102,59 +116,84 @@ impl Reader<'_> {
         }
         let names = path.names();
         names.iter().try_for_each(|name| check_name(name))?;
-        let (mut dir, mut record) = self.bucket(&path.bucket)?;
+        let missing = || {
+            let text = format!("'{}': no such directory", quoted(&path.bucket));
+            Error::new(Code::NotFound, text)
+        };
+        let reached = match self.walk(bucket, Last::Stay) {
+            Err(error) if error.code == Code::NotDirectory => return Err(missing()),
+            reached => reached?,
+        };
+        reached.then(
+            || Goal::Object(Box::new(path.clone())),
+            |end| match end.at.record.is_directory() {
+                true => self.follow_key(end.at, path, &names),
+                false => Err(missing()),
+            },
+        )
+    }
+
+    fn follow_key(
+        &self,
+        mut dir: Place,
+        path: &ObjectPath,
+        names: &[&[u8]],
+    ) -> Result<Reached<Location>> {
         let mut above = Vec::new();
         loop {
-            let is_last = above.len() + 1 == names.len();
-            let entry = match self.dentry(dir, &record, names[above.len()])? {
-                None => None,
-                Some(dentry) => {
-                    let found = self.found(dentry.inode)?;
-                    if found.is_directory() && !is_last {
-                        above.push(dir);
-                        (dir, record) = (dentry.inode, found);
-                        continue;
-                    }
-                    Some(self.attr(dentry.inode, &found)?)
+            let (name, is_last) = (names[above.len()], above.len() + 1 == names.len());
+            let kind = is_last.then_some(match path.is_directory() {
+                true => FileKind::Directory,
+                false => FileKind::File,
+            });
+            let mut entry = None;
+            if let Some(dentry) = self.dentry(dir.inode, &dir.record, name)? {
+                let (inode, goes_on) =
+                    (dentry.inode, dentry.kind == FileKind::Directory && !is_last);
+                let Some(record) = self.local(inode)? else {
+                    let goal = if goes_on {
+                        let done: usize = names[..=above.len()]
+                            .iter()
+                            .map(|name| name.len() + 1)
+                            .sum();
+                        let mut rest = path.clone();
+                        rest.key.drain(..done);
+                        Goal::Object(Box::new(rest))
+                    } else {
+                        let may_add =
+                            self.permits(dir.inode, &dir.record, AccessMask::CHANGE_NAMES)?;
+                        Goal::ObjectEntry { may_add, kind }
+                    };
+                    let entry = (self.attr(dir.inode, &dir.record)?, name.to_vec());
+                    return Ok(Reached::at(inode, Some(entry), goal));
+                };
+                if goes_on {
+                    above.push(dir.inode);
+                    dir = Place { inode, record };
+                    continue;
                 }
-            };
+                entry = Some(self.attr(inode, &record)?);
+            }
             let is_object = match &entry {
-                Some(attr) if is_last => self.is_object(attr, path)?,
-                _ => false,
+                Some(attr) => self.is_object(attr, kind)?,
+                None => false,
             };
-            return Ok(Location {
+            return Ok(Reached::Here(Location {
                 above,
-                dir,
+                dir: dir.inode,
                 entry,
                 is_last,
                 is_object,
-            });
+            }));
         }
     }
 
-    fn is_object(&self, attr: &Attr, path: &ObjectPath) -> Result<bool> {
-        Ok(match (attr.kind, path.is_directory()) {
-            (FileKind::File, false) => true,
-            (FileKind::Directory, true) => {
-                xattr_or_empty(self.state, attr.inode, OBJECT_XATTR)? == MARKER
-            }
-            _ => false,
+    /// Whether an entry is the object of a key that asks for this type.
+    pub(super) fn is_object(&self, attr: &Attr, kind: Option<FileKind>) -> Result<bool> {
+        Ok(match attr.kind {
+            found if Some(found) != kind => false,
+            FileKind::Directory => xattr_or_empty(self.state, attr.inode, OBJECT_XATTR)? == MARKER,
+            _ => true,
         })
-    }
-
-    fn bucket(&self, path: &[u8]) -> Result<(InodeId, InodeRecord)> {
-        let found = match self.resolve(InodeId::ROOT, path, false) {
-            Err(error) if error.code == Code::NotDirectory => None,
-            resolved => resolved?.attr,
-        };
-        match found {
-            Some(attr) if attr.kind == FileKind::Directory => {
-                Ok((attr.inode, self.found(attr.inode)?))
-            }
-            _ => {
-                let text = format!("'{}': no such directory", quoted(path));
-                Err(Error::new(Code::NotFound, text))
-            }
-        }
     }
 }

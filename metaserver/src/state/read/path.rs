@@ -1,31 +1,32 @@
-//! Resolves paths, with the semantics of path_resolution(7).
+//! Resolves paths, with the semantics of path_resolution(7), as far as they stay in this shard.
 
-use super::Reader;
+#[cfg(test)]
+mod tests;
+
+use super::{Reached, Reader};
 use crate::state::access::{AccessMask, shown};
 use crate::state::records::InodeRecord;
 use crate::state::text::quoted;
+use crate::state::txn::stale;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{PATH_LEN_MAX, SYMLINKS_MAX};
-use quarry_common::wire::meta::{FileKind, Resolved};
+use quarry_common::wire::meta::border::{Goal, PathCursor};
+use quarry_common::wire::meta::{Attr, FileKind, Resolved};
 use quarry_common::{Code, Error, Result};
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
-/// The limit on paths per reply.
-const PATHS_MAX: usize = 256;
-
-/// The limit on their total bytes. A tree can be deep and its names long.
-const PATHS_LEN_MAX: usize = 2 << 20;
+/// The longest that the rest of a path can become when symbolic links are expanded.
+const EXPANDED_LEN_MAX: usize = (SYMLINKS_MAX as usize + 1) * PATH_LEN_MAX;
 
 /// The current position of a path walk.
-struct Place {
-    inode: InodeId,
-    record: InodeRecord,
+pub(super) struct Place {
+    pub inode: InodeId,
+    pub record: InodeRecord,
 }
 
 /// How the last name of a path is treated.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Last {
+pub(super) enum Last {
     /// It must exist; a symbolic link is followed.
     Follow,
     /// It must exist; a symbolic link is the end, unless a slash follows it.
@@ -34,246 +35,285 @@ enum Last {
     Parent,
 }
 
-impl Reader<'_> {
-    /// The end of a path, which exists.
-    pub(super) fn resolve(&self, base: InodeId, path: &[u8], follow: bool) -> Result<Resolved> {
-        self.walk(base, path, if follow { Last::Follow } else { Last::Stay })
+impl Last {
+    /// For a name that must exist.
+    pub(super) fn existing(follow: bool) -> Last {
+        if follow { Last::Follow } else { Last::Stay }
     }
 
-    /// The directory of the last name of a path, and what that leads to, if anything.
-    pub(super) fn resolve_parent(&self, base: InodeId, path: &[u8]) -> Result<Resolved> {
-        self.walk(base, path, Last::Parent)
+    /// Whether a symbolic link is followed if `after` comes after its name.
+    fn follows(self, after: &[u8]) -> bool {
+        match self {
+            _ if !is_only_slashes(after) => true,
+            Last::Follow => true,
+            Last::Stay => !after.is_empty(),
+            Last::Parent => false,
+        }
+    }
+}
+
+/// A path and the progress along it.
+pub(super) struct Walk<'a> {
+    /// The path as the caller gave it.
+    pub whole: &'a [u8],
+    start: InodeId,
+    /// The remote entry that led to `start`.
+    entry: Option<&'a (Attr, Vec<u8>)>,
+    rest: Cow<'a, [u8]>,
+    links_left: u32,
+}
+
+impl<'a> Walk<'a> {
+    /// A walk that starts at `base`, or at the root if the path is absolute.
+    pub(super) fn new(base: InodeId, path: &'a [u8]) -> Walk<'a> {
+        Walk {
+            whole: path,
+            start: if is_absolute(path) {
+                InodeId::ROOT
+            } else {
+                base
+            },
+            entry: None,
+            rest: Cow::Borrowed(path),
+            links_left: SYMLINKS_MAX,
+        }
     }
 
-    fn walk(&self, base: InodeId, path: &[u8], last: Last) -> Result<Resolved> {
-        let whole = path;
-        let refuse = |code, why: &str| Err(Error::new(code, format!("'{}': {why}", quoted(whole))));
-        if path.len() > PATH_LEN_MAX {
+    /// A walk that another shard began.
+    pub(super) fn resume(cursor: &'a PathCursor) -> Walk<'a> {
+        Walk {
+            whole: &cursor.path,
+            start: cursor.at,
+            entry: cursor.entry.as_ref(),
+            rest: Cow::Borrowed(cursor.rest.as_slice()),
+            links_left: cursor.links_left.min(SYMLINKS_MAX),
+        }
+    }
+
+    fn check(&self) -> Result<()> {
+        if self.whole.len() > PATH_LEN_MAX || self.rest.len() > EXPANDED_LEN_MAX {
             let text = format!(
                 "a path of {} bytes is too long: the limit is {PATH_LEN_MAX}",
-                path.len()
+                self.whole.len().max(self.rest.len())
             );
             return Err(Error::new(Code::NameTooLong, text));
         }
-        if path.contains(&0) {
-            return refuse(Code::Invalid, "a path cannot contain a NUL byte");
+        match self.rest.contains(&0) {
+            true => Err(self.refusal(Code::Invalid, "a path cannot contain a NUL byte")),
+            false => Ok(()),
         }
-        let mut at = self.start(base, path)?;
-        let mut rest = Cow::Borrowed(path);
-        let mut links_left = SYMLINKS_MAX;
-        // The parent and the name of `at`, as walked; none at the start and after `.` and `..`.
-        let mut walked: Option<(Place, Vec<u8>)> = None;
-        while let Some(step) = Step::next(&rest) {
+    }
+
+    fn refusal(&self, code: Code, why: &str) -> Error {
+        Error::new(code, format!("'{}': {why}", quoted(self.whole)))
+    }
+
+    fn not_a_directory(&self, record: &InodeRecord) -> Error {
+        let why = format!("{} is not a directory", shown(record));
+        self.refusal(Code::NotDirectory, &why)
+    }
+
+    /// Drops the first `len` bytes of the rest.
+    fn advance(&mut self, len: usize) {
+        match &mut self.rest {
+            Cow::Borrowed(path) => *path = &path[len..],
+            Cow::Owned(path) => {
+                path.drain(..len);
+            }
+        }
+    }
+
+    /// Puts the target of a symbolic link in front of the rest.
+    fn expand(&mut self, mut target: Vec<u8>) -> Result<()> {
+        if self.links_left == 0 {
+            let why = format!("the path passes through more than {SYMLINKS_MAX} symbolic links");
+            return Err(self.refusal(Code::TooManySymlinks, &why));
+        }
+        self.links_left -= 1;
+        // With its slash: a link before one must lead to a directory.
+        target.extend_from_slice(&self.rest);
+        self.rest = Cow::Owned(target);
+        Ok(())
+    }
+
+    /// Refuses an entry that is not a directory if only slashes follow its name.
+    fn check_slash(&self, name: &[u8], record: &InodeRecord) -> Result<()> {
+        if !self.rest.is_empty() && is_only_slashes(&self.rest) && !record.is_directory() {
+            let why = format!("'{}' is not a directory", quoted(name));
+            return Err(self.refusal(Code::NotDirectory, &why));
+        }
+        Ok(())
+    }
+
+    /// Hands the walk over to the shard of `at`.
+    fn stop<T>(self, at: InodeId, entry: Option<(Attr, Vec<u8>)>, last: Last) -> Reached<T> {
+        Reached::Border(Box::new(PathCursor {
+            path: self.whole.to_vec(),
+            at,
+            entry,
+            rest: self.rest.into_owned(),
+            links_left: self.links_left,
+            goal: match last {
+                Last::Follow => Goal::Resolve { follow: true },
+                Last::Stay => Goal::Resolve { follow: false },
+                Last::Parent => Goal::ResolveParent,
+            },
+        }))
+    }
+}
+
+/// Where a walk has ended.
+pub(super) struct End {
+    pub at: Place,
+    way: Way,
+}
+
+/// The last step of a walk.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a box would cost every walk an allocation"
+)]
+enum Way {
+    /// There was none, or it was `.` or `..`.
+    Unknown,
+    /// A name in a directory of this shard.
+    Entry(Place, Vec<u8>),
+    /// A name in a directory of another shard.
+    RemoteEntry(Attr, Vec<u8>),
+    /// A last name that does not exist. The walk stands in its directory.
+    Missing(Vec<u8>),
+}
+
+impl Reader<'_> {
+    /// The last name of a path, its directory, and what it leads to.
+    pub(super) fn resolve(&self, walk: Walk<'_>, last: Last) -> Result<Reached<Resolved>> {
+        let End { at, way } = match self.walk(walk, last)? {
+            Reached::Here(end) => end,
+            Reached::Border(cursor) => return Ok(Reached::Border(cursor)),
+        };
+        let attr = self.attr(at.inode, &at.record)?;
+        let (parent, name, attr) = match way {
+            Way::Missing(name) => (attr, name, None),
+            Way::Entry(dir, name) => (self.attr(dir.inode, &dir.record)?, name, Some(attr)),
+            Way::RemoteEntry(dir, name) => (dir, name, Some(attr)),
+            Way::Unknown => {
+                let dir = self.parent(&at);
+                let name = match at.record.removed_name() {
+                    Some(_) => Vec::new(),
+                    None => at.record.name,
+                };
+                let Some(record) = self.local(dir)? else {
+                    let attr = Box::new(attr);
+                    return Ok(Reached::at(dir, None, Goal::Child { name, attr }));
+                };
+                (self.attr(dir, &record)?, name, Some(attr))
+            }
+        };
+        Ok(Reached::Here(Resolved { parent, name, attr }))
+    }
+
+    /// Follows a path to its end, or to the first inode of another shard.
+    pub(super) fn walk(&self, mut walk: Walk<'_>, last: Last) -> Result<Reached<End>> {
+        walk.check()?;
+        let (inode, entry) = (walk.start, walk.entry);
+        let Some(record) = self.named(inode)? else {
+            return Ok(walk.stop(inode, entry.cloned(), last));
+        };
+        let mut at = Place { inode, record };
+        let mut way = Way::Unknown;
+        if let Some((dir, name)) = entry {
+            // An inode with a remote entry has no other name, so its record shows whether the entry still exists.
+            if at.record.parent != dir.inode || at.record.name != *name {
+                return Err(stale(inode));
+            }
+            if at.record.kind == FileKind::Symlink && last.follows(&walk.rest) {
+                let next = match is_absolute(&at.record.target) {
+                    true => InodeId::ROOT,
+                    false => dir.inode,
+                };
+                walk.expand(at.record.target)?;
+                return Ok(walk.stop(next, None, last));
+            }
+            walk.check_slash(name, &at.record)?;
+            way = Way::RemoteEntry(dir.clone(), name.clone());
+        }
+        while let Some(step) = Step::next(&walk.rest) {
             if !at.record.is_directory() {
-                return refuse(
-                    Code::NotDirectory,
-                    &format!("{} is not a directory", shown(&at.record)),
-                );
+                return Err(walk.not_a_directory(&at.record));
             }
             self.check(at.inode, &at.record, AccessMask::SEARCH)
-                .map_err(|error| error.context(format!("'{}'", quoted(whole))))?;
-            if let b"." | b".." = step.name {
-                if step.is_last && last == Last::Parent {
-                    return refuse(
-                        Code::Invalid,
-                        "the path must end in a name, not in '.' or '..'",
-                    );
+                .map_err(|error| error.context(format!("'{}'", quoted(walk.whole))))?;
+            let (name, end) = (step.name.to_vec(), step.end);
+            let may_be_missing = step.is_last && last == Last::Parent;
+            walk.advance(end);
+            if name == b"." || name == b".." {
+                if may_be_missing {
+                    let why = "the path must end in a name, not in '.' or '..'";
+                    return Err(walk.refusal(Code::Invalid, why));
                 }
-                if step.name == b".." {
-                    at = self.parent(&at)?;
+                if name == b".." {
+                    let inode = self.parent(&at);
+                    let Some(record) = self.local(inode)? else {
+                        return Ok(walk.stop(inode, None, last));
+                    };
+                    at = Place { inode, record };
                 }
-                walked = None;
-            } else {
-                let Some(dentry) = self.dentry(at.inode, &at.record, step.name)? else {
-                    if step.is_last && last == Last::Parent {
-                        let parent = self.attr(at.inode, &at.record)?;
-                        return Ok(Resolved {
-                            parent,
-                            name: step.name.to_vec(),
-                            attr: None,
-                        });
-                    }
-                    let why = format!(
-                        "there is no '{}' in directory {}",
-                        quoted(step.name),
-                        shown(&at.record)
-                    );
-                    return refuse(Code::NotFound, &why);
-                };
-                let found = Place {
-                    inode: dentry.inode,
-                    record: self.found(dentry.inode)?,
-                };
-                let follow = match last {
-                    _ if !step.is_last => true,
-                    Last::Follow => true,
-                    Last::Stay => step.slash_follows,
-                    Last::Parent => false,
-                };
-                if found.record.kind == FileKind::Symlink && follow {
-                    if links_left == 0 {
-                        return refuse(
-                            Code::TooManySymlinks,
-                            &format!(
-                                "the path passes through more than {SYMLINKS_MAX} symbolic links"
-                            ),
-                        );
-                    }
-                    links_left -= 1;
-                    let target = found.record.target;
-                    if target.first() == Some(&b'/') {
-                        at = self.start(InodeId::ROOT, &[]).map_err(|error| {
-                            let leads =
-                                format!("'{}' resolves to '{}'", quoted(whole), quoted(&target));
-                            error.context(leads)
-                        })?;
-                        walked = None;
-                    }
-                    let mut joined = target;
-                    // With its slash: a link before one must lead to a directory.
-                    joined.extend_from_slice(&rest[step.end..]);
-                    rest = Cow::Owned(joined);
-                    continue;
+                way = Way::Unknown;
+                continue;
+            }
+            let Some(dentry) = self.dentry(at.inode, &at.record, &name)? else {
+                if may_be_missing {
+                    let way = Way::Missing(name);
+                    return Ok(Reached::Here(End { at, way }));
                 }
-                if step.is_last && step.slash_follows && !found.record.is_directory() {
-                    let why = format!("'{}' is not a directory", quoted(step.name));
-                    return refuse(Code::NotDirectory, &why);
-                }
-                let name = step.name.to_vec();
-                walked = Some((std::mem::replace(&mut at, found), name));
-            }
-            let end = step.end;
-            match &mut rest {
-                Cow::Borrowed(path) => *path = &path[end..],
-                Cow::Owned(path) => {
-                    path.drain(..end);
-                }
-            }
-        }
-        if path.ends_with(b"/") && !at.record.is_directory() {
-            return refuse(
-                Code::NotDirectory,
-                &format!("{} is not a directory", shown(&at.record)),
-            );
-        }
-        let (parent, name) = match walked {
-            Some(walked) => walked,
-            None if at.record.removed_name().is_some() => (self.parent(&at)?, Vec::new()),
-            None => (self.parent(&at)?, at.record.name.clone()),
-        };
-        Ok(Resolved {
-            parent: self.attr(parent.inode, &parent.record)?,
-            name,
-            attr: Some(self.attr(at.inode, &at.record)?),
-        })
-    }
-
-    /// The paths of inodes from a directory on. The caller must be able to list each directory on the way.
-    pub(super) fn paths(&self, base: InodeId, inodes: &[InodeId]) -> Result<Vec<Result<Vec<u8>>>> {
-        if inodes.len() > PATHS_MAX {
-            let text = format!("too many paths in one request: {}", inodes.len());
-            return Err(Error::new(Code::TooBig, text));
-        }
-        let (mut known, mut len) = (BTreeMap::new(), 0);
-        let mut paths = Vec::with_capacity(inodes.len());
-        for inode in inodes {
-            let path = self.path(base, *inode, &mut known);
-            len += path.as_ref().map_or(0, Vec::len);
-            if len > PATHS_LEN_MAX {
-                let text = format!("the paths exceed {PATHS_LEN_MAX} bytes: request fewer");
-                return Err(Error::new(Code::TooBig, text));
-            }
-            paths.push(match path {
-                Err(error)
-                    if !matches!(
-                        error.code,
-                        Code::Stale | Code::NotFound | Code::AccessDenied
-                    ) =>
-                {
-                    return Err(error);
-                }
-                path => path,
-            });
-        }
-        Ok(paths)
-    }
-
-    /// The path of an inode. `known` are those of directories of inodes that were found before.
-    fn path(
-        &self,
-        base: InodeId,
-        inode: InodeId,
-        known: &mut BTreeMap<InodeId, Vec<u8>>,
-    ) -> Result<Vec<u8>> {
-        let top = self.snapshot.as_ref().map(|snapshot| snapshot.dir);
-        let mut at = Place {
-            inode,
-            record: self.inode(inode)?,
-        };
-        // From the end on.
-        let mut way = Vec::new();
-        let mut path = loop {
-            if at.inode == base {
-                break Vec::new();
-            }
-            if let Some(path) = known.get(&at.inode) {
-                break path.clone();
-            }
-            let parent = at.record.parent;
-            if at.record.name.is_empty() || parent == at.inode || Some(at.inode) == top {
-                let text = format!(
-                    "inode {inode} has no name, or its primary name is outside this directory"
-                );
-                return Err(Error::new(Code::NotFound, text));
-            }
-            way.push((at.inode, at.record.name));
-            let record = self.found(parent)?;
-            self.check(parent, &record, AccessMask::READ)?;
-            at = Place {
-                inode: parent,
-                record,
+                let (name, dir) = (quoted(&name), shown(&at.record));
+                let why = format!("there is no '{name}' in directory {dir}");
+                return Err(walk.refusal(Code::NotFound, &why));
             };
-        };
-        let above = way.get(1).map(|(inode, _)| *inode);
-        for (inode, name) in way.into_iter().rev() {
-            if !path.is_empty() {
-                path.push(b'/');
+            let inode = dentry.inode;
+            let Some(record) = self.local(inode)? else {
+                let dir = self.attr(at.inode, &at.record)?;
+                return Ok(walk.stop(inode, Some((dir, name)), last));
+            };
+            if record.kind != FileKind::Symlink || !last.follows(&walk.rest) {
+                walk.check_slash(&name, &record)?;
+                way = Way::Entry(std::mem::replace(&mut at, Place { inode, record }), name);
+                continue;
             }
-            path.extend(name);
-            if Some(inode) == above {
-                known.insert(inode, path.clone());
+            walk.expand(record.target.clone())?;
+            if is_absolute(&record.target) {
+                let inode = InodeId::ROOT;
+                let root = self.named(inode).map_err(|error| {
+                    let (path, target) = (quoted(walk.whole), quoted(&record.target));
+                    error.context(format!("'{path}' resolves to '{target}'"))
+                })?;
+                let Some(record) = root else {
+                    return Ok(walk.stop(inode, None, last));
+                };
+                (at, way) = (Place { inode, record }, Way::Unknown);
             }
         }
-        Ok(path)
-    }
-
-    fn start(&self, base: InodeId, path: &[u8]) -> Result<Place> {
-        let inode = if path.first() == Some(&b'/') {
-            InodeId::ROOT
-        } else {
-            base
-        };
-        Ok(Place {
-            inode,
-            record: self.inode(inode)?,
-        })
+        if walk.whole.ends_with(b"/") && !at.record.is_directory() {
+            return Err(walk.not_a_directory(&at.record));
+        }
+        Ok(Reached::Here(End { at, way }))
     }
 
     /// The directory above; of `/`, of what has no name, and of the directory of a snapshot, itself.
-    fn parent(&self, at: &Place) -> Result<Place> {
-        let is_top = self
-            .snapshot
-            .as_ref()
-            .is_some_and(|snapshot| snapshot.dir == at.inode);
-        let inode = match is_top {
-            true => at.inode,
-            false => at.record.parent,
-        };
-        Ok(Place {
-            inode,
-            record: self.found(inode)?,
-        })
+    fn parent(&self, at: &Place) -> InodeId {
+        match &self.snapshot {
+            Some(snapshot) if snapshot.dir == at.inode => at.inode,
+            _ => at.record.parent,
+        }
     }
+}
+
+fn is_absolute(path: &[u8]) -> bool {
+    path.starts_with(b"/")
+}
+
+fn is_only_slashes(path: &[u8]) -> bool {
+    path.iter().all(|byte| *byte == b'/')
 }
 
 /// The first name of a path.
@@ -283,8 +323,6 @@ struct Step<'a> {
     end: usize,
     /// Whether no name follows.
     is_last: bool,
-    /// Whether a slash follows.
-    slash_follows: bool,
 }
 
 impl Step<'_> {
@@ -292,200 +330,10 @@ impl Step<'_> {
         let start = path.iter().position(|byte| *byte != b'/')?;
         let len = path[start..].iter().position(|byte| *byte == b'/');
         let end = len.map_or(path.len(), |len| start + len);
-        let after = &path[end..];
         Some(Step {
             name: &path[start..end],
             end,
-            is_last: after.iter().all(|byte| *byte == b'/'),
-            slash_follows: !after.is_empty(),
+            is_last: is_only_slashes(&path[end..]),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use crate::state::testing::{World, on_both, refusal, root, user};
-    use quarry_common::ids::InodeId;
-    use quarry_common::wire::meta::{Read, ReadReply, Resolved, View};
-    use quarry_common::{Code, Result};
-
-    const ROOT: InodeId = InodeId::ROOT;
-
-    fn resolved(reply: Result<ReadReply>) -> Result<Resolved> {
-        match reply? {
-            ReadReply::Resolved(resolved) => Ok(resolved),
-            other => panic!("{other:?}"),
-        }
-    }
-
-    fn resolve(world: &World, base: InodeId, path: &str, follow: bool) -> Result<Resolved> {
-        let path = path.as_bytes().to_vec();
-        resolved(world.read(
-            &root(),
-            Read::Resolve {
-                view: View::Live,
-                base,
-                path,
-                follow,
-            },
-        ))
-    }
-
-    fn parent(world: &World, path: &str) -> Result<Resolved> {
-        let path = path.as_bytes().to_vec();
-        resolved(world.read(
-            &root(),
-            Read::ResolveParent {
-                view: View::Live,
-                base: ROOT,
-                path,
-            },
-        ))
-    }
-
-    /// `/a/b/file`, `/link -> a/b`, `/a/up -> ../a/b/file`, `/abs -> /a`, `/loop -> loop`, `/gone -> none`
-    fn tree(world: &mut World) -> [InodeId; 3] {
-        let a = world.mkdir(&root(), ROOT, "a", 0o755).unwrap().inode;
-        let b = world.mkdir(&root(), a, "b", 0o755).unwrap().inode;
-        let file = world.create(&root(), b, "file", 0o644).unwrap().inode;
-        world.symlink(ROOT, "link", "a/b");
-        world.symlink(a, "up", "../a/b/file");
-        world.symlink(ROOT, "abs", "/a/");
-        world.symlink(ROOT, "loop", "loop");
-        world.symlink(ROOT, "gone", "none");
-        [a, b, file]
-    }
-
-    #[test]
-    fn paths_lead_where_posix_says() {
-        on_both(|world| {
-            let [a, b, file] = tree(world);
-            for (base, path, inode, parent, name) in [
-                (ROOT, "/", ROOT, ROOT, ""),
-                (ROOT, "", ROOT, ROOT, ""),
-                (b, "", b, a, "b"),
-                (b, "/a", a, ROOT, "a"),
-                (ROOT, "a//b/./file", file, b, "file"),
-                (ROOT, "/a/b/", b, a, "b"),
-                (b, "../..", ROOT, ROOT, ""),
-                (ROOT, "/../../a", a, ROOT, "a"),
-                (b, "..", a, ROOT, "a"),
-                (b, ".", b, a, "b"),
-                (ROOT, "link/file", file, b, "file"),
-                (ROOT, "link/../b", b, a, "b"),
-                (ROOT, "link/", b, a, "b"),
-                (ROOT, "a/up", file, b, "file"),
-                (ROOT, "abs/b", b, a, "b"),
-                (b, "/abs", a, ROOT, "a"),
-            ] {
-                let found = resolve(world, base, path, true).unwrap();
-                assert_eq!(found.attr.unwrap().inode, inode, "{path}");
-                assert_eq!(
-                    (found.parent.inode, &found.name[..]),
-                    (parent, name.as_bytes()),
-                    "{path}"
-                );
-            }
-            let link = resolve(world, ROOT, "link", false).unwrap();
-            assert_eq!((link.parent.inode, &link.name[..]), (ROOT, &b"link"[..]));
-            assert_eq!(
-                resolve(world, ROOT, "link/", false)
-                    .unwrap()
-                    .attr
-                    .unwrap()
-                    .inode,
-                b
-            );
-        });
-    }
-
-    #[test]
-    fn paths_that_lead_nowhere_are_refused() {
-        on_both(|world| {
-            tree(world);
-            for (path, code) in [
-                ("none", Code::NotFound),
-                ("none/a", Code::NotFound),
-                ("gone", Code::NotFound),
-                ("a/b/file/", Code::NotDirectory),
-                ("a/b/file/x", Code::NotDirectory),
-                ("a/b/file/..", Code::NotDirectory),
-                ("a/up/", Code::NotDirectory),
-                ("loop", Code::TooManySymlinks),
-                ("a\0b", Code::Invalid),
-                (&"x".repeat(256), Code::NameTooLong),
-                (&"a/../".repeat(900), Code::NameTooLong),
-            ] {
-                assert_eq!(refusal(resolve(world, ROOT, path, true)), code, "{path}");
-            }
-            let error = resolve(world, ROOT, "/a/x/y", true).unwrap_err();
-            assert_eq!(error.text, "'/a/x/y': there is no 'x' in directory 'a'");
-        });
-    }
-
-    #[test]
-    fn forty_symbolic_links_are_followed_and_no_more() {
-        let mut world = World::in_memory();
-        world.create(&root(), ROOT, "0", 0o644).unwrap();
-        for link in 1..=41 {
-            world.symlink(ROOT, &link.to_string(), &(link - 1).to_string());
-        }
-        assert!(resolve(&world, ROOT, "40", true).is_ok());
-        assert_eq!(
-            refusal(resolve(&world, ROOT, "41", true)),
-            Code::TooManySymlinks
-        );
-    }
-
-    #[test]
-    fn the_parent_of_a_new_name_is_found_whether_the_name_exists_or_not() {
-        on_both(|world| {
-            let [_, b, file] = tree(world);
-            for (path, inode, name) in [
-                ("link/new", None, "new"),
-                ("link/new/", None, "new"),
-                ("/a/b/file", Some(file), "file"),
-            ] {
-                let found = parent(world, path).unwrap();
-                assert_eq!(
-                    (found.parent.inode, &found.name[..]),
-                    (b, name.as_bytes()),
-                    "{path}"
-                );
-                assert_eq!(found.attr.map(|attr| attr.inode), inode, "{path}");
-            }
-            // The link itself, not what it leads to.
-            let link = parent(world, "gone").unwrap();
-            assert_eq!((link.parent.inode, &link.name[..]), (ROOT, &b"gone"[..]));
-            assert_eq!(parent(world, "/").unwrap().name, b"");
-            assert_eq!(refusal(parent(world, "a/..")), Code::Invalid);
-            assert_eq!(refusal(parent(world, "none/x")), Code::NotFound);
-            assert_eq!(refusal(parent(world, "a/b/file/")), Code::NotDirectory);
-        });
-    }
-
-    #[test]
-    fn every_directory_on_the_way_must_be_searchable() {
-        on_both(|world| {
-            let closed = world.mkdir(&root(), ROOT, "closed", 0o600).unwrap().inode;
-            world.mkdir(&root(), closed, "in", 0o777).unwrap();
-            let ann = user(1000, &[1000]);
-            let walk = |path: &str| {
-                let path = path.as_bytes().to_vec();
-                resolved(world.read(
-                    &ann,
-                    Read::Resolve {
-                        view: View::Live,
-                        base: ROOT,
-                        path,
-                        follow: true,
-                    },
-                ))
-            };
-            assert!(walk("closed").is_ok());
-            for path in ["closed/in", "closed/none", "closed/..", "closed/."] {
-                assert_eq!(refusal(walk(path)), Code::AccessDenied, "{path}");
-            }
-        });
     }
 }

@@ -12,17 +12,15 @@ use quarry_common::wire::meta::{Policy, ReadReply, Removed};
 use std::ops::ControlFlow;
 
 /// The limit on names per reply.
-const PAGE: usize = 1_000;
+pub const PAGE: usize = 1_000;
 
 impl Reader<'_> {
-    /// What was removed from a directory that the caller may list.
+    /// The removed names of a directory whose inodes are in this shard.
     pub(super) fn removed(
         &self,
         dir: InodeId,
         after: Option<&(Vec<u8>, Version)>,
     ) -> Result<ReadReply> {
-        let record = self.directory(dir)?;
-        self.check(dir, &record, AccessMask::READ)?;
         let from = match after {
             Some((name, at)) => [&keys::removed(dir, name, *at)[..], &[0]].concat(),
             None => keys::inode(dir),

@@ -1,6 +1,6 @@
 //! Lists and compares snapshots, and reports the space that they use.
 
-use super::Reader;
+use super::{Reader, part};
 use crate::kv::{Family, after_prefix, try_scan};
 use crate::state::access::AccessMask;
 use crate::state::history::{self, AtSnapshot, CoverRecord, Table};
@@ -23,10 +23,8 @@ const PAGE: usize = 1_000;
 const PAGE_LEN: usize = 1 << 20;
 
 impl Reader<'_> {
-    /// The snapshots of a directory in which the caller may look up names.
+    /// The snapshots of a directory, with the sizes of this shard's inodes.
     pub(super) fn snapshots(&self, dir: InodeId, after: Version) -> Result<ReadReply> {
-        let record = self.directory(dir)?;
-        self.check(dir, &record, AccessMask::SEARCH)?;
         let found = history::list(self.state, dir, after, PAGE)?;
         let mut len = 0;
         let some = found.into_iter().take_while(|(_, record)| {
@@ -56,15 +54,21 @@ impl Reader<'_> {
         Ok(ReadReply::Schedules(told.collect()))
     }
 
-    /// What may differ between two snapshots of a directory that the caller may list; names only where it may list those as well.
+    /// What may differ between two snapshots of a directory, with names only where the caller may list them.
     pub(super) fn touched(
         &self,
         dir: InodeId,
         (older, newer): (Version, Option<Version>),
         after: Option<&[u8]>,
     ) -> Result<ReadReply> {
-        let record = self.directory(dir)?;
-        self.check(dir, &record, AccessMask::READ)?;
+        if after.and_then(part::parse_cursor).is_some() {
+            // This shard's pages are over. It still decides whether the snapshots exist.
+            for at in [Some(older), newer].into_iter().flatten() {
+                history::find(self.state, dir, at)?;
+            }
+            let (touched, next) = (Vec::new(), None);
+            return Ok(ReadReply::Touched { touched, next });
+        }
         let mut reply = history::touched(self.state, dir, (older, newer), after)?;
         if let ReadReply::Touched { touched, .. } = &mut reply {
             self.leave_out_hidden(older, touched)?;
@@ -101,8 +105,6 @@ impl Reader<'_> {
 
     /// Bytes that are kept for the snapshots of a directory, from counters: one a cover and snapshot.
     pub(super) fn snapshot_usage(&self, dir: InodeId) -> Result<ReadReply> {
-        let record = self.directory(dir)?;
-        self.check(dir, &record, AccessMask::READ)?;
         let own = history::list(self.state, dir, Version(0), usize::MAX)?;
         let mut alone: BTreeMap<Version, u64> = own.iter().map(|(at, _)| (*at, 0)).collect();
         let all = Table::load(self.state, Version(0))?;
@@ -145,8 +147,6 @@ impl Reader<'_> {
 
     /// Directories of a tree that have settings of their own, and those that lead to them.
     pub(super) fn settled(&self, top: InodeId) -> Result<ReadReply> {
-        let record = self.directory(top)?;
-        self.check(top, &record, AccessMask::SEARCH)?;
         let table = Table::load(self.state, Version(0))?;
         let scheduled = schedules::schedules(self.state, None)?;
         let own = table
@@ -178,14 +178,20 @@ impl Reader<'_> {
             snapshots: table.of(dir).is_some(),
         });
         let settled: Vec<Settled> = settled.collect();
-        if settled.len() > SETTLED_MAX {
-            let text = format!(
-                "more than {SETTLED_MAX} directories below it have snapshots, schedules or an \
-                 undelete policy, or contain one that does: process its subdirectories one at a \
-                 time"
-            );
-            return Err(Error::new(Code::TooBig, text));
-        }
+        check_settled(settled.len())?;
         Ok(ReadReply::Settled(settled))
     }
+}
+
+/// Fails with `TooBig` if a reply cannot list so many directories with settings.
+pub fn check_settled(count: usize) -> Result<()> {
+    if count > SETTLED_MAX {
+        let text = format!(
+            "more than {SETTLED_MAX} directories below it have snapshots, schedules or an \
+             undelete policy, or contain one that does: process its subdirectories one at a \
+             time"
+        );
+        return Err(Error::new(Code::TooBig, text));
+    }
+    Ok(())
 }

@@ -2,21 +2,18 @@
 
 use super::{Reader, Snapshot};
 use crate::kv::{Family, KvRead, read_all};
-use crate::state::access::AccessMask;
 use crate::state::history;
 use crate::state::keys::{self, SystemKey};
 use crate::state::records::{NumberRecord, UsageRecord};
 use crate::state::session;
-use crate::state::txn::load;
+use crate::state::txn::{load, shard_of};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::ReadReply;
 use quarry_common::{Code, Error, Result};
 
 impl Reader<'_> {
-    /// Sums below a directory that the caller may list.
+    /// The sums over this shard's inodes below a directory.
     pub(super) fn usage(&self, dir: InodeId) -> Result<ReadReply> {
-        let record = self.directory(dir)?;
-        self.check(dir, &record, AccessMask::READ)?;
         if let Some(Snapshot {
             state,
             dir: top,
@@ -52,14 +49,14 @@ fn shown(bytes: u128) -> u64 {
     u64::try_from(bytes).unwrap_or(u64::MAX)
 }
 
-/// Counts of the whole state, for the status page.
+/// Counts of one shard, for the status page.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Totals {
     /// Bytes of all files with a name.
     pub bytes: u64,
     /// Everything with a name but directories.
     pub files: u64,
-    /// Directories, `/` included.
+    /// Directories. The first shard includes `/`.
     pub directories: u64,
     /// Sessions that are open.
     pub sessions: u64,
@@ -95,7 +92,7 @@ pub(crate) fn stored_totals(state: &dyn KvRead) -> Result<Totals> {
     Ok(Totals {
         bytes: shown(bytes),
         files,
-        directories: directories + 1,
+        directories: directories + u64::from(shard_of(state)? == InodeId::ROOT.shard()),
         sessions: 0,
         orphans: 0,
         unreferenced_chunks: chunks.unwrap_or_default().0,

@@ -5,7 +5,8 @@ mod cursor;
 #[cfg(test)]
 mod tests;
 
-use super::Reader;
+use super::path::{Last, Place, Walk};
+use super::{Reached, Reader};
 use crate::kv::Family;
 use crate::state::access::{self, AccessMask};
 use crate::state::ops::xattrs::check_may_get;
@@ -16,10 +17,11 @@ use crate::state::{acls, keys};
 use cursor::Cursor;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{MESSAGE_LEN_MAX, NAME_LEN_MAX, XATTR_LEN_MAX};
-use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::border::{Border, Goal};
 use quarry_common::wire::meta::key_listing::{
     KEY_LEN_MAX, KeyEntry, KeyPage, KeyQuery, LISTED_KEYS_MAX,
 };
+use quarry_common::wire::meta::{FileKind, GatewayAnswer, ReadReply};
 use quarry_common::{Code, Error, Result};
 
 /// Directory entries that one page visits, including those that it leaves out.
@@ -39,9 +41,18 @@ const _: () = {
 };
 
 impl Reader<'_> {
-    pub(super) fn list_keys(&self, query: &KeyQuery) -> Result<KeyPage> {
+    /// Lists the directory that the names of `query.below` lead to from the end of `walk`.
+    pub(super) fn list_keys(&self, walk: Walk<'_>, query: &KeyQuery) -> Result<ReadReply> {
         check_query(query)?;
-        let (top, record) = self.listed_directory(query)?;
+        let top = self.walk(walk, Last::Follow)?.then(
+            || Goal::Keys(Box::new(query.clone())),
+            |end| self.listed_directory(end.at, query),
+        )?;
+        top.reply(|top| self.key_page(top, query))
+    }
+
+    fn key_page(&self, top: Place, query: &KeyQuery) -> Result<ReadReply> {
+        let (top, record) = (top.inode, top.record);
         self.check(top, &record, LIST)?;
         let mut page = KeyPage {
             top: self.key_entry(Vec::new(), top, &record, &query.xattr)?,
@@ -51,7 +62,7 @@ impl Reader<'_> {
         let limit = (query.limit as usize).clamp(1, LISTED_KEYS_MAX);
         let (prefix, from) = (query.name_prefix.as_slice(), query.from.as_slice());
         let mut open = vec![Cursor::open(self.state, top, &[], prefix, from)?];
-        let (mut visits, mut len) = (0, 0);
+        let (mut visits, mut len, mut remote) = (0, 0, Vec::new());
         while let Some(cursor) = open.last_mut() {
             let Some((key, dentry)) = cursor.pop(self.state)? else {
                 open.pop();
@@ -59,7 +70,7 @@ impl Reader<'_> {
             };
             // The other entries are the directories that `from` lies in.
             let is_due = key.as_slice() >= from;
-            let is_full = page.entries.len() == limit || len >= PAGE_LEN_MAX;
+            let is_full = page.entries.len() + remote.len() == limit || len >= PAGE_LEN_MAX;
             if is_due && (is_full || visits >= VISITS_MAX) {
                 page.next = Some(key);
                 break;
@@ -69,7 +80,19 @@ impl Reader<'_> {
             if key.len() > KEY_LEN_MAX || !(is_directory || dentry.kind == FileKind::File) {
                 continue;
             }
-            let record = self.found(dentry.inode)?;
+            let Some(record) = self.local(dentry.inode)? else {
+                if is_directory && query.is_recursive {
+                    // Its entries come next, and may fill many pages.
+                    page.next = Some(after_directory(&key));
+                    remote.push((key, dentry.inode));
+                    break;
+                }
+                if is_due {
+                    len += key.len();
+                    remote.push((key, dentry.inode));
+                }
+                continue;
+            };
             let entry = self.key_entry(key, dentry.inode, &record, &query.xattr)?;
             if is_directory && query.is_recursive {
                 if !is_due {
@@ -87,23 +110,55 @@ impl Reader<'_> {
                 page.entries.push(entry);
             }
         }
-        Ok(page)
+        let page = Box::new(page);
+        Ok(match remote.is_empty() {
+            true => ReadReply::Gateway(GatewayAnswer::Keys(page)),
+            false => ReadReply::Border(Box::new(Border::Keys { page, remote })),
+        })
     }
 
-    fn listed_directory(&self, query: &KeyQuery) -> Result<(InodeId, InodeRecord)> {
-        let start = self.resolve(query.base, &query.path, true)?.attr;
-        let start = start.ok_or_else(|| Error::bug("a resolved path has no inode"))?;
-        let (mut dir, mut record) = (start.inode, self.directory(start.inode)?);
-        let names = query.below.split(|byte| *byte == b'/');
-        for name in names.filter(|name| !name.is_empty()) {
-            let dentry = self.dentry(dir, &record, name)?;
+    /// Follows the names of `below` from `dir` on.
+    fn listed_directory(&self, mut dir: Place, query: &KeyQuery) -> Result<Reached<Place>> {
+        // Refuses anything but a directory.
+        self.directory(dir.inode)?;
+        let mut done = 0;
+        for name in query.below.split(|byte| *byte == b'/') {
+            done += name.len() + 1;
+            if name.is_empty() {
+                continue;
+            }
+            let dentry = self.dentry(dir.inode, &dir.record, name)?;
             let Some(dentry) = dentry.filter(|dentry| dentry.kind == FileKind::Directory) else {
                 let text = format!("there is no directory '{}'", quoted(&query.below));
                 return Err(Error::new(Code::NotFound, text));
             };
-            (dir, record) = (dentry.inode, self.found(dentry.inode)?);
+            let inode = dentry.inode;
+            let Some(record) = self.local(inode)? else {
+                let rest = KeyQuery {
+                    below: query.below.get(done..).unwrap_or_default().to_vec(),
+                    ..query.clone()
+                };
+                let entry = (self.attr(dir.inode, &dir.record)?, name.to_vec());
+                return Ok(Reached::at(inode, Some(entry), Goal::Keys(Box::new(rest))));
+            };
+            dir = Place { inode, record };
         }
-        Ok((dir, record))
+        Ok(Reached::Here(dir))
+    }
+
+    /// Describes inodes that have remote entries, from the first on, until the reply is full.
+    pub(super) fn key_entries(&self, inodes: &[InodeId], xattr: &[u8]) -> Result<Vec<KeyEntry>> {
+        check_xattr(xattr)?;
+        let (mut entries, mut len) = (Vec::new(), 0);
+        for inode in inodes.iter().take(LISTED_KEYS_MAX) {
+            let entry = self.key_entry(Vec::new(), *inode, &self.inode(*inode)?, xattr)?;
+            len += entry.xattr.as_ref().map_or(0, Vec::len);
+            entries.push(entry);
+            if len >= PAGE_LEN_MAX {
+                break;
+            }
+        }
+        Ok(entries)
     }
 
     fn key_entry(
@@ -130,16 +185,30 @@ impl Reader<'_> {
     }
 }
 
+/// The first key after those of a directory and everything below it.
+fn after_directory(key: &[u8]) -> Vec<u8> {
+    [key.strip_suffix(b"/").unwrap_or(key), &[b'/' + 1]].concat()
+}
+
 fn check_query(query: &KeyQuery) -> Result<()> {
-    let problem = if query.name_prefix.contains(&b'/') {
-        "the prefix of a name cannot contain '/'"
-    } else if query.name_prefix.len() > NAME_LEN_MAX {
-        "the prefix is longer than any name"
-    } else if !query.xattr.starts_with(b"user.") || query.xattr.len() > NAME_LEN_MAX {
-        "the extended attribute must be a valid name that starts with 'user.'"
-    } else {
-        return Ok(());
-    };
-    let text = format!("cannot list keys: {problem}");
-    Err(Error::new(Code::Invalid, text))
+    if query.name_prefix.contains(&b'/') {
+        return Err(invalid("the prefix of a name cannot contain '/'"));
+    }
+    if query.name_prefix.len() > NAME_LEN_MAX {
+        return Err(invalid("the prefix is longer than any name"));
+    }
+    check_xattr(&query.xattr)
+}
+
+fn check_xattr(name: &[u8]) -> Result<()> {
+    match name.starts_with(b"user.") && name.len() <= NAME_LEN_MAX {
+        true => Ok(()),
+        false => Err(invalid(
+            "the extended attribute must be a valid name that starts with 'user.'",
+        )),
+    }
+}
+
+fn invalid(problem: &str) -> Error {
+    Error::new(Code::Invalid, format!("cannot list keys: {problem}"))
 }
