@@ -10,7 +10,7 @@ use super::judge::{Finding, Verdicts};
 use crate::client::Client;
 use crate::meta::unexpected;
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{ChunkId, DiskId, PoolId};
+use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::map::DiskState;
 use quarry_common::wire::data::inspect::{CHECK_CHUNKS_MAX, Verdict};
 use quarry_common::wire::meta::CommittedChunk;
@@ -82,8 +82,8 @@ impl Checker {
     }
 
     /// Sends a request that is answered with chunks.
-    pub async fn page(&self, op: FsckOp) -> Result<ChunkPage> {
-        match self.client.fsck_request(op).await? {
+    pub async fn page(&self, shard: ShardId, op: FsckOp) -> Result<ChunkPage> {
+        match self.client.fsck_request(shard, op).await? {
             FsckReply::Chunks(page) => Ok(page),
             _ => Err(unexpected("a page of chunks")),
         }
@@ -95,7 +95,18 @@ impl Checker {
         pool: PoolId,
         chunks: Vec<ChunkId>,
     ) -> Result<(PoolAccess, Vec<CommittedChunk>)> {
-        let page = self.page(FsckOp::Lookup { pool, chunks }).await?;
+        // Only the shard that granted a chunk's id knows its references.
+        let mut by_shard: BTreeMap<ShardId, Vec<ChunkId>> = BTreeMap::new();
+        for chunk in chunks {
+            by_shard.entry(chunk.shard()).or_default().push(chunk);
+        }
+        let (shard, chunks) = by_shard.pop_first().unwrap_or((ShardId::FIRST, Vec::new()));
+        let mut page = self.page(shard, FsckOp::Lookup { pool, chunks }).await?;
+        for (shard, chunks) in by_shard {
+            let more = self.page(shard, FsckOp::Lookup { pool, chunks }).await?;
+            page.chunks.extend(more.chunks);
+            page.epoch = page.epoch.max(more.epoch);
+        }
         Ok((self.access(pool, &page).await?, page.chunks))
     }
 

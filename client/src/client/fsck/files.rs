@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::meta::unexpected;
 use quarry_common::error::Result;
+use quarry_common::ids::ShardId;
 use quarry_common::wire::meta::fsck::{FileUse, FsckOp, FsckReply, Selection};
 
 impl Client {
@@ -17,10 +18,24 @@ impl Client {
         selection: Selection,
         mut visit: impl FnMut(FileUse),
     ) -> Result<()> {
+        for shard in self.all_shards().await? {
+            self.files_in_shard(shard, &selection, &mut visit).await?;
+        }
+        Ok(())
+    }
+
+    async fn files_in_shard(
+        &self,
+        shard: ShardId,
+        selection: &Selection,
+        mut visit: impl FnMut(FileUse),
+    ) -> Result<()> {
         let (mut from, mut last) = (None, None::<FileUse>);
         loop {
             let selection = selection.clone();
-            let reply = self.fsck_request(FsckOp::Files { selection, from }).await?;
+            let reply = self
+                .fsck_request(shard, FsckOp::Files { selection, from })
+                .await?;
             let FsckReply::Files { files, next } = reply else {
                 return Err(unexpected("a page of files"));
             };

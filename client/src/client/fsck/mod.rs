@@ -1,8 +1,8 @@
 //! Checks the metadata against the disks, and finds the files that use given chunks.
 //!
-//! `counts` has the leader recount its records. `sources` lists the chunks to check. `examine` asks their disks and
-//! confirms what `judge` makes of the answers, and `repair` has bad replicas replaced. This module adds up the
-//! results, and names the affected files.
+//! `counts` has each shard recount its records and compare them with the other shards. `sources` lists the chunks to
+//! check. `examine` asks their disks and confirms what `judge` makes of the answers, and `repair` has bad replicas
+//! replaced. This module adds up the results, and names the affected files.
 
 mod counts;
 mod disks;
@@ -23,7 +23,7 @@ use crate::meta::unexpected;
 use examine::{Checker, Examined};
 use judge::Finding;
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{ChunkId, DiskId, PoolId};
+use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::fsck::{
@@ -110,8 +110,13 @@ impl Client {
         Ok(report.unchecked.into_keys().collect())
     }
 
-    async fn fsck_request(&self, op: FsckOp) -> Result<FsckReply> {
-        match Box::pin(self.admin(AdminOp::Fsck(op))).await? {
+    async fn all_shards(&self) -> Result<Vec<ShardId>> {
+        let count = Box::pin(self.shard_count()).await?;
+        Ok((0..count).map(ShardId).collect())
+    }
+
+    async fn fsck_request(&self, shard: ShardId, op: FsckOp) -> Result<FsckReply> {
+        match Box::pin(self.admin_in(shard, AdminOp::Fsck(op))).await? {
             AdminReply::Fsck(reply) => Ok(reply),
             _ => Err(unexpected("the reply to a check")),
         }

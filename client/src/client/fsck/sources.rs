@@ -6,7 +6,7 @@ use crate::client::namespace::shown;
 use crate::client::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::file::extents::Window;
 use quarry_common::error::{Code, Result};
-use quarry_common::ids::{ChunkId, InodeId, PgId, PoolId};
+use quarry_common::ids::{ChunkId, InodeId, PgId, PoolId, ShardId};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::wire::data::inspect::CHECK_CHUNKS_MAX;
 use quarry_common::wire::meta::fsck::{FsckOp, Subject};
@@ -74,13 +74,20 @@ impl Scope {
 
 async fn check_cluster(checker: &Arc<Checker>, results: &mpsc::Sender<Examined>) -> Result<()> {
     let map = Box::pin(checker.client.refresh_map()).await?;
+    let shards = checker.client.all_shards().await?;
     for (&pool, settings) in &map.topology.pools {
         let groups_at_once = map.topology.disks.len() / settings.redundancy.members().max(1);
         let count = groups_at_once.next_power_of_two().min(SLICES_MAX) as u32;
         let mut slices = JoinSet::new();
         for slice in 0..count {
             let slice = (PgId(slice), count);
-            let checking = check_slice(Arc::clone(checker), pool, slice, results.clone());
+            let checking = check_slice(
+                Arc::clone(checker),
+                shards.clone(),
+                pool,
+                slice,
+                results.clone(),
+            );
             slices.spawn(checking);
         }
         while let Some(done) = slices.join_next().await {
@@ -93,20 +100,26 @@ async fn check_cluster(checker: &Arc<Checker>, results: &mpsc::Sender<Examined>)
 /// Checks a range of the pool's hash order, which a split of the placement groups does not change.
 async fn check_slice(
     checker: Arc<Checker>,
+    shards: Vec<ShardId>,
     pool: PoolId,
     slice: (PgId, u32),
     results: mpsc::Sender<Examined>,
 ) -> Result<()> {
-    let mut from = None;
-    loop {
-        let page = checker.page(FsckOp::Chunks { pool, slice, from }).await?;
-        let access = checker.access(pool, &page).await?;
-        checker.check(&access, &page.chunks, &results).await?;
-        from = page.next;
-        if from.is_none() {
-            return Ok(());
+    for shard in shards {
+        let mut from = None;
+        loop {
+            let page = checker
+                .page(shard, FsckOp::Chunks { pool, slice, from })
+                .await?;
+            let access = checker.access(pool, &page).await?;
+            checker.check(&access, &page.chunks, &results).await?;
+            from = page.next;
+            if from.is_none() {
+                break;
+            }
         }
     }
+    Ok(())
 }
 
 /// The chunks of a range of a file, and the offset at which its next range begins.
