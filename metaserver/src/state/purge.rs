@@ -1,6 +1,7 @@
 //! Frees unreachable data in bounded steps: orphans, truncated extents, removed trees and the history of deleted
 //! snapshots.
 
+use super::border::hidden_directory;
 use super::command::Reply;
 use super::extents::Edit;
 use super::history;
@@ -10,7 +11,7 @@ use super::ops::names::{self, Place};
 use super::ops::xattrs;
 use super::records::{DentryRecord, Flags, InodeRecord, XattrRecord};
 use super::schedules;
-use super::txn::{HIDDEN_DIRECTORY, Txn};
+use super::txn::{Txn, shard_of};
 use super::undelete;
 use crate::kv::{Family, KvRead, after_prefix, first_key};
 use quarry_common::Result;
@@ -146,9 +147,10 @@ fn remove_xattrs(
 
 /// Whether truncated files or removed trees wait to be emptied, or something of deleted snapshots to go.
 pub fn waits(state: &dyn KvRead) -> Result<bool> {
+    let hidden = hidden_directory(shard_of(state)?);
     Ok(
         first_key(state, Family::System, &keys::trimmed())?.is_some()
-            || first_key(state, Family::Dentries, &keys::inode(HIDDEN_DIRECTORY))?.is_some()
+            || first_key(state, Family::Dentries, &keys::inode(hidden))?.is_some()
             || history::waits(state)?,
     )
 }
@@ -181,7 +183,8 @@ fn purge_truncated(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<()> {
 /// Takes the first removed tree a step further: its files lose their names in it, its directories become
 /// removed trees themselves, and empty it becomes an orphan. Whether there was one.
 fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
-    let Some((tree_name, tree)) = children(txn, HIDDEN_DIRECTORY, 1)?.pop() else {
+    let hidden = hidden_directory(txn.shard());
+    let Some((tree_name, tree)) = children(txn, hidden, 1)?.pop() else {
         return Ok(false);
     };
     for (name, child) in children(txn, tree.inode, *left)? {
@@ -193,7 +196,7 @@ fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
                 name: &name,
             };
             let to = Place {
-                parent: HIDDEN_DIRECTORY,
+                parent: hidden,
                 name: hidden_name.as_bytes(),
             };
             names::relocate(txn, from, to, child.inode, &mut record)?;
@@ -216,17 +219,17 @@ fn purge_tree(txn: &mut Txn<'_>, left: &mut usize) -> OpResult<bool> {
         return Ok(true);
     }
     *left -= 1;
-    let mut hidden = txn.referred_inode(HIDDEN_DIRECTORY)?;
+    let mut hidden_record = txn.referred_inode(hidden)?;
     let mut record = txn.referred_inode(tree.inode)?;
     names::remove(
         txn,
-        HIDDEN_DIRECTORY,
-        &mut hidden,
+        hidden,
+        &mut hidden_record,
         &tree_name,
         tree.inode,
         &mut record,
     )?;
-    txn.put_inode(HIDDEN_DIRECTORY, &mut hidden)?;
+    txn.put_inode(hidden, &mut hidden_record)?;
     txn.put_inode(tree.inode, &mut record)?;
     Ok(true)
 }

@@ -2,6 +2,7 @@
 
 use super::access::require_owner;
 use super::audit::{Target, Value};
+use super::border;
 use super::history::SnapshotRecord;
 use super::keys;
 use super::op_error::{OpError, OpResult};
@@ -185,12 +186,26 @@ pub fn change(
 
 /// Runs a schedule. That its snapshot can not be taken is noted; a directory that was removed is passed over.
 pub fn run(txn: &mut Txn<'_>, (dir, number): (InodeId, Version), run: &Run) -> OpResult<()> {
+    if run_in_owner(txn, (dir, number), run)? {
+        border::check_directory_unshadowed(txn, dir)?;
+    }
+    Ok(())
+}
+
+/// The part of a run in the directory's own shard. Returns whether it took a snapshot.
+pub(super) fn run_in_owner(
+    txn: &mut Txn<'_>,
+    (dir, number): (InodeId, Version),
+    run: &Run,
+) -> OpResult<bool> {
     let key = keys::snapshot(dir, number);
     let Some(mut schedule) = txn.get::<ScheduleRecord>(Family::Schedules, &key)? else {
-        return Ok(());
+        return Ok(false);
     };
     let mark = txn.mark();
-    let refused = match snapshot::take_scheduled(txn, dir, &run.name, number) {
+    let taken = snapshot::take_scheduled(txn, dir, &run.name, number);
+    let is_taken = taken.is_ok();
+    let refused = match taken {
         Ok(()) => None,
         Err(OpError::Refused(error)) => {
             txn.roll_back(mark);
@@ -213,7 +228,7 @@ pub fn run(txn: &mut Txn<'_>, (dir, number): (InodeId, Version), run: &Run) -> O
     schedule.ran_for = run.ran_for;
     schedule.wanted = false;
     txn.put(Family::Schedules, key, &schedule);
-    Ok(())
+    Ok(is_taken)
 }
 
 fn is_of_backup(failed: &str) -> bool {

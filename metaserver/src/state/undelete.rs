@@ -11,12 +11,13 @@
 //! an open file. Other removed names of the file are `spare`: one of them takes over the count if that record goes
 //! first.
 
+use super::border::{self, hidden_directory, kept_directory};
 use super::data_records::Present;
 use super::keys::{self, SystemKey};
 use super::op_error::{OpError, OpResult};
 use super::ops::names::{self, Place};
 use super::records::{InodeRecord, Record};
-use super::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
+use super::txn::Txn;
 use super::usage::UsageChange;
 use crate::kv::{Family, KvRead, after_prefix, first_key, read_all, try_scan};
 use quarry_common::ids::{InodeId, Version};
@@ -24,6 +25,9 @@ use quarry_common::time::Nanos;
 use quarry_common::{Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
+
+/// How long a removed directory waits for its shadows to be dropped before it is examined again.
+const SHADOWS_DROPPED_WITHIN_NS: i64 = 5_000_000_000;
 
 /// `removed`: a name that can be undeleted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -229,11 +233,18 @@ fn find(txn: &Txn<'_>, key: &[u8]) -> OpResult<RemovedRecord> {
     txn.get(Family::Removed, key)?.ok_or_else(missing)
 }
 
-/// A removed directory whose time is over stays on if something does that was removed from it. Whether it does.
+/// Keeps a removed directory beyond its time while entries that were removed from it are kept. Only a transaction can
+/// find that out for the other shards, so it is also kept until its shadows are dropped. Returns whether it is kept.
 fn postpone(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<bool> {
     let mut removed = find(txn, key)?;
-    let Some(until) = until_empty(txn, removed.inode)? else {
-        return Ok(false);
+    let until = match until_empty(txn, removed.inode)? {
+        Some(until) => until,
+        None if txn.referred_inode(removed.inode)?.shadowed_by().is_empty() => return Ok(false),
+        None => {
+            border::retire(txn, removed.inode);
+            let later = Nanos(txn.time().0.saturating_add(SHADOWS_DROPPED_WITHIN_NS));
+            removed.until.max(later)
+        }
     };
     txn.delete(Family::System, keys::expiry(removed.until, key));
     txn.put(Family::System, keys::expiry(until, key), &Present);
@@ -249,7 +260,7 @@ pub(super) fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
     let inode = removed.inode;
     let mut record = txn.referred_inode(inode)?;
     forget(txn, key, &removed, &mut record)?;
-    if record.links > 0 && record.parent == KEPT_DIRECTORY {
+    if record.links > 0 && border::is_kept(record.parent) {
         let name = record.name.clone();
         let place = |parent| Place {
             parent,
@@ -257,8 +268,8 @@ pub(super) fn release(txn: &mut Txn<'_>, key: &[u8]) -> OpResult<u64> {
         };
         names::relocate(
             txn,
-            place(KEPT_DIRECTORY),
-            place(HIDDEN_DIRECTORY),
+            place(kept_directory(inode.shard())),
+            place(hidden_directory(inode.shard())),
             inode,
             &mut record,
         )?;

@@ -4,12 +4,14 @@
 //! summed, and each directory on the paths to the root is written once. A moved directory takes its stored totals
 //! along, while pending changes follow its final path. Changes to deleted entries that can still be restored go to the
 //! directory that they were removed from, which counts them as removed.
+//!
+//! Each shard counts only its own inodes, in its own directories and in its [shadows](super::border) of the others.
 
-use super::keys;
 use super::op_error::OpResult;
 use super::records::{InodeRecord, UsageRecord};
-use super::txn::{HIDDEN_DIRECTORY, Txn};
+use super::txn::Txn;
 use super::undelete;
+use super::{border, keys};
 use crate::kv::Family;
 use quarry_common::ids::InodeId;
 use std::collections::BTreeMap;
@@ -154,9 +156,11 @@ impl UsageChanges {
                     Entry::Vacant(new) => new.insert(Way::of(txn, directory)?),
                 };
                 at = way.parent;
-                if let Some(key) = &way.removed_name
-                    && let Some(from) = undelete::grow(txn, key, change.kept())?
-                {
+                let removed_from = match &way.removed_name {
+                    Some(key) => undelete::grow(txn, key, change.kept())?,
+                    None => way.shadow_removed_from,
+                };
+                if let Some(from) = removed_from {
                     noted.push((from, UsageChange::removed(change.kept())));
                 }
             }
@@ -185,21 +189,25 @@ struct Way {
     parent: Option<InodeId>,
     /// See [`InodeRecord::removed_name`].
     removed_name: Option<Vec<u8>>,
+    /// See [`border::removed_from`].
+    shadow_removed_from: Option<InodeId>,
     /// It is no more.
     is_gone: bool,
 }
 
 impl Way {
     fn of(txn: &Txn<'_>, directory: InodeId) -> OpResult<Way> {
-        if directory == InodeId::ROOT || directory == HIDDEN_DIRECTORY {
+        if directory == InodeId::ROOT || directory == border::hidden_directory(directory.shard()) {
             return Ok(Way::default());
         }
-        let record = txn.find_inode(directory)?;
+        let record = txn.find_ancestor(directory)?;
         Ok(Way {
             parent: record.as_ref().and_then(|record| above(directory, record)),
             removed_name: record
                 .as_ref()
+                .filter(|record| !record.is_shadow())
                 .and_then(|record| record.removed_name().map(<[u8]>::to_vec)),
+            shadow_removed_from: record.as_ref().and_then(border::removed_from),
             is_gone: record.is_none(),
         })
     }
@@ -214,7 +222,8 @@ pub fn parent_of(txn: &Txn<'_>, directory: InodeId) -> OpResult<Option<InodeId>>
     Ok(Way::of(txn, directory)?.parent)
 }
 
-fn stored(txn: &Txn<'_>, directory: InodeId) -> OpResult<UsageRecord> {
+/// The usage of a directory without the changes that are not settled yet.
+pub(super) fn stored(txn: &Txn<'_>, directory: InodeId) -> OpResult<UsageRecord> {
     Ok(txn
         .get(Family::Usage, &keys::inode(directory))?
         .unwrap_or_default())

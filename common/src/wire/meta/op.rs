@@ -10,7 +10,7 @@ use super::read::View;
 use super::schedule::{Plan, Schedule, ScheduleChange};
 use super::snapshot::{Snapshot, SnapshotChange};
 use super::transaction::{Outcome, Transaction};
-use crate::ids::{ChunkId, FileOffset, Gid, InodeId, LockOwner, PoolId, Uid, Version};
+use crate::ids::{ChunkId, FileOffset, Gid, InodeId, LockOwner, PoolId, ShardId, Uid, Version};
 use crate::limits::{EXTENTS_PER_COMMAND_MAX, LIST_NAMES_MAX, XATTRS_MAX};
 use crate::locks::LockKind;
 use crate::time::Nanos;
@@ -18,6 +18,13 @@ use crate::token::{Capability, OpenFileToken, Receipt};
 use crate::version::FeatureLevel;
 use crate::wire::{Revision, bounds};
 use serde::{Deserialize, Serialize};
+
+/// The extended attribute that holds a directory's placement policy. Without it, or with a value other than
+/// [`PLACEMENT_SPREAD`], a subdirectory is created in the shard of its parent.
+pub const PLACEMENT_XATTR: &[u8] = b"user.quarry.placement";
+
+/// The placement policy that spreads a directory's new direct subdirectories over all shards.
+pub const PLACEMENT_SPREAD: &[u8] = b"spread";
 
 /// The credentials against which permissions are checked.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -217,6 +224,13 @@ pub enum Op {
     PublishPath(Publish),
     /// Puts or deletes an object by bucket and key. → `Attr` or `Nothing`
     Object(super::object::ObjectOp),
+    /// Like `Mkdir`, but in this shard whatever the parent's placement. `Invalid` if there is no such shard. → `Attr`
+    MkdirInShard {
+        parent: InodeId,
+        name: Vec<u8>,
+        mode: NewMode,
+        shard: ShardId,
+    },
 }
 
 impl Op {
@@ -227,6 +241,7 @@ impl Op {
             | Op::PurgeRemoved { .. }
             | Op::PublishPath(_)
             | Op::Object(_)
+            | Op::MkdirInShard { .. }
             | Op::Publish(Publish {
                 contents: Contents::Shared(_),
                 ..

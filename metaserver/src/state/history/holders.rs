@@ -70,7 +70,7 @@ impl Holders {
             if let Some(known) = txn.holders.get(&at) {
                 break known.clone();
             }
-            let record = txn.referred_inode(at)?;
+            let record = txn.referred_ancestor(at)?;
             let (parent, is_top) = (record.parent, record.links == 0 || record.parent == at);
             way.push((at, record));
             if is_top {

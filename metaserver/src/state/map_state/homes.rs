@@ -4,9 +4,9 @@ use crate::state::audit::{Target, Value};
 use crate::state::op_error::OpResult;
 use crate::state::ops::names;
 use crate::state::records::InodeRecord;
-use crate::state::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
-use crate::state::undelete;
-use quarry_common::ids::{Gid, InodeId, Uid};
+use crate::state::txn::Txn;
+use crate::state::{border, undelete};
+use quarry_common::ids::{Gid, InodeId, ShardId, Uid};
 use quarry_common::wire::meta::FileKind;
 use quarry_common::{Code, Error};
 
@@ -15,15 +15,12 @@ const HOME: &[u8] = b"home";
 
 /// Makes `/`, `/home` and the directories of removed trees. What is removed is kept for so many seconds.
 pub fn make_first(txn: &mut Txn<'_>, period: u32) -> OpResult<()> {
-    let hidden = [HIDDEN_DIRECTORY, KEPT_DIRECTORY].map(|inode| (inode, 0o700, None));
-    let root = (InodeId::ROOT, 0o755, Some(period));
-    for (inode, mode, period) in [root].into_iter().chain(hidden) {
-        let (version, time) = (txn.version(), txn.time());
-        let mut record = InodeRecord::new(FileKind::Directory, mode, Uid(0), Gid(0), version, time);
-        (record.links, record.parent) = (1, inode);
-        undelete::set_period(txn, inode, &mut record, period);
-        txn.put_inode(inode, &mut record)?;
-    }
+    let (root, version, time) = (InodeId::ROOT, txn.version(), txn.time());
+    let mut record = InodeRecord::new(FileKind::Directory, 0o755, Uid(0), Gid(0), version, time);
+    (record.links, record.parent) = (1, root);
+    undelete::set_period(txn, root, &mut record, Some(period));
+    txn.put_inode(root, &mut record)?;
+    border::make_hidden_directories(txn, ShardId::FIRST)?;
     home(txn).map(|_| ())
 }
 
@@ -32,10 +29,22 @@ fn home(txn: &mut Txn<'_>) -> OpResult<InodeId> {
     directory(txn, InodeId::ROOT, HOME, Uid(0), Gid(0))
 }
 
-/// `/home/NAME`, made if it is missing. `Exists` if something else is there.
+/// `/home/NAME`, made if it is missing. `Exists` if something else is there. A directory that an admin has placed in
+/// another shard is accepted as it is.
 pub fn make_home(txn: &mut Txn<'_>, name: &str, uid: Uid, gid: Gid) -> OpResult<()> {
     let home = home(txn)?;
+    if home.shard() != ShardId::FIRST {
+        let text = format!(
+            "cannot create /home/{name}, because /home is in shard {}: rename /home, and set \
+             placement=spread on a new one in shard 0",
+            home.shard()
+        );
+        return Err(Error::new(Code::NotSupported, text).into());
+    }
     let inode = directory(txn, home, name.as_bytes(), uid, gid)?;
+    if inode.shard() != ShardId::FIRST {
+        return Ok(());
+    }
     let owner = txn.inode(inode)?.uid;
     if owner != uid {
         let text = format!(

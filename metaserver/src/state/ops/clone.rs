@@ -2,6 +2,7 @@
 
 use super::contents::{self, Piece};
 use crate::state::audit::{Target, Value};
+use crate::state::border;
 use crate::state::extents::span::Span;
 use crate::state::extents::{Edit, sole};
 use crate::state::op_error::{OpError, OpResult};
@@ -15,6 +16,7 @@ use quarry_common::wire::meta::{CloneRange, OpReply, View};
 
 /// Holes of the file read become holes of the file written.
 pub fn clone(txn: &mut Txn<'_>, actor: &Actor<'_>, range: &CloneRange) -> OpResult<OpReply> {
+    border::check_may_share(txn, range.from, range.to)?;
     let source = contents::readable(txn, actor, range.view, range.from)?;
     let mut target = contents::writable(txn, actor, range.to)?;
     let len = range
@@ -59,6 +61,7 @@ pub fn fill(
     record: &mut InodeRecord,
     from: &SharedContents,
 ) -> OpResult<()> {
+    border::check_may_share(txn, from.inode, inode)?;
     let source = contents::readable(txn, actor, from.view, from.inode)?;
     if source.data_version != from.data_version {
         return Err(Refusal::ContentsChanged { inode: from.inode }.into());

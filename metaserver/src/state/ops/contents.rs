@@ -125,6 +125,14 @@ impl Piece {
     }
 }
 
+/// Refuses a session that is not open. In a transaction across shards, only the session's own shard can tell.
+pub(super) fn check_session(txn: &Txn<'_>, actor: &Actor<'_>) -> OpResult<()> {
+    if actor.session.shard() == txn.shard() {
+        session::check_open(txn, actor.session)?;
+    }
+    Ok(())
+}
+
 /// Checks the extents and receipts of one operation, takes over its chunks, and returns the extents
 /// from `base` on in ascending order. With `split`, those that cross a multiple of 64 MiB are
 /// cut there, else they are refused.
@@ -140,7 +148,7 @@ pub fn accept(
     receipts: &[Receipt],
     split: bool,
 ) -> OpResult<Vec<Piece>> {
-    session::check_open(txn, actor.session)?;
+    check_session(txn, actor)?;
     if extents.len() > EXTENTS_PER_COMMAND_MAX || receipts.len() > EXTENTS_PER_COMMAND_MAX {
         let count = extents.len().max(receipts.len());
         return Err(Refusal::TooManyExtents { count }.into());

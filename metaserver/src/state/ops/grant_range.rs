@@ -1,19 +1,19 @@
 //! Grants a session a range of chunk ids to write.
 
-use crate::state::map_state;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::Refusal;
 use crate::state::session;
 use crate::state::txn::{Actor, Txn};
+use crate::state::{copies, map_state};
 use quarry_common::Error;
-use quarry_common::ids::{ChunkId, KeyNumber, PgId, PoolId, Slot};
+use quarry_common::ids::{ChunkId, KeyNumber, PoolId};
 use quarry_common::limits::RANGE_CHUNKS_MAX;
 use quarry_common::map::{DiskState, Pool, Topology};
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::meta::{OpReply, Range, RangeGrant};
 use std::collections::BTreeSet;
 
-/// Ids of the home slot. The capability has no MAC and no expiry: the leader, which has a clock, adds
+/// Ids of this shard's slot. The capability has no MAC and no expiry: the leader, which has a clock, adds
 /// both to the answer.
 ///
 /// # Errors
@@ -29,21 +29,12 @@ pub fn grant_range(
     if count == 0 || count > RANGE_CHUNKS_MAX {
         return Err(Refusal::InvalidChunkCount { count }.into());
     }
-    let topology = map_state::topology(txn)?;
-    let Some(pool) = topology.pools.get(&pool_id) else {
+    if !map_state::topology(txn)?.pools.contains_key(&pool_id) {
         return Err(Refusal::PoolMissing { pool: pool_id }.into());
-    };
-    // Later the leader looks, which has the rows at hand: here each would be read and decoded for every range.
-    if !pool.in_use {
-        for pg in 0..pool.pg_count {
-            if map_state::row(txn, pool_id, PgId(pg))?.present() < pool.redundancy.min_members() {
-                return Err(too_few(&topology, pool).into());
-            }
-        }
-        map_state::set_in_use(txn, pool_id)?;
     }
+    copies::use_pool(txn, pool_id)?;
     // One id more than is given: the mark at the end of a range is then never the start of the next.
-    let first = txn.new_chunk_ids(Slot(0), count + 1)?;
+    let first = txn.new_chunk_ids(txn.shard().slot(), count + 1)?;
     session::add_range(txn, actor.session, pool_id, first, count)?;
     let capability = Capability {
         key: KeyNumber(0),

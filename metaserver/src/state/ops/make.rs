@@ -4,11 +4,12 @@ use super::names::{self, Place};
 use crate::state::access::ownership;
 use crate::state::acls;
 use crate::state::audit::{Target, Value};
+use crate::state::border;
 use crate::state::depth;
 use crate::state::op_error::OpResult;
 use crate::state::records::InodeRecord;
 use crate::state::txn::{Actor, Txn};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 
 /// An inode of the caller that is to be in `parent`, not written yet. A directory with the
@@ -17,11 +18,29 @@ use quarry_common::wire::meta::{FileKind, NewMode, OpReply};
 pub fn new_inode(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
-    (parent, parent_record): (InodeId, &InodeRecord),
+    parent: (InodeId, &InodeRecord),
     kind: FileKind,
     mode: NewMode,
 ) -> OpResult<(InodeId, InodeRecord)> {
-    let inode = txn.new_inode_id(parent.slot())?;
+    let shard = parent.0.shard();
+    allocate(txn, actor, parent, NewInode { shard, kind, mode })
+}
+
+/// An inode that is to be created.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct NewInode {
+    pub shard: ShardId,
+    pub kind: FileKind,
+    pub mode: NewMode,
+}
+
+fn allocate(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    (parent, parent_record): (InodeId, &InodeRecord),
+    NewInode { shard, kind, mode }: NewInode,
+) -> OpResult<(InodeId, InodeRecord)> {
+    let inode = txn.new_inode_id(shard.slot())?;
     let mut record = bare_inode(txn, actor, parent_record, kind, mode.bits);
     acls::inherit(txn, (parent, parent_record), inode, &mut record, mode.umask)?;
     Ok((inode, record))
@@ -71,15 +90,33 @@ pub fn make_in(
     txn: &mut Txn<'_>,
     actor: &Actor<'_>,
     parent: InodeId,
-    mut parent_record: InodeRecord,
+    parent_record: InodeRecord,
     name: &[u8],
     kind: FileKind,
     mode: NewMode,
     complete: impl FnOnce(&mut InodeRecord),
 ) -> OpResult<OpReply> {
+    let (at, shard) = (Place { parent, name }, parent.shard());
+    let new = NewInode { shard, kind, mode };
+    make_at(txn, actor, at, parent_record, new, complete)
+}
+
+/// As [`make_in`], in any shard.
+pub(super) fn make_at(
+    txn: &mut Txn<'_>,
+    actor: &Actor<'_>,
+    Place { parent, name }: Place<'_>,
+    mut parent_record: InodeRecord,
+    new: NewInode,
+    complete: impl FnOnce(&mut InodeRecord),
+) -> OpResult<OpReply> {
+    let kind = new.kind;
     names::check_may_add(txn, actor, parent, &parent_record)?;
     depth::check(txn, parent, usize::from(kind == FileKind::Directory))?;
-    let (inode, mut record) = new_inode(txn, actor, (parent, &parent_record), kind, mode)?;
+    if new.shard != parent.shard() {
+        border::cross(txn)?;
+    }
+    let (inode, mut record) = allocate(txn, actor, (parent, &parent_record), new)?;
     complete(&mut record);
     names::insert(txn, parent, &mut parent_record, name, inode, &mut record)?;
     txn.put_inode(parent, &mut parent_record)?;

@@ -30,13 +30,21 @@ pub mod unlink;
 pub mod xattrs;
 
 use super::op_error::OpResult;
-use super::schedules;
 use super::txn::{Actor, Txn};
+use super::{border, schedules};
 use names::Place;
-use quarry_common::wire::meta::{Op, OpReply};
+use quarry_common::wire::meta::{Op, OpReply, SnapshotChange};
 
 /// Runs one operation.
 pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
+    match txn.is_planning() {
+        true => super::planning::run(txn, actor, op),
+        false => dispatch(txn, actor, op),
+    }
+}
+
+/// Runs one operation without recording it in the plan of a transaction across shards.
+pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
     match op {
         Op::Create {
             parent,
@@ -45,6 +53,12 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
             exclusive,
         } => create::create(txn, actor, *parent, name, *mode, *exclusive),
         Op::Mkdir { parent, name, mode } => mkdir::mkdir(txn, actor, *parent, name, *mode),
+        Op::MkdirInShard {
+            parent,
+            name,
+            mode,
+            shard,
+        } => mkdir::mkdir_in_shard(txn, actor, *parent, name, *mode, *shard),
         Op::MakeNode {
             parent,
             name,
@@ -125,8 +139,18 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
             start,
             end,
         } => lock::unlock(txn, actor, *inode, (*kind, *owner), *start..*end),
-        Op::TakeSnapshot { dir, name } => snapshot::take(txn, actor, *dir, name),
-        Op::ChangeSnapshot { dir, at, change } => snapshot::change(txn, actor, *dir, *at, change),
+        Op::TakeSnapshot { dir, name } => {
+            let reply = snapshot::take(txn, actor, *dir, name)?;
+            border::check_directory_unshadowed(txn, *dir).map(|()| reply)
+        }
+        Op::ChangeSnapshot { dir, at, change } => {
+            let reply = snapshot::change(txn, actor, *dir, *at, change)?;
+            // Only the directory's owner stores the name, the holds and the lock of a snapshot.
+            if matches!(change, SnapshotChange::Delete) {
+                border::check_directory_unshadowed(txn, *dir)?;
+            }
+            Ok(reply)
+        }
         Op::Undelete {
             dir,
             name,
@@ -141,7 +165,10 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
             };
             undelete::undelete(txn, actor, (from, *at), to)
         }
-        Op::SetUndelete { dir, seconds } => undelete::set_period(txn, actor, *dir, *seconds),
+        Op::SetUndelete { dir, seconds } => {
+            let reply = undelete::set_period(txn, actor, *dir, *seconds)?;
+            border::check_directory_unshadowed(txn, *dir).map(|()| reply)
+        }
         Op::AddSchedule { dir, plan } => schedules::add(txn, actor, *dir, plan),
         Op::ChangeSchedule {
             dir,

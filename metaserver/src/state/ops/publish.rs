@@ -22,7 +22,7 @@ use quarry_common::wire::meta::{
 /// directory is never replaced.
 pub fn publish(txn: &mut Txn<'_>, actor: &Actor<'_>, publish: &Publish) -> OpResult<OpReply> {
     let Publish { parent, name, .. } = publish;
-    session::check_open(txn, actor.session)?;
+    contents::check_session(txn, actor)?;
     let (mut parent_record, dentry) = names::look_up(txn, actor, *parent, name)?;
     names::check_may_add(txn, actor, *parent, &parent_record)?;
     depth::check(txn, *parent, 0)?;

@@ -7,6 +7,7 @@ use super::names::{self, Place};
 use crate::kv::Family;
 use crate::state::access::owns;
 use crate::state::audit::Target;
+use crate::state::border;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::Name;
@@ -33,6 +34,8 @@ pub fn purge_removed(
     };
     let key = keys::removed(place.parent, place.name, at);
     let Some(removed) = txn.get::<RemovedRecord>(Family::Removed, &key)? else {
+        // A removed name is stored in the shard of its inode.
+        border::check_unshadowed(txn, &directory)?;
         return refuse(Code::NotFound, "it was restored or purged already");
     };
     let record = txn.referred_inode(removed.inode)?;
@@ -53,6 +56,7 @@ pub fn purge_removed(
         let why = "entries that were deleted from it can still be restored; purge them first";
         return refuse(Code::NotEmpty, why);
     }
+    border::check_unshadowed(txn, &record)?;
     undelete::release(txn, &key)?;
     txn.audit("purge", Target::Name(place, removed.inode), &[]);
     Ok(OpReply::Nothing)

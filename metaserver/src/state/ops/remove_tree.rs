@@ -4,12 +4,15 @@ use super::names::{self, Place};
 use super::rmdir::check_directory;
 use super::snapshot;
 use crate::state::audit::Target;
+use crate::state::border::{hidden_directory, kept_directory};
 use crate::state::op_error::OpResult;
+use crate::state::records::InodeRecord;
 use crate::state::refusal::{Name, Refusal};
-use crate::state::txn::{Actor, HIDDEN_DIRECTORY, KEPT_DIRECTORY, Txn};
+use crate::state::txn::{Actor, Txn};
 use crate::state::{undelete, usage};
-use quarry_common::ids::InodeId;
+use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::OpReply;
+use quarry_common::{Code, Error};
 
 /// Moves the tree to a hidden directory, from where it is emptied in bounded commands, as soon as it is not kept any more. Nobody
 /// asks whether each directory in it may be changed, so it is for superusers. With `snapshots` those of directories in it go
@@ -29,27 +32,48 @@ pub fn remove_tree(
     let dentry = dentry.ok_or_else(|| names::not_found(&parent_record, name))?;
     let mut record = txn.referred_inode(dentry.inode)?;
     check_directory(&record)?;
-    snapshot::leave_tree(txn, dentry.inode, snapshots)?;
     let from = Place { parent, name };
-    // What is in the tree was removed from it as well.
-    let until = undelete::until(txn, parent)?.max(undelete::until(txn, dentry.inode)?);
-    // So that no two removed trees have one name.
-    let (parent, name) = match until {
-        Some(until) => {
-            let times = (dentry.modified_at, until);
-            let bytes = usage::kept_for(txn, dentry.inode)?;
-            let tree = (dentry.inode, &mut record);
-            let key = undelete::keep(txn, from, tree, times, Some(bytes));
-            (KEPT_DIRECTORY, key)
-        }
-        None => (HIDDEN_DIRECTORY, dentry.inode.to_string().into_bytes()),
-    };
+    let tree = (dentry.inode, &mut record);
+    let (parent, name) = hide(txn, from, dentry.modified_at, tree, snapshots)?;
     let name = &name;
     let to = Place { parent, name };
     names::relocate(txn, from, to, dentry.inode, &mut record)?;
     txn.put_inode(dentry.inode, &mut record)?;
     txn.audit("remove_tree", Target::Name(from, dentry.inode), &[]);
     Ok(OpReply::Nothing)
+}
+
+/// Prepares the removal of a tree that has had its name since `named_at`. Returns the hidden directory and the name to
+/// which the caller must move it.
+///
+/// # Errors
+/// `NotSupported` for a shadowed directory, because purging cannot follow a remote entry.
+pub(in crate::state) fn hide(
+    txn: &mut Txn<'_>,
+    from: Place<'_>,
+    named_at: Version,
+    (top, record): (InodeId, &mut InodeRecord),
+    snapshots: bool,
+) -> OpResult<(InodeId, Vec<u8>)> {
+    if !record.shadowed_by().is_empty() {
+        let text = format!(
+            "'{}' spans several shards and cannot be removed in one step: remove its entries first",
+            Name::of(from.name)
+        );
+        return Err(Error::new(Code::NotSupported, text).into());
+    }
+    snapshot::leave_tree(txn, top, snapshots)?;
+    // What is in the tree is removed from it as well.
+    let until = undelete::until(txn, from.parent)?.max(undelete::until(txn, top)?);
+    // No two removed trees have the same name.
+    Ok(match until {
+        Some(until) => {
+            let bytes = usage::kept_for(txn, top)?;
+            let key = undelete::keep(txn, from, (top, record), (named_at, until), Some(bytes));
+            (kept_directory(top.shard()), key)
+        }
+        None => (hidden_directory(top.shard()), top.to_string().into_bytes()),
+    })
 }
 
 #[cfg(test)]

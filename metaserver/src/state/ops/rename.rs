@@ -206,7 +206,7 @@ pub fn check_may_hold(
             let name = Name::of(name);
             return Err(Refusal::MoveIntoItself { name }.into());
         }
-        let record = txn.referred_inode(at)?;
+        let record = txn.referred_ancestor(at)?;
         if record.parent == at || record.name.is_empty() {
             break;
         }

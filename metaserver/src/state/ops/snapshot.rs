@@ -72,6 +72,19 @@ fn put(
     name: &[u8],
     schedule: Option<Version>,
 ) -> OpResult<SnapshotRecord> {
+    let snapshot = store(txn, dir, name, schedule)?;
+    let fields = [("snapshot", Value::Text(name))];
+    txn.audit("snapshot_create", Target::Directory(dir), &fields);
+    Ok(snapshot)
+}
+
+/// Writes the record of a new snapshot of a directory or shadow, with the usage of this shard's inodes.
+pub(in crate::state) fn store(
+    txn: &mut Txn<'_>,
+    dir: InodeId,
+    name: &[u8],
+    schedule: Option<Version>,
+) -> OpResult<SnapshotRecord> {
     let usage: Option<UsageRecord> = txn.get(Family::Usage, &keys::inode(dir))?;
     let snapshot = SnapshotRecord {
         name: name.to_vec(),
@@ -86,8 +99,6 @@ fn put(
         &snapshot,
     );
     txn.handle_snapshot(dir, txn.version(), true)?;
-    let fields = [("snapshot", Value::Text(name))];
-    txn.audit("snapshot_create", Target::Directory(dir), &fields);
     Ok(snapshot)
 }
 
@@ -217,10 +228,14 @@ pub fn drop_scheduled(
     }
 }
 
-/// Deletes a snapshot. The records that only it needs are released in the background ([`history::release`]).
 fn delete(txn: &mut Txn<'_>, dir: InodeId, at: Version, name: &[u8]) -> OpResult<()> {
     let fields = [("snapshot", Value::Text(name))];
     txn.audit("snapshot_delete", Target::Directory(dir), &fields);
+    erase(txn, dir, at)
+}
+
+/// Deletes the record of a snapshot. What only it needs is released in the background.
+pub(in crate::state) fn erase(txn: &mut Txn<'_>, dir: InodeId, at: Version) -> OpResult<()> {
     txn.delete(Family::Snapshots, keys::snapshot(dir, at));
     let key = keys::system(SystemKey::Released(at));
     txn.put(Family::System, key, &Present);

@@ -5,11 +5,12 @@ use super::rename::{check_may_hold, check_may_move};
 use crate::kv::Family;
 use crate::state::access::require_owner;
 use crate::state::audit::{Target, Value};
+use crate::state::border;
 use crate::state::depth;
 use crate::state::keys;
 use crate::state::op_error::OpResult;
 use crate::state::refusal::{Name, OwnerAction, Refusal, Subject};
-use crate::state::txn::{Actor, KEPT_DIRECTORY, Txn};
+use crate::state::txn::{Actor, Txn};
 use crate::state::undelete::{self, RemovedRecord};
 use crate::state::usage;
 use quarry_common::ids::{InodeId, Version};
@@ -25,6 +26,8 @@ pub fn undelete(
     let directory = txn.directory(from.parent)?;
     let key = keys::removed(from.parent, from.name, at);
     let Some(removed) = txn.get::<RemovedRecord>(Family::Removed, &key)? else {
+        // A removed name is stored in the shard of its inode.
+        border::check_unshadowed(txn, &directory)?;
         let name = Name::of(from.name);
         let dir = Subject::of(&directory);
         return Err(Refusal::NothingToUndelete { name, dir }.into());
@@ -46,7 +49,7 @@ pub fn undelete(
     if record.is_directory() && record.links > 0 {
         let name = record.name.clone();
         let kept = Place {
-            parent: KEPT_DIRECTORY,
+            parent: border::kept_directory(inode.shard()),
             name: &name,
         };
         names::relocate(txn, kept, to, inode, &mut record)?;
