@@ -184,7 +184,7 @@ async fn grant(
         op: Op::GrantRange { pool, count: IDS },
     };
     // Files that stand in the metadata alone may be there before the first chunk.
-    let is_first_grant = service.check_grant(pool)?;
+    let is_first_grant = service.admit_grant(pool).await?;
     let granted = service.propose(Version::default(), action).await;
     if is_first_grant {
         service.load_map()?;

@@ -3,9 +3,10 @@
 //! decision when the command is applied.
 
 use super::Service;
-use super::delegations::{MUTATION_WAIT, snapshot_of};
+use super::delegations::MUTATION_WAIT;
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
+use crate::transaction::snapshot_of;
 use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, RequestNumber, SessionId, Version};
@@ -90,6 +91,9 @@ impl Service {
         if receipts_of(&mutation.op).next().is_none() {
             let _permit = self.queues.mutation(client, cost).await?;
             return self.propose(mutation.seen, mutation.action(None)).await;
+        }
+        if !self.is_first() && self.lacks_records_for(&mutation.op)? {
+            Box::pin(self.catch_up()).await?;
         }
         let mut attempt = 1;
         loop {
@@ -353,7 +357,7 @@ fn old_receipts(op: &Op, map: &ClusterMap) -> Vec<Receipt> {
 }
 
 /// All receipts of an operation.
-fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
+pub(super) fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
     match op {
         Op::Publish(Publish {
             contents: Contents::Extents { receipts, .. },
@@ -387,6 +391,7 @@ fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         })
         | Op::Create { .. }
         | Op::Mkdir { .. }
+        | Op::MkdirInShard { .. }
         | Op::MakeNode { .. }
         | Op::Symlink { .. }
         | Op::Link { .. }

@@ -92,6 +92,7 @@ impl Service {
         let name = PeerName::user(self.map().topology.cluster, &user.name)?;
         self.propose(Default::default(), Action::AddUser(user))
             .await?;
+        self.announce_copies().await;
         self.issue_client_file(&name).await
     }
 

@@ -72,12 +72,13 @@ impl Service {
         }
     }
 
-    /// Puts a change that was applied into effect on the leader. Does no harm when repeated.
+    /// Puts a change that was applied into effect on the leaders of all shards. Does no harm when repeated.
     pub(super) async fn enforce_revocation(&self, change: &AccountChange) -> Result<()> {
         self.update_admission()?;
         match change {
             AccountChange::RevokeUser { name, .. } | AccountChange::RemoveUser(name) => {
-                self.end_revoked_sessions(name).await
+                self.announce(Some(name.as_str())).await;
+                return self.end_revoked_sessions(name).await;
             }
             AccountChange::RevokeDataserver { id, .. } => {
                 let (map, now) = (self.map(), Instant::now());
@@ -85,15 +86,16 @@ impl Service {
                     self.health().handle_goodbye(&map, *id, now);
                     self.map_changed.notify_one();
                 }
-                Ok(())
             }
-            _ => Ok(()),
+            _ => {}
         }
+        self.announce_copies().await;
+        Ok(())
     }
 
     /// Ends the sessions that a user opened before the latest revocation, which releases their locks and uncommitted
     /// chunks. If this is interrupted, their leases expire instead.
-    async fn end_revoked_sessions(&self, name: &str) -> Result<()> {
+    pub(in crate::serve) async fn end_revoked_sessions(&self, name: &str) -> Result<()> {
         let revoked_at = accounts::last_revoked(&*self.kv, Role::User, name)?;
         let mut sessions = blocking(|| session::all(&*self.kv))?;
         sessions.retain(|(_, record)| record.user == name && Some(record.opened) < revoked_at);
