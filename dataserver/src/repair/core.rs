@@ -13,7 +13,7 @@ mod backfill;
 
 use self::backfill::{Backfill, Choice, MissingChunk, Step, complete, sources};
 use super::fetch::{ExpectedChunk, Outcome};
-use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, ShardId};
 use quarry_common::map::backfill::{covers, may_backfill};
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo};
@@ -89,6 +89,11 @@ pub enum Action {
 struct Listing {
     wanted: ListChunks,
     on_its_way: bool,
+}
+
+/// Whether a cursor of the metaservers' listing stands for the start of a further shard instead of a chunk.
+fn starts_shard(cursor: ChunkId) -> bool {
+    cursor.sequence() == 0 && cursor.shard() != ShardId::FIRST
 }
 
 /// The backfill planner of one disk.
@@ -195,7 +200,7 @@ impl Core {
                 } if asks < ASKS_MAX && fill.lacking.is_empty() && fill.ask_at <= now => {
                     asks += 1;
                     // After a split the leader refuses a cursor that lies in the sibling group.
-                    let from = from.filter(|chunk| fill.contains(*chunk));
+                    let from = from.filter(|chunk| fill.contains(*chunk) || starts_shard(*chunk));
                     let (epoch, on_its_way) = (fill.epoch, true);
                     fill.step = Step::Asking { from, on_its_way };
                     actions.push(Action::Ask { group, epoch, from });

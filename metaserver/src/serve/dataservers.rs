@@ -1,8 +1,9 @@
 //! Handles requests from dataservers: registration, heartbeats, shutdown notices, reports and queries.
 
+use super::Service;
 use super::caller::Peer;
-use super::{Service, lookup};
-use crate::raft::blocking;
+use super::plane::if_silent;
+use crate::plane;
 use crate::state::command::{Action, Reply};
 use crate::state::map_state::keys::keys_of;
 use quarry_common::config::values;
@@ -228,7 +229,7 @@ impl Service {
         Ok(MetaReply::Noted)
     }
 
-    /// What is referenced in a group, as of now.
+    /// A page of the chunks that are referenced in a group now.
     pub(super) async fn group_chunks(
         &self,
         peer: &Peer,
@@ -237,16 +238,9 @@ impl Service {
         from: Option<ChunkId>,
     ) -> Result<MetaReply> {
         peer.dataserver()?;
-        self.consensus.read_barrier().await?;
         let map = self.map();
-        let pg_count = map.pool(pool)?.pg_count;
-        if pg.0 >= pg_count {
-            return Err(Error::malformed(format!(
-                "there is no placement group {pool}.{pg}"
-            )));
-        }
-        let view = self.kv.view();
-        let (chunks, next) = blocking(|| lookup::group_chunks(&*view, pool, (pg, pg_count), from))?;
+        let page = plane::list_group(self, &map, (pool, pg), from).await;
+        let (chunks, next) = page.map_err(if_silent(Code::Busy))?;
         Ok(MetaReply::GroupChunks { chunks, next })
     }
 }

@@ -1,9 +1,8 @@
-//! Garbage collection on the leader: its pass over unreferenced chunks, and the dataservers' requests about them.
+//! Garbage collection on the leader: its pass over the shard's unreferenced chunks, and its answers about them.
 //!
 //! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
 //! index of that in memory, a [`DeleteQueue`].
 
-use super::caller::Peer;
 use super::{Service, lookup};
 use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
@@ -11,9 +10,7 @@ use crate::state::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
 use crate::state::keys::SystemKey;
 use crate::state::session::OpenRanges;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
-use quarry_common::limits::GC_CHUNKS_MAX;
-use quarry_common::wire::meta::MetaReply;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Error, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -175,7 +172,11 @@ impl Service {
         Ok(())
     }
 
-    async fn gone(&self, disk: Option<DiskId>, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
+    pub(super) async fn gone(
+        &self,
+        disk: Option<DiskId>,
+        chunks: Vec<(PoolId, ChunkId)>,
+    ) -> Result<()> {
         if chunks.is_empty() {
             return Ok(());
         }
@@ -183,33 +184,14 @@ impl Service {
         self.propose(Version::default(), action).await.map(drop)
     }
 
-    /// A dataserver speaks for its own disks alone, and of so many chunks.
-    fn check_disk(&self, peer: &Peer, disk: DiskId, chunks: usize) -> Result<()> {
-        let server = peer.dataserver()?;
-        if chunks > GC_CHUNKS_MAX {
-            let text =
-                format!("too many chunks in one request: {chunks}, the limit is {GC_CHUNKS_MAX}");
-            return Err(Error::malformed(text));
-        }
-        match self.map().topology.disks.get(&disk) {
-            Some(found) if found.server == server => Ok(()),
-            _ => {
-                let text = format!("disk {disk} does not belong to dataserver {server}");
-                Err(Error::new(Code::NotMember, text))
-            }
-        }
-    }
-
-    /// `Due`: what a disk is to delete now.
-    pub(super) async fn due(
+    /// A page of this shard's chunks that a disk should delete now.
+    pub(super) async fn own_due(
         &self,
-        peer: &Peer,
         disk: DiskId,
         from: Option<(PoolId, ChunkId)>,
-    ) -> Result<MetaReply> {
-        self.check_disk(peer, disk, 0)?;
+    ) -> Result<ChunkPage> {
         if self.is_held()? {
-            return Ok(reply(ChunkPage::default()));
+            return Ok(ChunkPage::default());
         }
         // Before the barrier, which then covers what earlier leaders marked.
         let term = *self.consensus.leading().borrow();
@@ -225,49 +207,25 @@ impl Service {
             *loaded = Some((term, blocking(|| DeleteQueue::load(&*view, &map))?));
         }
         if let Some((_, queue)) = &mut *loaded {
-            return blocking(|| queue.due(&*view, &map, disk, until, from)).map(reply);
+            return blocking(|| queue.due(&*view, &map, disk, until, from));
         }
         drop(loaded);
-        blocking(|| gc::due(&*view, &map, disk, until, from)).map(reply)
+        blocking(|| gc::due(&*view, &map, disk, until, from))
     }
 
-    /// `Gone`: a disk does not have these.
-    pub(super) async fn note_gone(
+    /// Marks those of a disk's chunks for deletion that nothing refers to and no session can commit. Returns all of them
+    /// that are pending delete.
+    pub(super) async fn doom_unreferenced(
         &self,
-        peer: &Peer,
-        disk: DiskId,
         chunks: Vec<(PoolId, ChunkId)>,
-    ) -> Result<MetaReply> {
-        self.check_disk(peer, disk, chunks.len())?;
-        self.gone(Some(disk), chunks).await?;
-        Ok(MetaReply::Noted)
-    }
-
-    /// `Has`: a disk tells what it has. What is nobody's is doomed; of that, a disk without a part in the
-    /// group, from which nobody reads, is to delete it now, and the others when it is due.
-    pub(super) async fn handle_has(
-        &self,
-        peer: &Peer,
-        disk: DiskId,
-        chunks: Vec<(PoolId, ChunkId)>,
-    ) -> Result<MetaReply> {
-        self.check_disk(peer, disk, chunks.len())?;
+    ) -> Result<Vec<(PoolId, ChunkId)>> {
         self.consensus.read_barrier().await?;
         if self.is_held()? {
-            return Ok(reply(ChunkPage::default()));
+            return Ok(Vec::new());
         }
         let nobodys = blocking(|| self.with_status(&chunks, ChunkStatus::Nobodys))?;
         self.doom(nobodys).await?;
-        let map = self.map();
-        let mut doomed = blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))?;
-        doomed.retain(|(pool, chunk)| {
-            map.locate(*pool, *chunk)
-                .is_ok_and(|(_, row)| !gc::has_part(row, disk))
-        });
-        Ok(reply(ChunkPage {
-            chunks: doomed,
-            next: None,
-        }))
+        blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))
     }
 
     /// Those of `chunks` that stand so.
@@ -290,12 +248,5 @@ impl Service {
     /// How many chunks wait for their deletion.
     pub(super) fn doomed_chunks(&self) -> Result<u64> {
         lookup::number(&*self.kv, SystemKey::DoomedChunks)
-    }
-}
-
-fn reply(page: ChunkPage) -> MetaReply {
-    MetaReply::Due {
-        chunks: page.chunks,
-        next: page.next,
     }
 }

@@ -4,7 +4,7 @@ use super::{Service, lookup};
 use crate::controller::{DiskLiveness, PendingReclaim, Placement, Planner};
 use crate::raft::blocking;
 use crate::state::command::{Action, Reply};
-use crate::state::{keys, undelete};
+use crate::state::keys;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Epoch, InodeId, ServerId};
 use quarry_common::map::DiskState;
@@ -37,9 +37,6 @@ const END_WITHIN: Duration = Duration::from_secs(5);
 /// Orphans and records that one command removes: a few milliseconds of applying.
 const ORPHANS_PER_COMMAND: usize = 256;
 const RECORDS_PER_COMMAND: u32 = 1_000;
-
-/// Time for the passes of garbage collection. Released data leaves the disks within a lease, the grace period and this.
-const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
 /// Purging yields to the next lease check after this long, however much is left.
 const PURGE_WITHIN: Duration = Duration::from_secs(5);
@@ -81,72 +78,51 @@ async fn pass(
     if service.is_held()? {
         return Ok(());
     }
-    let mut room = match undelete::first(&*service.kv)? {
-        Some(_) => {
-            let within =
-                service.settings.session_lease + GC_PASSES_WITHIN + service.settings.doom_grace;
-            reclaim.missing(shortage(service), within, Instant::now())
-        }
-        None => 0,
-    };
-    if room > 0 {
-        tracing::warn!(
-            bytes = room,
-            "disks are full: purging the oldest deleted files before their undelete period ends"
-        );
-    }
     // Removed trees and truncated files are emptied too, so there may be work without orphans.
     let begun = Instant::now();
-    let mut makes_room = false;
     while begun.elapsed() < PURGE_WITHIN {
-        // In turns: orphans come first in a command, and there may be many of either.
-        makes_room = room > 0 && !makes_room;
-        let orphans = match makes_room {
-            true => Vec::new(),
-            false => purgeable(service, first_orphan)?,
-        };
+        // In turns, because there may be much of either.
+        let needs_room = service.reclaim_space(reclaim).await?;
+        let orphans = purgeable(service, first_orphan)?;
         let now = service.clock.entry_time();
-        if orphans.is_empty() && room == 0 && !lookup::leftovers_wait(&*service.kv, now)? {
-            return Ok(());
+        let mut is_done = orphans.is_empty() && !lookup::leftovers_wait(&*service.kv, now)?;
+        if !is_done {
+            let (purged, more, freed) = service.purge(orphans, 0).await?;
+            reclaim.handle_freed(freed, Instant::now());
+            is_done = purged.is_empty() && !more;
         }
-        let action = Action::Purge {
-            orphans,
-            records_max: RECORDS_PER_COMMAND,
-            room: if makes_room { room } else { 0 },
-        };
-        let (purged, more, freed) = match service.propose(Default::default(), action).await? {
-            Reply::Collected {
-                purged,
-                more,
-                freed,
-            } => (purged, more, freed),
-            other => {
-                let text = format!("unexpected reply to a purge: {other:?}");
-                return Err(Error::bug(text));
-            }
-        };
-        reclaim.handle_freed(freed, Instant::now());
-        if makes_room {
-            let some_left = undelete::first(&*service.kv)?.is_some();
-            room = if some_left {
-                room.saturating_sub(freed)
-            } else {
-                0
-            };
-        } else if room == 0 && purged.is_empty() && !more {
-            return Ok(());
+        if is_done && !needs_room {
+            break;
         }
     }
     Ok(())
 }
 
-/// Bytes of files that are to go, so that no disk is full. Each takes the room of its copies; where pools differ the most copies count:
-/// rather too little goes than too much.
-fn shortage(service: &Service) -> u64 {
-    let map = service.map();
-    let pools = map.topology.pools.values();
-    let copies = pools.map(|pool| pool.redundancy.members()).max();
-    service.health().shortage(&map) / copies.unwrap_or(1).max(1) as u64
+impl Service {
+    /// Proposes one `Purge`. Returns the orphans that are gone, whether work is left, and the bytes of deleted files that
+    /// can no longer be restored.
+    pub(super) async fn purge(
+        &self,
+        orphans: Vec<InodeId>,
+        room: u64,
+    ) -> Result<(Vec<InodeId>, bool, u64)> {
+        let action = Action::Purge {
+            orphans,
+            records_max: RECORDS_PER_COMMAND,
+            room,
+        };
+        match self.propose(Default::default(), action).await? {
+            Reply::Collected {
+                purged,
+                more,
+                freed,
+            } => Ok((purged, more, freed)),
+            other => {
+                let text = format!("unexpected reply to a purge: {other:?}");
+                Err(Error::bug(text))
+            }
+        }
+    }
 }
 
 /// Ends sessions whose leases are over, so many at a time that their ends share entries of the log; whether there were

@@ -61,7 +61,8 @@ impl Service {
         let step = match &op {
             RetirementOp::List => None,
             RetirementOp::WhatIf { devices, racks } => {
-                let impact = blocking(|| self.what_if(&current.map, devices, racks))?;
+                let sizes = self.group_sizes().await?;
+                let impact = blocking(|| self.what_if(&current.map, devices, racks, &sizes))?;
                 return Ok(RetirementReply::Impact(impact));
             }
             // A retry can arrive after the removal.
@@ -70,11 +71,11 @@ impl Service {
             }
             RetirementOp::Remove { device, force } => {
                 let goal = if *force { Goal::Abandon } else { Goal::Remove };
-                Some(blocking(|| self.plan_drain(&current, *device, goal))?)
+                Some(self.plan_drain(&current, *device, goal).await?)
             }
-            RetirementOp::Drain(device) => Some(blocking(|| {
-                self.plan_drain(&current, *device, Goal::Empty)
-            })?),
+            RetirementOp::Drain(device) => {
+                Some(self.plan_drain(&current, *device, Goal::Empty).await?)
+            }
             RetirementOp::Undrain(device) => {
                 self.find_disks(&current.map.topology, *device)?;
                 Some(Step::Undrain(*device))
@@ -128,7 +129,18 @@ impl Service {
     }
 
     /// Checks a drain or a removal, and measures what it has to move.
-    fn plan_drain(&self, current: &Current, device: Device, goal: Goal) -> Result<Step> {
+    async fn plan_drain(&self, current: &Current, device: Device, goal: Goal) -> Result<Step> {
+        let sizes = self.group_sizes().await?;
+        blocking(|| self.plan_drain_of(current, device, goal, &sizes))
+    }
+
+    fn plan_drain_of(
+        &self,
+        current: &Current,
+        device: Device,
+        goal: Goal,
+        sizes: &GroupSizes,
+    ) -> Result<Step> {
         let map = &*current.map;
         let disks = self.find_disks(&map.topology, device)?;
         if goal == Goal::Remove {
@@ -136,7 +148,6 @@ impl Service {
         }
         let outlook = self.outlook(map);
         outlook.check_heard()?;
-        let sizes = GroupSizes::estimate(&*self.kv.view(), &map.topology)?;
         let dead: BTreeSet<DiskId> = disks
             .iter()
             .copied()
@@ -169,7 +180,7 @@ impl Service {
         Ok(Step::Drain {
             device,
             goal,
-            loads: loads(map, &disks, &sizes),
+            loads: loads(map, &disks, sizes),
             out: dead.into_iter().filter(|_| goal == Goal::Abandon).collect(),
         })
     }
@@ -231,7 +242,13 @@ impl Service {
         Ok(())
     }
 
-    fn what_if(&self, map: &ClusterMap, devices: &[Device], racks: &[String]) -> Result<Impact> {
+    fn what_if(
+        &self,
+        map: &ClusterMap,
+        devices: &[Device],
+        racks: &[String],
+        sizes: &GroupSizes,
+    ) -> Result<Impact> {
         let mut failing = BTreeSet::new();
         for device in devices {
             failing.extend(self.find_disks(&map.topology, *device)?);
@@ -241,7 +258,6 @@ impl Service {
         }
         let outlook = self.outlook(map);
         outlook.check_heard()?;
-        let sizes = GroupSizes::estimate(&*self.kv.view(), &map.topology)?;
         Ok(outlook.impact(&failing, &|pool, pg| sizes.of(pool, pg)))
     }
 
@@ -311,7 +327,9 @@ impl Service {
         let mut leaving = plans.leaving.iter();
         if let Some((server, goal)) = leaving.find(|(server, _)| map.disks_of(**server).any(is_new))
         {
-            let step = blocking(|| self.plan_drain(&current, Device::Server(*server), *goal))?;
+            let step = self
+                .plan_drain(&current, Device::Server(*server), *goal)
+                .await?;
             self.change_plans(&current, step).await?;
         }
         Ok(())

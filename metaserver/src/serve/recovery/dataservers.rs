@@ -1,6 +1,7 @@
 //! Brings the dataservers into a restored cluster's incarnation.
 
 use crate::kv::Family;
+use crate::plane::Request;
 use crate::raft::blocking;
 use crate::serve::Service;
 use crate::serve::caller::Peer;
@@ -14,6 +15,7 @@ use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, REFERENCED_CHUNKS_MAX, RecoveryOp};
 use quarry_common::wire::meta::{AdminOp, CommittedChunk, MetaBody};
 use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
 /// The leader's response to the incarnation that a dataserver has followed.
@@ -114,7 +116,8 @@ impl Service {
         Err(Error::new(Code::NotMember, text))
     }
 
-    pub(super) fn referenced_of(
+    /// Which of these chunks are referenced. Fails if one of their shards is silent.
+    pub(super) async fn referenced_of(
         &self,
         peer: &Peer,
         chunks: &[(PoolId, ChunkId)],
@@ -127,14 +130,35 @@ impl Service {
             );
             return Err(Error::malformed(text));
         }
+        let mut referenced = BTreeMap::new();
+        let replies = self.ask_owners::<Vec<(PoolId, CommittedChunk)>>(chunks, Request::Referenced);
+        for reply in replies.await? {
+            for (pool, committed) in reply? {
+                referenced.insert((pool, committed.chunk), committed);
+            }
+        }
+        let committed = chunks.iter().map(|chunk| referenced.get(chunk).copied());
+        Ok(committed.collect())
+    }
+
+    /// Those of `chunks` that this shard refers to.
+    pub(in crate::serve) async fn own_referenced(
+        &self,
+        chunks: &[(PoolId, ChunkId)],
+    ) -> Result<Vec<(PoolId, CommittedChunk)>> {
+        self.consensus.read_barrier().await?;
         let view = self.kv.view();
-        let committed = |&(pool, chunk): &(PoolId, ChunkId)| {
-            let record: Option<ChunkRecord> =
-                load(&*view, Family::Chunks, &keys::chunk(pool, chunk))?;
-            let record = record.filter(|record| record.references > 0);
-            Ok(record.map(|ChunkRecord { len, crc, .. }| CommittedChunk { chunk, len, crc }))
-        };
-        blocking(|| chunks.iter().map(committed).collect())
+        blocking(|| {
+            let mut referenced = Vec::new();
+            for &(pool, chunk) in chunks {
+                let record: Option<ChunkRecord> =
+                    load(&*view, Family::Chunks, &keys::chunk(pool, chunk))?;
+                if let Some(ChunkRecord { len, crc, .. }) = record.filter(|r| r.references > 0) {
+                    referenced.push((pool, CommittedChunk { chunk, len, crc }));
+                }
+            }
+            Ok(referenced)
+        })
     }
 }
 

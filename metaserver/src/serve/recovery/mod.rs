@@ -2,9 +2,10 @@
 
 mod checkpoints;
 mod dataservers;
+mod exports;
 mod fencing;
 
-pub(super) use checkpoints::{Exports, take_checkpoints};
+pub(super) use exports::{ExportCall, Exports, take_checkpoints};
 pub(super) use fencing::fence_former;
 
 use super::Service;
@@ -52,7 +53,7 @@ impl Service {
             }
             RecoveryOp::Export(at) => {
                 self.check_admin(peer)?;
-                return self.export(at);
+                return Box::pin(self.export(at)).await;
             }
             RecoveryOp::Follow(known) => {
                 return self.follow(peer, known).await.map(RecoveryReply::Follow);
@@ -60,6 +61,7 @@ impl Service {
             RecoveryOp::Referenced(chunks) => {
                 return self
                     .referenced_of(peer, &chunks)
+                    .await
                     .map(RecoveryReply::Referenced);
             }
             RecoveryOp::NoteCheckpoint(checkpoint) => {

@@ -2,12 +2,17 @@
 //!
 //! A disk's own usage is no measure, because its file system may hold other data.
 
-use crate::kv::{Family, KvRead, try_scan};
-use crate::state::keys;
+use crate::intershard::join_all;
+use crate::kv::{Family, KvRead, blocking, try_scan};
+use crate::plane::{self, Request};
+use crate::serve::Service;
+use crate::serve::plane::if_silent;
 use crate::state::records::{ChunkRecord, Record};
-use quarry_common::Result;
-use quarry_common::ids::{PgId, PoolId};
+use crate::state::{keys, shards};
+use quarry_common::ids::{PgId, PoolId, ShardId};
 use quarry_common::map::{Topology, hash_of, pg_of};
+use quarry_common::{Code, Result};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 
@@ -15,11 +20,12 @@ use std::ops::ControlFlow;
 const SAMPLE_LEN: usize = 1 << 16;
 
 /// The bytes of one replica of each group.
-pub(super) struct GroupSizes(BTreeMap<PoolId, Vec<u64>>);
+#[derive(Debug, Serialize, Deserialize)]
+pub(in crate::serve) struct GroupSizes(BTreeMap<PoolId, Vec<u64>>);
 
 impl GroupSizes {
     /// Reads a bounded sample of the chunk records. The result is exact for small pools.
-    pub(super) fn estimate(state: &dyn KvRead, topology: &Topology) -> Result<GroupSizes> {
+    fn estimate(state: &dyn KvRead, topology: &Topology) -> Result<GroupSizes> {
         let mut all = BTreeMap::new();
         for (id, pool) in &topology.pools {
             all.insert(*id, sample(state, *id, pool.pg_count, SAMPLE_LEN)?);
@@ -27,9 +33,52 @@ impl GroupSizes {
         Ok(GroupSizes(all))
     }
 
+    /// Adds the chunks of another shard, whose map may be from before or after a split.
+    fn add(&mut self, other: &GroupSizes) {
+        for (pool, sizes) in &mut self.0 {
+            let Some(more) = other.0.get(pool) else {
+                continue;
+            };
+            if more.len() == sizes.len() {
+                for (size, more) in sizes.iter_mut().zip(more) {
+                    *size = size.saturating_add(*more);
+                }
+                continue;
+            }
+            let total = more.iter().copied().fold(0, u64::saturating_add);
+            let mean = total / sizes.len().max(1) as u64;
+            for size in sizes {
+                *size = size.saturating_add(mean);
+            }
+        }
+    }
+
     pub(super) fn of(&self, pool: PoolId, pg: PgId) -> u64 {
         let size = self.0.get(&pool).and_then(|sizes| sizes.get(pg.0 as usize));
         size.copied().unwrap_or(0)
+    }
+}
+
+impl Service {
+    /// The sizes over all shards.
+    ///
+    /// # Errors
+    /// `Busy` if a shard is silent, since the space that a drain needs would be underestimated.
+    pub(super) async fn group_sizes(&self) -> Result<GroupSizes> {
+        let mut sizes = self.own_group_sizes()?;
+        let mut calls = Vec::new();
+        for shard in (1..shards::count(&*self.kv)?).map(ShardId) {
+            calls.push(plane::call::<GroupSizes>(self, shard, Request::GroupSizes));
+        }
+        for more in join_all(calls).await {
+            sizes.add(&more.map_err(if_silent(Code::Busy))?);
+        }
+        Ok(sizes)
+    }
+
+    /// The sizes of this shard's chunks.
+    pub(in crate::serve) fn own_group_sizes(&self) -> Result<GroupSizes> {
+        blocking(|| GroupSizes::estimate(&*self.kv.view(), &self.map().topology))
     }
 }
 
@@ -62,6 +111,16 @@ mod tests {
     use crate::state::testing::World;
     use quarry_common::checksum::Crc;
     use quarry_common::ids::ChunkId;
+
+    #[test]
+    fn the_sizes_of_shards_add_up_also_across_a_split() {
+        let of = |sizes: &[u64]| GroupSizes([(PoolId(1), sizes.to_vec())].into());
+        let mut sizes = of(&[1, 2, 3, 4]);
+        sizes.add(&of(&[10, 0, 0, 20]));
+        assert_eq!(sizes.0[&PoolId(1)], [11, 2, 3, 24]);
+        sizes.add(&of(&[100, 300]));
+        assert_eq!(sizes.0[&PoolId(1)], [111, 102, 103, 124]);
+    }
 
     #[test]
     fn a_sample_estimates_what_a_full_scan_counts() {

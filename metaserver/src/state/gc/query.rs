@@ -9,13 +9,14 @@ use quarry_common::Result;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, Version};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::{ClusterMap, Row, pg_of};
+use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
 /// The limit on the records scanned for one page, which keeps it to a few milliseconds even if few of them match.
 pub(super) const LOOKED_AT_MAX: usize = 20_000;
 
 /// A page of chunks.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunkPage {
     /// At most [`GC_CHUNKS_MAX`] of them.
     pub chunks: Vec<(PoolId, ChunkId)>,

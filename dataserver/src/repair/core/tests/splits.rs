@@ -102,6 +102,22 @@ fn a_cursor_that_a_split_moves_into_the_sibling_is_dropped() {
     }
 }
 
+#[test]
+fn the_listing_goes_on_with_the_next_shard_whatever_its_cursor_hashes_to() {
+    for slot in 1..=8 {
+        let start = ChunkId::new(quarry_common::ids::Slot(slot), 0);
+        let mut core = asking();
+        core.handle_committed((POOL, PG), Epoch(2), &[], Some(start));
+        core.handle_map(&after_a_split());
+        let ask = Action::Ask {
+            group: (POOL, PG),
+            epoch: Epoch(2),
+            from: Some(start),
+        };
+        assert!(core.next(NOW).contains(&ask), "{start}");
+    }
+}
+
 /// A restored checkpoint can have fewer groups.
 #[test]
 fn a_group_that_grows_again_starts_over() {
