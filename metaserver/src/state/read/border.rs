@@ -1,5 +1,8 @@
 //! Stops reads at the inodes of other shards, and continues those that other shards have stopped.
 
+#[cfg(test)]
+mod tests;
+
 use super::path::{Last, Walk};
 use super::{Capabilities, Reader};
 use quarry_common::ids::InodeId;
