@@ -1,6 +1,6 @@
 //! A full consistency check of the state, for tests.
 
-use super::border::{is_hidden, is_kept, removed_from};
+use super::border::{is_hidden, is_kept, is_retired, removed_from};
 use super::fsck::{Limits, Recount, check_shards};
 use super::keys::{self, SessionKey};
 use super::locks;
@@ -33,7 +33,7 @@ pub(crate) fn faults(state: &dyn KvRead) -> Vec<String> {
     let mut faults = Vec::new();
     whole.check_names(&mut faults);
     whole.check_directories(&mut faults);
-    whole.check_orphans(&mut faults);
+    whole.check_orphans(state, &mut faults);
     whole.check_removed(&mut faults);
     whole.check_contents(&mut faults);
     whole.check_usage(&mut faults);
@@ -312,13 +312,20 @@ impl Whole {
         );
     }
 
-    /// What has no name is an orphan, or held by a session.
-    fn check_orphans(&self, faults: &mut Vec<String>) {
+    /// What has no name is an orphan, is held by a session, or waits for its shadows to be dropped.
+    fn check_orphans(&self, state: &dyn KvRead, faults: &mut Vec<String>) {
         let mut expected = BTreeSet::new();
         let mut held = BTreeSet::new();
         for (inode, record) in self.own_inodes() {
             match (record.links, record.orphaned_at) {
                 (0, Some(_)) if record.removed_names > 0 => {}
+                (0, Some(_)) if !record.shadowed_by().is_empty() => {
+                    if !is_retired(state, *inode).unwrap() {
+                        faults.push(format!(
+                            "{inode} was removed, and nothing drops its shadows"
+                        ));
+                    }
+                }
                 (0, Some(at)) => drop(expected.insert((at.0, *inode))),
                 (0, None) => drop(held.insert(*inode)),
                 (_, Some(_)) => faults.push(format!("{inode} has a name and is an orphan")),
