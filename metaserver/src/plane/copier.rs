@@ -59,7 +59,7 @@ impl Copier {
         from: Stamp,
         index: u32,
     ) -> Result<Option<Page>> {
-        if host.shard() != ShardId::FIRST || u64::from(shard.0) >= SHARDS_MAX as u64 {
+        if host.shard() != ShardId::FIRST || shard.0 >= SHARDS_MAX {
             let text = format!("shard {shard} cannot copy from shard {}", host.shard());
             return Err(Error::new(Code::Invalid, text));
         }

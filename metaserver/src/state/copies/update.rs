@@ -55,7 +55,7 @@ fn sections() -> [Section; 3] {
 /// The disks that have left the topology. Their signatures on receipts stay valid.
 const REMOVED_DISKS: &[u8] = b"retirement/disk/";
 
-/// Identifies the state of the records that are copied. No stamp recurs, because the records behind it only count up.
+/// Identifies the state of the records that are copied. Its epoch and the counters behind its digests only rise.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
     /// The epoch of the map.
@@ -131,7 +131,7 @@ pub struct Update {
 }
 
 impl Update {
-    /// What a copy at `from` lacks of `state`, which must be one view of shard 0. `None` if it lacks nothing.
+    /// The update from `from` to `state`, which must be one view of shard 0. `None` if the copy is current.
     pub fn since(state: &dyn KvRead, from: Stamp) -> Result<Option<Update>> {
         let to = Stamp::of(state)?;
         if to == from {

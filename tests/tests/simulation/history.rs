@@ -1,0 +1,207 @@
+//! Searches for an order in which the calls of a history could have taken effect one by one.
+//!
+//! This is the algorithm of Wing and Gong, with a cache of the states that lead nowhere.
+
+use crate::model::{Call, Model, Tags};
+use quarry_common::{Code, Error};
+use std::collections::HashSet;
+
+/// How a call ended.
+#[derive(Clone, Debug)]
+pub enum Outcome {
+    Done,
+    /// The state of the namespace did not allow it.
+    Refused(Code),
+    /// It may take effect at any time after its start, or never.
+    Unknown,
+}
+
+impl Outcome {
+    /// What an error says about a call. `None` if the call has had no effect and shows nothing.
+    ///
+    /// # Panics
+    /// For an error that no fault of the simulation explains.
+    pub fn of_error(error: &Error) -> Option<Outcome> {
+        match error.code {
+            Code::NotFound
+            | Code::Exists
+            | Code::NotDirectory
+            | Code::IsDirectory
+            | Code::NotEmpty
+            | Code::Invalid
+            | Code::Stale => Some(Outcome::Refused(error.code)),
+            Code::UnknownOutcome => Some(Outcome::Unknown),
+            Code::Unreachable
+            | Code::Overloaded
+            | Code::SessionLost
+            | Code::OldMap
+            | Code::OldReceipt
+            | Code::CrossDevice => None,
+            _ => panic!("a call failed with {:?}: {error}", error.code),
+        }
+    }
+}
+
+/// A call, and the positions of its start and end among those of all calls.
+#[derive(Clone, Debug)]
+pub struct Event {
+    pub start: u64,
+    pub end: u64,
+    pub call: Call,
+    pub outcome: Outcome,
+}
+
+impl Event {
+    fn is_unknown(&self) -> bool {
+        matches!(self.outcome, Outcome::Unknown)
+    }
+}
+
+struct Search<'a> {
+    events: &'a [Event],
+    tags: &'a Tags,
+    is_placed: Vec<bool>,
+    visited: HashSet<(Vec<bool>, Model)>,
+    /// The latest end of a call that some order has failed to place.
+    furthest: u64,
+}
+
+/// Checks that a history is linearizable. The error shows the calls up to the first one that no order explains.
+pub fn check(events: &[Event], tags: &Tags) -> Result<(), String> {
+    let mut search = Search {
+        events,
+        tags,
+        is_placed: vec![false; events.len()],
+        visited: HashSet::new(),
+        furthest: 0,
+    };
+    if search.completes(&Model::default()) {
+        return Ok(());
+    }
+    let mut text = format!(
+        "no order explains the call that ends at {}\n",
+        search.furthest
+    );
+    for event in events.iter().filter(|event| event.start <= search.furthest) {
+        let outcome = match &event.outcome {
+            Outcome::Refused(code) => format!("{code:?}"),
+            other => format!("{other:?}"),
+        };
+        let (start, end, call) = (event.start, event.end, &event.call);
+        text += &format!("{start}..{end} {call:?}: {outcome}\n");
+    }
+    Err(format!("{text}{tags:?}"))
+}
+
+impl Search<'_> {
+    /// Whether the calls that are not placed yet can follow on `model`.
+    fn completes(&mut self, model: &Model) -> bool {
+        let events = self.events;
+        let open = events.iter().zip(&self.is_placed);
+        let open = open.filter(|(event, is_placed)| !**is_placed && !event.is_unknown());
+        let Some(first_end) = open.map(|(event, _)| event.end).min() else {
+            return true;
+        };
+        if !self.visited.insert((self.is_placed.clone(), model.clone())) {
+            return false;
+        }
+        self.furthest = self.furthest.max(first_end);
+        for (at, event) in events.iter().enumerate() {
+            if self.is_placed[at] || event.start > first_end {
+                continue;
+            }
+            let next = match event.outcome {
+                Outcome::Done | Outcome::Unknown => model.after(&event.call, self.tags),
+                Outcome::Refused(_) => {
+                    let is_possible = model.may_refuse(&event.call, self.tags);
+                    is_possible.then(|| model.clone())
+                }
+            };
+            let Some(next) = next else { continue };
+            self.is_placed[at] = true;
+            if self.completes(&next) {
+                return true;
+            }
+            self.is_placed[at] = false;
+        }
+        false
+    }
+}
+
+mod tests {
+    use super::*;
+    use crate::model::{Place, Step, Tag, Tree};
+    use quarry_common::ids::InodeId;
+    use quarry_common::wire::meta::RenameMode;
+
+    const A: InodeId = InodeId(16);
+    const B: InodeId = InodeId(17);
+
+    /// Whether these calls can follow the creation of the directories `/a` and `/b`.
+    fn is_linearizable(calls: Vec<(u64, u64, Call, Outcome)>) -> bool {
+        let tags = Tags::from([(InodeId::ROOT, Tag::ROOT), (A, Tag(1)), (B, Tag(3))]);
+        let made = [('a', A), ('b', B)].map(|(name, inode)| Step::Create(top(name), tags[&inode]));
+        let first = (0, 1, Call::Change(made.to_vec()), Outcome::Done);
+        let event = |(start, end, call, outcome)| Event {
+            start,
+            end,
+            call,
+            outcome,
+        };
+        let events: Vec<Event> = [first].into_iter().chain(calls).map(event).collect();
+        check(&events, &tags).is_ok()
+    }
+
+    fn top(name: char) -> Place {
+        Place::In(InodeId::ROOT, name)
+    }
+
+    fn moves(name: char, into: InodeId) -> Call {
+        let step = Step::Rename(top(name), Place::In(into, name), RenameMode::Replace);
+        Call::Change(vec![step])
+    }
+
+    #[test]
+    fn two_renames_that_form_a_loop_are_caught() {
+        let race = |second| {
+            let first = (2, 5, moves('a', B), Outcome::Done);
+            is_linearizable(vec![first, (3, 4, moves('b', A), second)])
+        };
+        assert!(race(Outcome::Refused(Code::Invalid)));
+        assert!(!race(Outcome::Done));
+    }
+
+    #[test]
+    fn a_name_that_is_seen_in_both_places_of_a_rename_is_caught() {
+        let sees_old_name = |start, end| {
+            is_linearizable(vec![
+                (2, 3, moves('a', B), Outcome::Unknown),
+                (
+                    5,
+                    7,
+                    Call::Lookup(Place::In(B, 'a'), Some(A)),
+                    Outcome::Done,
+                ),
+                (start, end, Call::Lookup(top('a'), Some(A)), Outcome::Done),
+            ])
+        };
+        assert!(sees_old_name(6, 9));
+        assert!(!sees_old_name(8, 9));
+    }
+
+    #[test]
+    fn a_snapshot_must_show_one_state() {
+        let shows = |paths: &[(&str, u16)]| {
+            let entry = |&(path, tag): &(&str, u16)| (path.to_owned(), (Tag(tag), 0));
+            let tree: Tree = paths.iter().map(entry).collect();
+            is_linearizable(vec![
+                (2, 5, moves('a', B), Outcome::Done),
+                (3, 4, Call::Snapshot(InodeId::ROOT, 1, tree), Outcome::Done),
+            ])
+        };
+        assert!(shows(&[("/a", 1), ("/b", 3)]));
+        assert!(shows(&[("/b", 3), ("/b/a", 1)]));
+        assert!(!shows(&[("/b", 3)]));
+        assert!(!shows(&[("/a", 1), ("/b", 3), ("/b/a", 1)]));
+    }
+}
