@@ -10,7 +10,8 @@ impl Client {
     /// The [`InvalidationHandler`](crate::InvalidationHandler) is not called. Empty its cache first, and do not fill it
     /// until the stream has resumed.
     pub async fn suspend_invalidations(&self) {
-        for shard in self.context.shared.shards.used() {
+        let used: Vec<_> = self.context.shared.shards.used().collect();
+        for shard in used {
             invalidation::suspend(&shard.meta.cache).await;
         }
     }

@@ -30,6 +30,7 @@ mod read_encryption;
 mod recovery;
 mod retirement;
 mod scrub;
+mod shards;
 mod shared_files;
 pub mod snapshots;
 pub mod space;

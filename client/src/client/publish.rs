@@ -421,10 +421,14 @@ impl Client {
         written: &[Written],
         size: Option<u64>,
     ) -> Result<()> {
-        let only_size = (written.is_empty() && size.is_some()).then_some(written);
-        let mut steps = written.chunks(EXTENTS_AT_ONCE).chain(only_size).peekable();
-        while let Some(some) = steps.next() {
-            let (begun, size) = (Instant::now(), size.filter(|_| steps.peek().is_none()));
+        let steps = written
+            .len()
+            .div_ceil(EXTENTS_AT_ONCE)
+            .max(usize::from(size.is_some()));
+        for step in 0..steps {
+            let start = step * EXTENTS_AT_ONCE;
+            let some = &written[start..written.len().min(start + EXTENTS_AT_ONCE)];
+            let (begun, size) = (Instant::now(), size.filter(|_| step + 1 == steps));
             let committed = self.commit_extents(inode, some, size, None).await;
             committed.map_err(|error| self.unseen(error, begun))?;
         }

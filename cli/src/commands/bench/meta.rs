@@ -140,7 +140,8 @@ impl Round {
     async fn open_sessions(&self, clients: u32) -> Result<()> {
         let by_shard: BTreeMap<ShardId, InodeId> =
             self.dirs.iter().map(|dir| (dir.shard(), *dir)).collect();
-        for client in (0..clients).map(|number| self.clients.of(number)) {
+        for number in 0..clients {
+            let client = self.clients.of(number);
             for dir in by_shard.values() {
                 client.set_attr_inode(*dir, SetAttr::default()).await?;
             }

@@ -114,7 +114,10 @@ impl Context {
     /// request without a reply, the rest is not tried.
     pub(super) async fn each(&self, ops: Vec<Op>) -> Vec<Result<OpReply>> {
         let mut done: Vec<Result<OpReply>> = Vec::with_capacity(ops.len());
-        for run in ops.chunk_by(|one, other| shard_of(one) == shard_of(other)) {
+        let runs: Vec<&[Op]> = ops
+            .chunk_by(|one, other| shard_of(one) == shard_of(other))
+            .collect();
+        for run in runs {
             let replies = match done.last() {
                 Some(Err(error)) if is_silence(error.code) => vec![Err(error.clone()); run.len()],
                 _ => self.each_in_shard(run).await,
