@@ -45,8 +45,8 @@ pub fn check_directory_unshadowed(txn: &Txn<'_>, dir: InodeId) -> OpResult<()> {
     check_unshadowed(txn, &txn.referred_inode(dir)?)
 }
 
-/// Refuses with `CrossDevice` to let files of different shards share chunks, because each shard counts the references to
-/// its own chunks.
+/// Refuses with `CrossDevice` to let files of different shards share chunks, because each shard counts the references
+/// to its own chunks.
 pub fn check_may_share(txn: &Txn<'_>, from: InodeId, to: InodeId) -> OpResult<()> {
     let (source, target) = (from.shard(), to.shard());
     if source == target || !may_exist(txn, source.max(target))? {

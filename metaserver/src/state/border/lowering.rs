@@ -22,8 +22,8 @@ use quarry_common::wire::meta::{
 };
 use std::collections::BTreeSet;
 
-/// Runs one operation in the dry run of a transaction, and returns its reply and its steps. There are none if it changes
-/// nothing. The operation must not consist of others, as a list does.
+/// Runs one operation in the dry run of a transaction, and returns its reply and its steps. There are none if it
+/// changes nothing. The operation must not consist of others, as a list does.
 pub fn lower(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<(OpReply, Vec<Step>)> {
     let mut lowering = Lowering {
         txn,

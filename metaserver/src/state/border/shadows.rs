@@ -1,8 +1,8 @@
 //! Creates, moves and deletes the shadows of foreign directories.
 //!
 //! A shadow is an inode record with only what walks to the root need: the parent, the name, the undelete period, and
-//! the fields that decide which snapshots hold it. It has no history, no entries and no permissions. Each shard keeps its
-//! own `linked_at` and `past`, because they refer to its own versions and to the snapshots that it has recorded.
+//! the fields that decide which snapshots hold it. It has no history, no entries and no permissions. Each shard keeps
+//! its own `linked_at` and `past`, because they refer to its own versions and to the snapshots that it has recorded.
 //!
 //! A shard that holds a directory, as its owner or as a shadow, holds every directory above it.
 
@@ -158,7 +158,7 @@ fn kept_bytes(txn: &Txn<'_>, dir: InodeId) -> OpResult<UsageChange> {
     Ok(UsageChange::removed(bytes.cast_signed()))
 }
 
-/// Takes a shadow out of its parent, and returns the usage that goes with it. Only its owner counts the directory itself.
+/// Takes a shadow out of its parent, and returns the usage below it. Only its owner counts the directory itself.
 fn leave(txn: &mut Txn<'_>, dir: InodeId, shadow: &mut InodeRecord) -> OpResult<UsageChange> {
     let (parent, linked_at) = (shadow.parent, shadow.linked_at);
     history::leave(txn, parent, linked_at, shadow)?;

@@ -39,7 +39,7 @@ pub enum Step {
         at: Entry,
         /// Its reserved id.
         inode: InodeId,
-        /// What it has inherited from its parent and its creator.
+        /// The attributes that follow from its parent and its creator.
         attributes: Attributes,
     },
     /// Gives an unnamed file a remote entry.
@@ -50,16 +50,16 @@ pub enum Step {
         inode: InodeId,
         /// The session that holds it.
         holder: SessionId,
-        /// What publishing sets. A link sets nothing.
+        /// The attributes that publishing sets. A link sets none.
         attributes: Option<Attributes>,
-        /// What the previous step has removed from this name.
+        /// The inode that an earlier step has removed from this name.
         replaced: Option<InodeId>,
     },
     /// Removes a name of a file or of an empty directory.
     Remove {
         /// The name.
         at: Entry,
-        /// What it refers to.
+        /// The inode that it refers to.
         target: Target,
         /// Since when it does.
         named_at: Version,
@@ -85,9 +85,9 @@ pub enum Step {
         from: Entry,
         /// The new name.
         to: Entry,
-        /// What moves.
+        /// The inode that moves.
         target: Target,
-        /// What an earlier step has removed from the new name.
+        /// The inode that an earlier step has removed from the new name.
         replaced: Option<InodeId>,
     },
     /// Lets each of two names refer to what the other one referred to.
@@ -105,7 +105,7 @@ pub enum Step {
         at: Version,
         /// The new name.
         to: Entry,
-        /// What is restored.
+        /// The inode that is restored.
         target: Target,
     },
     /// Ends the undelete period of a removed name.
@@ -114,7 +114,7 @@ pub enum Step {
         from: Entry,
         /// The version of its removal.
         at: Version,
-        /// What it referred to.
+        /// The inode that it referred to.
         inode: InodeId,
     },
     /// Changes a directory and all its shadows.
@@ -150,7 +150,7 @@ pub struct Target {
     pub shadows: ShardSet,
 }
 
-/// What a new shadow copies from its directory.
+/// The fields that a new shadow copies from its directory.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Ancestor {
     /// The directory.

@@ -194,7 +194,7 @@ fn linked_at(
     Ok(found.ok_or_else(|| miscounted(inode))?.linked_at)
 }
 
-/// What an inode adds to the usage of the directory of its primary name.
+/// An inode's share in the usage of the directory of its primary name.
 fn own_usage(record: &InodeRecord) -> UsageChange {
     match record.kind {
         FileKind::Directory => UsageChange::DIRECTORY,
