@@ -35,7 +35,7 @@ macro_rules! id {
 }
 
 id!(
-    /// A Raft group and the slots that it serves. Only [`ShardId::FIRST`] exists.
+    /// A Raft group that serves one part of the namespace. Shard N owns slot N.
     ShardId(u32)
 );
 id!(
@@ -59,7 +59,8 @@ id!(
     PgId(u32)
 );
 id!(
-    /// A client's session with the metaservers. The top 16 bits are the incarnation. 0 means no session.
+    /// A client's session with one shard: 8 bits of shard, 8 of incarnation and 48 of sequence. 0 means
+    /// no session.
     SessionId(u64)
 );
 id!(
@@ -141,13 +142,36 @@ impl Version {
 }
 
 impl ShardId {
-    /// The only shard of a cluster.
+    /// The shard that every cluster has. It owns `/`, the cluster map, the users and the keys.
     pub const FIRST: ShardId = ShardId(0);
+
+    /// The slot of the inodes and chunks that this shard creates. A number beyond all slots gives the last slot,
+    /// which no shard owns.
+    pub fn slot(self) -> Slot {
+        Slot(u16::try_from(self.0).unwrap_or(u16::MAX))
+    }
+}
+
+impl Slot {
+    /// The shard that owns this slot.
+    pub fn shard(self) -> ShardId {
+        ShardId(self.0.into())
+    }
 }
 
 impl SessionId {
     /// No session: a reader, or the cluster itself.
     pub const NONE: SessionId = SessionId(0);
+
+    /// Combines the parts of an id. A cluster runs out of sequence numbers before its 256th incarnation.
+    pub fn new(shard: ShardId, incarnation: u16, sequence: u64) -> SessionId {
+        SessionId(u64::from(shard.0) << 56 | u64::from(incarnation & 0xff) << 48 | sequence)
+    }
+
+    /// The shard that opened the session.
+    pub fn shard(self) -> ShardId {
+        ShardId((self.0 >> 56) as u32)
+    }
 }
 
 macro_rules! slotted {
@@ -170,6 +194,11 @@ macro_rules! slotted {
             /// The home slot, which determines the shard that owns this id.
             pub fn slot(self) -> Slot {
                 Slot((self.0 >> 48) as u16)
+            }
+
+            /// The shard that owns this id.
+            pub fn shard(self) -> ShardId {
+                self.slot().shard()
             }
 
             /// The number within the slot.
@@ -262,6 +291,14 @@ mod tests {
     fn slotted_ids_keep_their_parts() {
         let chunk = ChunkId::new(Slot(0xfffe), 77);
         assert_eq!((chunk.slot(), chunk.sequence()), (Slot(0xfffe), 77));
+    }
+
+    #[test]
+    fn ids_show_their_shard() {
+        let shard = ShardId(63);
+        assert_eq!(InodeId::new(shard.slot(), 77).shard(), shard);
+        assert_eq!(SessionId::new(shard, 255, (1 << 48) - 1).shard(), shard);
+        assert_eq!(SessionId::new(ShardId::FIRST, 1, 7), SessionId(1 << 48 | 7));
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::{Batch, Change, Family, KvRead, Visit};
 use bytes::Bytes;
 use quarry_common::Result;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 
 type Writes = BTreeMap<Bytes, Option<Bytes>>;
@@ -20,6 +20,24 @@ pub struct Overlay<'a> {
 /// A point to roll an [`Overlay`] back to; good until the overlay is rolled back beyond it.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark(usize);
+
+/// A key that was written since a [`Mark`].
+pub(crate) struct Written<'a> {
+    pub family: Family,
+    pub key: &'a Bytes,
+    replaced: &'a Option<Option<Bytes>>,
+    base: &'a dyn KvRead,
+}
+
+impl Written<'_> {
+    /// Its value at the mark.
+    pub fn before(&self) -> Result<Option<Bytes>> {
+        match self.replaced {
+            Some(value) => Ok(value.clone()),
+            None => self.base.get(self.family, self.key),
+        }
+    }
+}
 
 impl<'a> Overlay<'a> {
     /// An empty layer over `base`.
@@ -54,6 +72,23 @@ impl<'a> Overlay<'a> {
     /// Writes since `mark`.
     pub fn writes_since(&self, mark: Mark) -> usize {
         self.undo.len() - mark.0
+    }
+
+    /// The keys that were written since `mark`, each once.
+    pub(crate) fn written_since(&self, mark: Mark) -> Vec<Written<'_>> {
+        let mut seen = BTreeSet::new();
+        let mut all = Vec::new();
+        for (family, key, replaced) in &self.undo[mark.0..] {
+            if seen.insert((*family, &key[..])) {
+                all.push(Written {
+                    family: *family,
+                    key,
+                    replaced,
+                    base: self.base,
+                });
+            }
+        }
+        all
     }
 
     /// Takes back every write since `mark`.

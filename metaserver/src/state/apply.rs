@@ -1,5 +1,9 @@
 //! Applies log entries to the state, one command at a time and each atomically.
 
+mod mutation;
+#[cfg(test)]
+mod tests;
+
 pub use crate::deprecated::state_apply::*;
 
 use super::audit::{Journal, Position, Sink};
@@ -12,21 +16,20 @@ use super::level;
 use super::map_state;
 use super::merge;
 use super::op_error::{OpError, OpResult};
-use super::ops;
+use super::prepared;
 use super::purge;
 use super::schedules;
-use super::session::{self, Admission};
-use super::txn::{Actor, Touched, Txn};
+use super::session::{self, Request};
+use super::txn::{ShardState, Touched, Txn};
 use super::{accounts, atimes, certificates, join, rotation};
 use crate::kv::{Batch, KvRead};
 use crate::raft::Apply;
 use crate::raft::entry::{Entry, encode_answers};
 use bytes::Bytes;
+use mutation::mutate;
 use quarry_common::ids::{Epoch, RequestNumber, SessionId, Version};
-use quarry_common::token::Receipt;
 use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::{Caller, Op};
-use quarry_common::{Code, Error, Result, codec};
+use quarry_common::{Error, Result, codec};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// How far a command's version may run ahead of the clock because the client has seen a higher version: one hour. The
@@ -60,6 +63,8 @@ pub struct Machine {
     snapshots: Mutex<Arc<Table>>,
     topology_cache: Arc<map_state::TopologyCache>,
     delegations: Mutex<delegation::Cache>,
+    /// What was last read of the shard, and the version of the state that it describes.
+    shard: Mutex<Option<(Version, ShardState)>>,
     /// The commands of the entries that have not been written yet.
     ran: Mutex<Vec<AppliedCommand>>,
     audit: Option<Arc<dyn Sink>>,
@@ -118,6 +123,10 @@ impl Machine {
         cache.unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn shard(&self) -> MutexGuard<'_, Option<(Version, ShardState)>> {
+        self.shard.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     fn snapshots(&self) -> MutexGuard<'_, Arc<Table>> {
         self.snapshots
             .lock()
@@ -137,6 +146,11 @@ impl Apply for Machine {
         if txn.level() > FeatureLevel::V1 {
             txn.delegations = self.delegations().get(base, last)?;
         }
+        let known = self.shard().take();
+        match known {
+            Some((version, shard)) if version == last => txn.shard_state = shard,
+            _ => txn.load_shard()?,
+        }
         self.begin_audit(&mut txn, last)?;
         let mut answers = Vec::with_capacity(entry.commands.len());
         let mut all_ran = Vec::with_capacity(entry.commands.len());
@@ -155,6 +169,7 @@ impl Apply for Machine {
         self.end_audit(&mut txn, last)?;
         txn.set_number(SystemKey::LastVersion, last.0);
         *self.snapshots() = txn.known_snapshots();
+        *self.shard() = Some((last, txn.shard_state));
         if txn.level() > FeatureLevel::V1 {
             self.delegations().set(Arc::clone(&txn.delegations), last);
         }
@@ -183,6 +198,7 @@ impl Apply for Machine {
 
     fn reset(&self) {
         *self.delegations() = delegation::Cache::default();
+        *self.shard() = None;
         *self.journal() = None;
     }
 
@@ -221,11 +237,7 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
             caller,
             op,
         } => {
-            let request = Request {
-                session,
-                number,
-                answered_below,
-            };
+            let request = Request::new(session, number, answered_below, &op);
             mutate(txn, request, &caller, &op, Ok(Vec::new()))
         }
         Action::MutateConfirmed {
@@ -236,117 +248,53 @@ fn run(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedComman
             op,
             confirmed,
         } => {
-            let request = Request {
-                session,
-                number,
-                answered_below,
-            };
+            let request = Request::new(session, number, answered_below, &op);
             mutate(txn, request, &caller, &op, confirmed)
         }
-        action => {
-            // Those that end sessions look at their answers.
-            session::settle(txn);
-            if let Action::RunSchedule { .. } = action {
-                txn.settle_usage()?;
-            }
-            let is_purge = matches!(action, Action::Purge { .. });
-            let result = whole(txn, |txn| act(txn, action))?;
-            txn.load_level()?;
-            let mut touched = txn.take_touched();
-            if is_purge {
-                // What is emptied then left the tree before: nobody finds its names. But a file may have others elsewhere, or be
-                // open, and shows how many it has.
-                touched.retain(|touched| matches!(touched, Touched::Inode(_)));
-            }
-            let ran = AppliedCommand {
-                request: None,
-                touched,
-            };
-            Ok((encode_answer(&result), Some(ran)))
+        Action::Answer { request, answer } => match request.earlier_answer(txn, false)? {
+            Some(earlier) => Ok((earlier, None)),
+            None => Ok((request.conclude(txn, &answer.map(Reply::Op))?, None)),
+        },
+        Action::Commit(command) => {
+            let (response, ran) = super::commit::apply(txn, command)?;
+            txn.load_shard()?;
+            Ok((encode_answer(&Ok(Reply::Commit(response))), ran))
         }
+        action => run_other(txn, action),
     }
 }
 
-/// The origin of a mutation.
-struct Request {
-    session: SessionId,
-    number: RequestNumber,
-    answered_below: RequestNumber,
-}
-
-/// A mutation is run once; the same request again gets the answer that was recorded.
-fn mutate(
-    txn: &mut Txn<'_>,
-    request: Request,
-    caller: &Caller,
-    op: &Op,
-    confirmed: Result<Vec<Receipt>>,
-) -> Result<(Bytes, Option<AppliedCommand>)> {
-    let Request {
-        session,
-        number,
-        answered_below,
-    } = request;
-    let body_hash = xxhash_rust::xxh3::xxh3_64(&codec::encode(op));
-    match session::admit(txn, session, number, answered_below, body_hash)? {
-        Admission::New => {}
-        Admission::Answered(answer) => return Ok((answer, None)),
-        Admission::AnsweredBeforeEnd(_) if goes_with_session(op) => {
-            let error = session::unknown(session, number);
-            return Ok((encode_answer(&Err(error)), None));
-        }
-        Admission::AnsweredBeforeEnd(answer) => return Ok((answer, None)),
-        Admission::Refused(error) => return Ok((encode_answer(&Err(error)), None)),
-    }
-    if let Some(journal) = &mut txn.journal {
-        journal.set_request(session, number, caller.uid);
-    }
-    if let Op::TakeSnapshot { .. } | Op::RemoveTree { .. } = op {
-        // They note what is below a directory.
+/// Runs a command that belongs to no request and to no transaction.
+fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<AppliedCommand>)> {
+    // Those that end sessions look at their answers.
+    session::settle(txn);
+    if let Action::RunSchedule { .. } = action {
         txn.settle_usage()?;
     }
-    let result = match &confirmed {
-        Ok(confirmed) => {
-            let actor = Actor {
-                caller,
-                session,
-                confirmed,
-            };
-            let applied = delegation::unless_delegated(txn, session, op, |txn| {
-                whole(txn, |txn| Ok(Reply::Op(ops::run(txn, &actor, op)?)))
-            });
-            match applied? {
-                Ok(result) => result,
-                // Not recorded: the request is still to be run, once the delegations are back.
-                Err(roots) => return Ok((encode_answer(&Ok(Reply::Recall(roots))), None)),
-            }
-        }
-        Err(error) => Err(error.clone()),
+    let is_purge = matches!(action, Action::Purge { .. });
+    // A restore must not wait. It ends only the sessions that no transaction uses, and snapshots show nothing of theirs.
+    let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
+    let apply = |txn: &mut Txn<'_>| {
+        let answer = txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)))?;
+        Ok(answer.unwrap_or(Ok(Reply::NeedsTransaction)))
     };
-    let answer = encode_answer(&result);
-    // Recorded, `Overloaded` would be the answer for ever, though a client answers it by sending the same request again and
-    // room was made; and so would `OldReceipt`, though the leader then asks the present members and proposes it again. They
-    // changed nothing, so the request is still to be run once.
-    let passing = |error: &Error| matches!(error.code, Code::Overloaded | Code::OldReceipt);
-    match &result {
-        Ok(_) => session::record(txn, session, number, body_hash, &answer)?,
-        Err(error) if passing(error) => {}
-        Err(error) => session::record_refusal(txn, session, number, body_hash, error)?,
+    let answer = match ignores_locks {
+        true => apply(txn)?,
+        false => prepared::unless_locked(txn, apply)?.unwrap_or_else(|| Err(prepared::locked())),
+    };
+    txn.load_level()?;
+    txn.load_shard()?;
+    let mut touched = txn.take_touched();
+    if is_purge {
+        // The names that are purged left the tree before. But a file may have others elsewhere, or be open, and shows
+        // how many it has.
+        touched.retain(|touched| matches!(touched, Touched::Inode(_)));
     }
     let ran = AppliedCommand {
-        request: Some((session, number)),
-        touched: txn.take_touched(),
+        request: None,
+        touched,
     };
-    Ok((answer, Some(ran)))
-}
-
-/// Whether something that an operation gives ends with its session.
-fn goes_with_session(op: &Op) -> bool {
-    match op {
-        Op::Lock { .. } | Op::GrantRange { .. } | Op::CreateUnnamed { .. } => true,
-        Op::List { ops, .. } => ops.iter().any(goes_with_session),
-        _ => false,
-    }
+    Ok((encode_answer(&answer), Some(ran)))
 }
 
 /// Runs something that changes all or nothing. Its refusal is a value; the error of this
@@ -366,12 +314,16 @@ fn whole<T>(
     }
 }
 
-/// Everything but mutations.
+/// Dispatches a command of [`run_other`].
 fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
     match action {
-        Action::Mutate { .. } | Action::MutateConfirmed { .. } => Err(OpError::Broken(Error::bug(
-            "a mutation reached the dispatcher for other commands",
+        Action::Mutate { .. }
+        | Action::MutateConfirmed { .. }
+        | Action::Answer { .. }
+        | Action::Commit(_) => Err(OpError::Broken(Error::bug(
+            "a request or transaction reached the dispatcher for other commands",
         ))),
+        Action::ReserveInodes { count } => txn.reserve_inode_ids(count).map(Reply::Inodes),
         Action::OpenSession { user, certificate } => {
             Ok(Reply::Session(session::open(txn, user, certificate)?))
         }
@@ -438,7 +390,9 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
         Action::BootstrapAt(begin, level) => map_state::bootstrap::bootstrap_at(txn, begin, level),
         Action::Account(change) => accounts::apply(txn, change).map(|()| Reply::Nothing),
         Action::Certificate(change) => certificates::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Copies(change) => super::copies::apply(txn, change).map(|()| Reply::Nothing),
         Action::Join(change) => join::apply(txn, change).map(|()| Reply::Nothing),
+        Action::Shards(change) => super::shards::apply(txn, change).map(|()| Reply::Nothing),
         Action::Scrub(change) => super::scrub::apply(txn, change).map(|()| Reply::Nothing),
         Action::Rotate(change) => rotation::apply(txn, change).map(|()| Reply::Nothing),
         Action::Retire(change) => {
@@ -449,205 +403,4 @@ fn act(txn: &mut Txn<'_>, action: Action) -> OpResult<Reply> {
 
 fn encode_answer(answer: &Answer) -> Bytes {
     codec::encode(answer).into()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::state::testing::{World, on_both, refusal, root};
-    use quarry_common::ids::InodeId;
-    use quarry_common::wire::meta::OpReply;
-
-    #[test]
-    fn versions_go_beyond_predecessors_clocks_and_what_was_seen() {
-        for (last, time, seen, version) in [
-            (5, 10, 0, 10),
-            (10, 10, 0, 11),
-            (20, 10, 0, 21),
-            (5, 10, 40, 41),
-            (5, 10, u64::MAX, 10 + SEEN_AHEAD_MAX),
-            (u64::MAX, 10, 0, u64::MAX),
-        ] {
-            assert_eq!(
-                next_version(Version(last), time, Version(seen)),
-                Version(version)
-            );
-        }
-    }
-
-    #[test]
-    fn whoever_says_to_have_seen_the_future_does_not_take_the_cluster_there() {
-        let (mut last, now) = (Version(0), 1_000);
-        for _ in 0..100 {
-            last = next_version(last, now, Version(u64::MAX));
-        }
-        assert_eq!(last, Version(now + SEEN_AHEAD_MAX + 99));
-    }
-
-    #[test]
-    fn a_request_that_comes_again_gets_its_first_answer_and_does_nothing() {
-        on_both(|world| {
-            let op = Op::Create {
-                parent: InodeId::ROOT,
-                name: b"a".to_vec(),
-                mode: 0o644.into(),
-                exclusive: true,
-            };
-            let action = world.mutation(&root(), op);
-            // In one entry, and in a later one.
-            let answers = world.apply(vec![action.clone(), action.clone()]);
-            assert!(answers[0].is_ok());
-            assert_eq!(answers[0], answers[1]);
-            let before = world.record(InodeId::ROOT);
-            assert_eq!(world.act(action), answers[0]);
-            assert_eq!(world.record(InodeId::ROOT), before);
-        });
-    }
-
-    #[test]
-    fn a_refusal_is_an_answer_that_is_kept_and_changes_nothing_else() {
-        on_both(|world| {
-            let op = Op::Unlink {
-                parent: InodeId::ROOT,
-                name: b"none".to_vec(),
-            };
-            let action = world.mutation(&root(), op);
-            assert_eq!(refusal(world.act(action.clone())), Code::NotFound);
-            world.create(&root(), InodeId::ROOT, "none", 0o644).unwrap();
-            assert_eq!(refusal(world.act(action)), Code::NotFound);
-            assert!(world.lookup(InodeId::ROOT, "none").is_ok());
-        });
-    }
-
-    #[test]
-    fn a_request_that_met_no_room_is_run_when_it_comes_again() {
-        on_both(|world| {
-            let unnamed = Op::CreateUnnamed {
-                parent: InodeId::ROOT,
-                mode: 0o644.into(),
-            };
-            let mut held = Vec::new();
-            let refused = loop {
-                let action = world.mutation(&root(), unnamed.clone());
-                match world.act(action.clone()) {
-                    Ok(Reply::Op(OpReply::Attr(attr))) => held.push(attr.inode),
-                    other => {
-                        assert_eq!(refusal(other), Code::Overloaded);
-                        break action;
-                    }
-                }
-            };
-            let named = Op::Publish(quarry_common::wire::meta::Publish {
-                parent: InodeId::ROOT,
-                name: b"a".to_vec(),
-                mode: 0o644.into(),
-                mtime: None,
-                replace: true,
-                xattrs: Vec::new(),
-                contents: quarry_common::wire::meta::Contents::Unnamed(held[0]),
-            });
-            world.op(&root(), named).unwrap();
-            let answer = world.act(refused.clone());
-            assert!(answer.is_ok(), "{answer:?}");
-            assert_eq!(world.act(refused), answer, "and then it is an answer");
-        });
-    }
-
-    #[test]
-    fn times_never_go_backwards_though_the_clock_of_a_new_leader_is_behind() {
-        let mut world = World::in_memory();
-        let first = world.create(&root(), InodeId::ROOT, "a", 0o644).unwrap();
-        world.time_us -= 500_000;
-        let second = world.create(&root(), InodeId::ROOT, "b", 0o644).unwrap();
-        assert!(second.modified_at > first.modified_at);
-        assert!(second.mtime > first.mtime);
-    }
-
-    #[test]
-    fn an_entry_that_can_not_be_understood_ends_applying() {
-        let world = World::in_memory();
-        assert!(Machine::new().apply(&*world.kv, b"nonsense").is_err());
-        let entry = Entry {
-            time_us: 1,
-            commands: vec![Bytes::from_static(b"nonsense")],
-        };
-        assert!(Machine::new().apply(&*world.kv, &entry.encode()).is_err());
-    }
-
-    #[derive(Default)]
-    struct Heard(Mutex<Vec<AppliedCommand>>);
-
-    impl Listener for Heard {
-        fn handle_ran(&self, ran: Vec<AppliedCommand>) {
-            self.0.lock().unwrap().extend(ran);
-        }
-    }
-
-    #[test]
-    fn what_clients_can_have_seen_is_told_when_it_is_written() {
-        use crate::state::keys;
-        use quarry_common::wire::meta::RenameMode;
-        let mut world = World::in_memory();
-        let file = world.create(&root(), InodeId::ROOT, "a", 0o644).unwrap();
-        let heard = Arc::new(Heard::default());
-        let machine = Machine::heard_by(Arc::clone(&heard) as Arc<_>);
-        let rename = |from: &str| Op::Rename {
-            from: InodeId::ROOT,
-            from_name: from.into(),
-            to: InodeId::ROOT,
-            to_name: b"b".to_vec(),
-            mode: RenameMode::Replace,
-        };
-        let snapshot = Op::TakeSnapshot {
-            dir: InodeId::ROOT,
-            name: b"now".to_vec(),
-        };
-        let ops = [rename("none"), rename("a"), snapshot];
-        let actions = ops.map(|op| world.mutation(&root(), op));
-        let commands = actions.into_iter().map(|action| {
-            let seen = Version(0);
-            codec::encode(&Command { seen, action }).into()
-        });
-        let entry = Entry {
-            time_us: world.time_us,
-            commands: commands.collect(),
-        };
-        machine.apply(&*world.kv, &entry.encode()).unwrap();
-        assert!(heard.0.lock().unwrap().is_empty());
-        machine.written();
-        let ran = heard.0.lock().unwrap();
-        let name = |name| Touched::Name(keys::dentry(InodeId::ROOT, name).into());
-        let inodes = [InodeId::ROOT, file.inode].map(Touched::Inode);
-        let all = [&inodes[..], &[name(b"a"), name(b"b")]].concat();
-        assert_eq!((&ran[0].touched, &ran[1].touched), (&vec![], &all));
-        assert_eq!(ran[2].touched, [Touched::Inode(InodeId::ROOT)]);
-        assert!(ran.iter().all(|ran| ran.request.is_some()));
-    }
-
-    #[test]
-    fn a_state_that_makes_no_sense_ends_applying_and_is_no_answer() {
-        use crate::kv::{Batch, Family};
-        let mut world = World::in_memory();
-        let mut batch = Batch::new();
-        batch.put(
-            Family::Inodes,
-            crate::state::keys::inode(InodeId::ROOT),
-            &b"\x01damaged"[..],
-        );
-        world.kv.write(&batch).unwrap();
-        let op = Op::Unlink {
-            parent: InodeId::ROOT,
-            name: b"a".to_vec(),
-        };
-        let action = world.mutation(&root(), op);
-        let command = Command {
-            seen: Version(0),
-            action,
-        };
-        let entry = Entry {
-            time_us: 1,
-            commands: vec![codec::encode(&command).into()],
-        };
-        assert!(Machine::new().apply(&*world.kv, &entry.encode()).is_err());
-    }
 }

@@ -199,6 +199,25 @@ pub enum Action {
     CorrectCounts(super::fsck::Corrections),
     /// Doubles the placement groups of a pool. → `Nothing`
     Split(super::map_state::split::Split),
+    /// A step of a commit protocol. → `Commit`
+    Commit(super::commit::Command),
+    /// Reserves inode ids of this shard for transactions across shards. → `Inodes`
+    ReserveInodes {
+        /// How many.
+        count: u32,
+    },
+    /// Answers a request that was planned across shards and changes nothing, unless it has an answer already. → `Op`
+    Answer {
+        /// The request.
+        request: super::session::Request,
+        /// Its result.
+        answer: Result<OpReply, Error>,
+    },
+    /// Updates a shard's copy of the records that shard 0 owns. It needs no feature level, because the first copy sets
+    /// that of a new shard. → `Nothing`
+    Copies(super::copies::Change),
+    /// Changes the shard table. → `Nothing`
+    Shards(super::shards::Change),
 }
 
 impl Action {
@@ -209,7 +228,10 @@ impl Action {
                 FeatureLevel::V2
             }
             Action::Mutate { op, .. } | Action::MutateConfirmed { op, .. } => op.level(),
-            Action::Split(_) => FeatureLevel::V2,
+            Action::Commit(_) | Action::ReserveInodes { .. } | Action::Answer { .. } => {
+                FeatureLevel::V2
+            }
+            Action::Shards(_) | Action::Split(_) => FeatureLevel::V2,
             Action::Retire(_) => FeatureLevel::V2,
             Action::Balance(_) => FeatureLevel::V2,
             Action::CorrectCounts(_) => FeatureLevel::V2,
@@ -283,4 +305,14 @@ pub enum Reply {
     Read(Vec<InodeId>),
     /// To `Mutate`: it was not run, because it depends on the delegations with these roots.
     Recall(Vec<InodeId>),
+    /// To any command: it was not run, because it involves other shards.
+    NeedsTransaction,
+    /// To `Mutate`: it was not run, because a prepared transaction has locked what it needs.
+    Locked,
+    /// To `Mutate` and `Answer`: a transaction for this request is under way, and may commit.
+    Pending,
+    /// To `ReserveInodes`: the first id.
+    Inodes(InodeId),
+    /// To `Commit`.
+    Commit(super::commit::Response),
 }

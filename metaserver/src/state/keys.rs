@@ -13,9 +13,9 @@ pub use history::{
 };
 pub use system::{
     SystemKey, downs, expiries, expiry, fragmented, lost_sessions, orphans, parse_down,
-    parse_expiry, parse_fragmented, parse_lost_session, parse_orphan, parse_period, parse_released,
-    parse_spare, parse_trimmed, parse_unreferenced, periods, released, spare, spares, system,
-    trimmed, unreferenced,
+    parse_expiry, parse_fragmented, parse_lost_session, parse_orphan, parse_period, parse_prepared,
+    parse_released, parse_spare, parse_trimmed, parse_unreferenced, periods, prepared, released,
+    spare, spares, system, trimmed, unreferenced,
 };
 
 use quarry_common::ids::{

@@ -9,9 +9,12 @@ pub mod acls;
 pub mod apply;
 pub mod atimes;
 pub mod audit;
+pub mod border;
 pub mod certificates;
 pub mod chunks;
 pub mod command;
+pub mod commit;
+pub mod copies;
 pub mod data_records;
 pub mod delegation;
 mod depth;
@@ -29,6 +32,8 @@ pub mod map_state;
 pub mod merge;
 pub mod op_error;
 pub mod ops;
+pub(crate) mod planning;
+pub mod prepared;
 pub mod purge;
 pub mod read;
 pub mod receipts;
@@ -39,6 +44,7 @@ pub mod rotation;
 pub mod schedules;
 pub mod scrub;
 pub mod session;
+pub mod shards;
 pub mod text;
 mod time;
 pub mod transaction;
@@ -47,7 +53,7 @@ pub mod undelete;
 pub mod usage;
 
 #[cfg(test)]
-mod consistency;
+pub(crate) mod consistency;
 #[cfg(test)]
 pub(crate) mod data_testing;
 #[cfg(test)]

@@ -3,7 +3,7 @@
 //! The field order is the format, so a changed record needs a new version and a [`Previous`] for the old one. Unknown
 //! trailing bytes are preserved when an inode is rewritten.
 
-use super::txn::KEPT_DIRECTORY;
+use super::border::{ShardSet, is_kept};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, Gid, InodeId, PoolId, Uid, Version};
 use quarry_common::time::Nanos;
@@ -96,6 +96,8 @@ impl Flags {
     pub const OF_XATTRS: Flags = Flags(4 | 8 | 64);
     /// It is listed as a file that may have ranges of many small extents.
     pub const FRAGMENTED: Flags = Flags(256);
+    /// It is this shard's [shadow](super::border) of a directory in another shard.
+    pub const SHADOW: Flags = Flags(512);
 
     /// Whether all bits of `flag` are set.
     pub fn has(self, flag: Flags) -> bool {
@@ -135,7 +137,7 @@ pub struct InodeRecord {
     pub ctime: Nanos,
     /// Birth.
     pub btime: Nanos,
-    /// The numbers of a device, as Linux packs them.
+    /// The numbers of a device, as Linux packs them. Of a directory: see [`InodeRecord::shadowed_by`].
     pub device: u64,
     /// What a symbolic link leads to.
     pub target: Vec<u8>,
@@ -263,9 +265,29 @@ impl InodeRecord {
         self.kind == FileKind::Directory
     }
 
+    /// Whether it is a shadow of a directory in another shard.
+    pub fn is_shadow(&self) -> bool {
+        self.flags.has(Flags::SHADOW)
+    }
+
+    /// The other shards that keep a shadow of this directory. They are stored in `device`, which a directory does not
+    /// use otherwise, so that every operation has them at hand without a read.
+    pub fn shadowed_by(&self) -> ShardSet {
+        match self.is_directory() {
+            true => ShardSet(self.device),
+            false => ShardSet::EMPTY,
+        }
+    }
+
+    /// Sets the shards that shadow this directory.
+    pub fn set_shadowed_by(&mut self, shards: ShardSet) {
+        debug_assert!(self.is_directory() && !self.is_shadow());
+        self.device = shards.0;
+    }
+
     /// Of what was removed and can be had back: the key in `removed` of the name that counts for it.
     pub fn removed_name(&self) -> Option<&[u8]> {
-        let is_removed = self.links == 0 || self.parent == KEPT_DIRECTORY;
+        let is_removed = self.links == 0 || is_kept(self.parent);
         (is_removed && !self.name.is_empty()).then_some(&self.name)
     }
 
@@ -295,7 +317,7 @@ impl InodeRecord {
             size,
             stored: self.stored,
             links: self.links_shown(),
-            device: self.device,
+            device: if self.is_directory() { 0 } else { self.device },
             mtime: self.mtime,
             ctime: self.ctime,
             atime: atime.unwrap_or(self.btime),

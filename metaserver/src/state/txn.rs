@@ -1,6 +1,12 @@
 //! The transaction in which operations run: typed access to the state, including the changes of the current log entry.
 
+mod ids;
+mod sharding;
+
 pub use crate::deprecated::state_txn::*;
+pub use ids::FIRST_INODE_SEQUENCE;
+pub(super) use sharding::ShardState;
+pub use sharding::shard_of;
 
 use super::audit::{Journal, JournalMark, Target, Value};
 use super::delegation::{self, Tracked};
@@ -18,7 +24,7 @@ use super::session::{self, ReplyCache};
 use super::usage::{UsageChanges, parent_of};
 use crate::kv::{Batch, Family, KvRead, Mark, Overlay, try_scan};
 use bytes::Bytes;
-use quarry_common::ids::{ChunkId, InodeId, SessionId, Slot, Version};
+use quarry_common::ids::{ChunkId, InodeId, SessionId, Version};
 use quarry_common::map::Topology;
 use quarry_common::time::Nanos;
 use quarry_common::token::Receipt;
@@ -30,14 +36,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::Arc;
 
-/// The first inode sequence number that is allocated. Lower ones are reserved for the root and other special
-/// directories.
-pub const FIRST_INODE_SEQUENCE: u64 = 16;
-
-/// The unnamed directory that holds removed trees until they are purged.
+/// Shard 0's unnamed directory that holds removed trees until they are purged.
 pub const HIDDEN_DIRECTORY: InodeId = InodeId(2);
 
-/// The unnamed directory that holds removed trees while they can be undeleted.
+/// Shard 0's unnamed directory that holds removed trees while they can be undeleted.
 pub const KEPT_DIRECTORY: InodeId = InodeId(3);
 
 /// The caller and session on whose behalf an operation runs.
@@ -69,6 +71,8 @@ pub struct Txn<'a> {
     pub(super) preset: Option<(Nanos, Option<InodeId>)>,
     /// What the present command changed that others can see: whatever is written with [`Txn::put_inode`], and names.
     touched: Vec<Touched>,
+    /// Present in the dry run of a transaction across shards.
+    pub(super) planning: Option<Box<super::planning::Recorder>>,
     /// The audit records of the entry, if this metaserver keeps an audit log.
     pub(super) journal: Option<Box<Journal>>,
     version: Version,
@@ -76,6 +80,9 @@ pub struct Txn<'a> {
     /// By how many microseconds times are behind versions: see [`super::time`].
     pub(super) version_lead: u64,
     level: FeatureLevel,
+    pub(super) shard_state: ShardState,
+    /// Whether the present command has met an inode or shadow that needs another shard.
+    crosses_border: Cell<bool>,
     usage: UsageChanges,
     /// What the present command may still look at.
     looks: ScanBudget,
@@ -136,6 +143,11 @@ pub fn stale(inode: InodeId) -> Error {
     Refusal::InodeGone { inode }.into()
 }
 
+fn missing(inode: InodeId) -> OpError {
+    let text = format!("the state refers to inode {inode}, which does not exist");
+    OpError::Broken(Error::bug(text))
+}
+
 impl<'a> Txn<'a> {
     /// A transaction over `base`; [`Txn::begin`] comes before the first operation.
     pub fn new(base: &'a dyn KvRead) -> Txn<'a> {
@@ -144,11 +156,14 @@ impl<'a> Txn<'a> {
             delegations: Arc::default(),
             preset: None,
             touched: Vec::new(),
+            planning: None,
             journal: None,
             version: Version(0),
             time: Nanos(0),
             version_lead: 0,
             level: FeatureLevel::V1,
+            shard_state: ShardState::default(),
+            crosses_border: Cell::new(false),
             usage: UsageChanges::default(),
             looks: ScanBudget::OF_A_COMMAND,
             names_seen: 0,
@@ -307,17 +322,22 @@ impl<'a> Txn<'a> {
         if let (Some(journal), Some(mark)) = (&mut self.journal, mark.journal) {
             journal.roll_back(mark);
         }
-        self.depths.clear();
-        self.periods.clear();
         self.topology = None;
         self.snapshots = None;
         if self.known_snapshots.changed_at() == self.version {
             // Of what was changed with this version some may stay.
             self.known_snapshots = Arc::default();
         }
+        self.cover = None;
+        self.forget_derived();
+    }
+
+    /// Empties the caches of what walks to the root have found.
+    pub(super) fn forget_derived(&mut self) {
+        self.depths.clear();
+        self.periods.clear();
         self.holders.clear();
         self.above_snapshots = None;
-        self.cover = None;
     }
 
     /// What the present command changed that others can see, each thing once.
@@ -499,7 +519,7 @@ impl<'a> Txn<'a> {
 
     /// An inode that somebody names. `Stale` if it is gone, or is none that anybody may use.
     pub fn inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
-        if [HIDDEN_DIRECTORY, KEPT_DIRECTORY].contains(&inode) {
+        if super::border::is_hidden(inode) {
             return Err(stale(inode).into());
         }
         let found = self.find_inode(inode)?;
@@ -507,18 +527,29 @@ impl<'a> Txn<'a> {
         Ok(found.ok_or_else(|| stale(inode))?)
     }
 
-    /// An inode, if it exists.
+    /// An inode, if it exists. One of another shard [needs a transaction](Txn::needs_transaction).
     pub fn find_inode(&self, inode: InodeId) -> OpResult<Option<InodeRecord>> {
+        super::border::check_local(self, inode)?;
+        if let Some(reads) = &self.state.reads {
+            reads.note_checked(inode);
+        }
         self.get(Family::Inodes, &keys::inode(inode))
     }
 
     /// An inode that another record refers to: that it is missing is damage.
     pub fn referred_inode(&self, inode: InodeId) -> OpResult<InodeRecord> {
-        let missing = || {
-            let text = format!("the state refers to inode {inode}, which does not exist");
-            OpError::Broken(Error::bug(text))
-        };
-        self.find_inode(inode)?.ok_or_else(missing)
+        self.find_inode(inode)?.ok_or_else(|| missing(inode))
+    }
+
+    /// A directory or shadow on a walk to the root, if it exists. Only its place in the tree, its policy and its
+    /// snapshots may be used, because a transaction gets only a path lock on it.
+    pub fn find_ancestor(&self, dir: InodeId) -> OpResult<Option<InodeRecord>> {
+        self.get(Family::Inodes, &keys::inode(dir))
+    }
+
+    /// Like [`Txn::find_ancestor`], for one that another record refers to.
+    pub fn referred_ancestor(&self, dir: InodeId) -> OpResult<InodeRecord> {
+        self.find_ancestor(dir)?.ok_or_else(|| missing(dir))
     }
 
     /// An inode that must be a directory. `Stale` if it is gone, `NotDirectory`.
@@ -560,6 +591,7 @@ impl<'a> Txn<'a> {
 
     /// What a name leads to.
     pub fn dentry(&self, parent: InodeId, name: &[u8]) -> OpResult<Option<DentryRecord>> {
+        super::border::check_local(self, parent)?;
         self.get(Family::Dentries, &keys::dentry(parent, name))
     }
 
@@ -577,39 +609,6 @@ impl<'a> Txn<'a> {
     /// Sets a number of the system.
     pub fn set_number(&mut self, key: SystemKey, value: u64) {
         self.put(Family::System, keys::system(key), &NumberRecord(value));
-    }
-
-    /// A new inode id of a slot, or the one that the current step of a batch names.
-    pub fn new_inode_id(&mut self, slot: Slot) -> OpResult<InodeId> {
-        match self.preset.as_mut().and_then(|(_, inode)| inode.take()) {
-            Some(inode) => Ok(inode),
-            None => self.new_inode_ids(slot, 1),
-        }
-    }
-
-    /// New inode ids of a slot: the first of `count`.
-    pub(super) fn new_inode_ids(&mut self, slot: Slot, count: u32) -> OpResult<InodeId> {
-        let key = SystemKey::NextInode(slot);
-        let sequence = self.number(key)?.max(FIRST_INODE_SEQUENCE);
-        self.check_sequence(sequence, u64::from(count), Refusal::InodeIdsUsedUp)?;
-        self.set_number(key, sequence + u64::from(count));
-        Ok(InodeId::new(slot, sequence))
-    }
-
-    /// New chunk ids of a slot: the first of `count`.
-    pub fn new_chunk_ids(&mut self, slot: Slot, count: u32) -> OpResult<ChunkId> {
-        let key = SystemKey::NextChunk(slot);
-        let sequence = self.number(key)?.max(1);
-        self.check_sequence(sequence, u64::from(count), Refusal::ChunkIdsUsedUp)?;
-        self.set_number(key, sequence + u64::from(count));
-        Ok(ChunkId::new(slot, sequence))
-    }
-
-    fn check_sequence(&self, sequence: u64, count: u64, used_up: Refusal) -> OpResult<()> {
-        if sequence.saturating_add(count) >= 1 << 48 {
-            return Err(used_up.into());
-        }
-        Ok(())
     }
 
     /// An inode has lost its last name, or its session: it goes once nobody has it open. The

@@ -35,6 +35,8 @@ pub(in crate::state) struct Journal {
     /// The first failure to read the state.
     failure: Option<Error>,
     command: Command,
+    /// The user of the command's request, if its session may be in another shard.
+    user: Option<String>,
     /// The fields that name a caller, by session and effective uid.
     callers: BTreeMap<(SessionId, Uid), Vec<u8>>,
     paths: Paths,
@@ -80,11 +82,17 @@ impl Journal {
             steps: 0,
             request: None,
         };
+        self.user = None;
     }
 
     /// Attributes the current command to a client's request, which runs as `uid`.
     pub fn set_request(&mut self, session: SessionId, number: RequestNumber, uid: Uid) {
         self.command.request = Some((session, number, uid));
+    }
+
+    /// Names the user of the current request, whose session need not be in this shard.
+    pub fn set_user(&mut self, user: &str) {
+        self.user = Some(user.to_owned());
     }
 
     /// The records of the entry, which has brought the state to `through`.
@@ -204,7 +212,13 @@ impl Journal {
         }
         let caller = match self.callers.entry((session, uid)) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(unknown) => unknown.insert(caller_fields(state, session, uid)?),
+            Entry::Vacant(unknown) => {
+                let name = match &self.user {
+                    Some(name) => Some(name.clone()),
+                    None => session::find(state, session)?.map(|record| record.user),
+                };
+                unknown.insert(caller_fields(state, &name.unwrap_or_default(), uid)?)
+            }
         };
         out.extend_from_slice(caller);
         out.extend_from_slice(b",\"request\":\"");
@@ -281,14 +295,12 @@ impl Journal {
 }
 
 /// The fields `user`, `uid` and, if the session's user acts for someone else, `on_behalf_of`.
-fn caller_fields(state: &dyn KvRead, session: SessionId, uid: Uid) -> Result<Vec<u8>> {
-    let name = session::find(state, session)?.map(|record| record.user);
-    let name = name.unwrap_or_default();
+fn caller_fields(state: &dyn KvRead, name: &str, uid: Uid) -> Result<Vec<u8>> {
     let mut fields = Vec::new();
     json::text(&mut fields, "user", name.as_bytes());
     json::key(&mut fields, "uid");
     json::number(&mut fields, uid.0.into());
-    if users::user(state, &name)?.is_some_and(|user| user.uid != uid) {
+    if users::user(state, name)?.is_some_and(|user| user.uid != uid) {
         let other = users::users(state)?
             .into_iter()
             .find(|user| user.uid == uid);

@@ -2,9 +2,10 @@
 
 use super::json;
 use crate::kv::{Family, KvRead};
+use crate::state::border::is_hidden;
 use crate::state::keys;
 use crate::state::records::InodeRecord;
-use crate::state::txn::{HIDDEN_DIRECTORY, KEPT_DIRECTORY, load};
+use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::PATH_LEN_MAX;
@@ -48,7 +49,7 @@ impl Paths {
             }
             let record: Option<InodeRecord> = load(state, Family::Inodes, &keys::inode(at))?;
             let is_in_tree = |record: &InodeRecord| {
-                record.links > 0 && ![at, HIDDEN_DIRECTORY, KEPT_DIRECTORY].contains(&record.parent)
+                record.links > 0 && record.parent != at && !is_hidden(record.parent)
             };
             let Some(record) = record.filter(is_in_tree) else {
                 json::inode(path, at);

@@ -65,9 +65,7 @@ pub(super) fn unless_delegated<T>(
         return run(txn).map(Ok);
     }
     let (mark, before) = (txn.mark(), Arc::clone(&txn.delegations));
-    txn.tracked().track(Arc::clone(&before));
-    let result = run(txn);
-    let mut entered = txn.tracked().finish();
+    let (result, mut entered) = entered_by(txn, run);
     let result = result?;
     if keeps_names(op) {
         entered.retain(|root| before.holder(*root) != Some(session));
@@ -78,6 +76,17 @@ pub(super) fn unless_delegated<T>(
     txn.roll_back(mark);
     txn.delegations = before;
     Ok(Err(entered))
+}
+
+/// Calls `run`. Returns its result and the roots of the delegated trees that it depends on.
+pub(super) fn entered_by<T>(
+    txn: &mut Txn<'_>,
+    run: impl FnOnce(&mut Txn<'_>) -> T,
+) -> (T, Vec<InodeId>) {
+    let table = Arc::clone(&txn.delegations);
+    txn.tracked().track(table);
+    let result = run(txn);
+    (result, txn.tracked().finish())
 }
 
 /// Whether an operation leaves all names alone. A holder may send those outside a batch, so that a large or locked file
@@ -125,7 +134,9 @@ fn make(
     let (root, session) = (attr.inode, actor.session);
     let has_space = txn.delegations.roots().count() < DELEGATIONS_MAX
         && txn.delegations.held_by(session).count() < DELEGATIONS_PER_SESSION_MAX;
-    let Some(above) = delegable_path(txn, parent)?.filter(|_| has_space) else {
+    // A transaction across shards only creates the directory.
+    let may_grant = has_space && !txn.is_planning();
+    let Some(above) = delegable_path(txn, parent)?.filter(|_| may_grant) else {
         return Ok(DelegationReply::Made { attr, grant: None });
     };
     let record = txn.referred_inode(root)?;
@@ -154,7 +165,7 @@ fn make(
 fn delegable_path(txn: &Txn<'_>, parent: InodeId) -> OpResult<Option<Vec<InodeId>>> {
     let (mut path, mut next) = (Vec::new(), Some(parent));
     while let Some(dir) = next {
-        let record = txn.referred_inode(dir)?;
+        let record = txn.referred_ancestor(dir)?;
         if path.len() == DELEGATED_DEPTH_MAX || record.policy != 0 || record.project != 0 {
             return Ok(None);
         }

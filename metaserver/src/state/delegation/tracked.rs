@@ -5,6 +5,7 @@
 
 use super::Table;
 use crate::kv::{Family, KvRead, Visit};
+use crate::state::prepared::ReadSet;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
@@ -16,6 +17,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 pub(crate) struct Tracked<S: ?Sized> {
     /// The state itself.
     pub inner: Box<S>,
+    /// Collects all reads, while locks are to be derived from them.
+    pub reads: Option<ReadSet>,
     /// The delegations to watch. Empty while nothing is tracked.
     tables: Vec<Arc<Table>>,
     entered: Mutex<BTreeSet<InodeId>>,
@@ -26,6 +29,7 @@ impl<S: ?Sized> Tracked<S> {
     pub fn new(inner: Box<S>) -> Tracked<S> {
         Tracked {
             inner,
+            reads: None,
             tables: Vec::new(),
             entered: Mutex::default(),
         }
@@ -54,6 +58,9 @@ impl<S: ?Sized> Tracked<S> {
     }
 
     fn note(&self, family: Family, key: &[u8]) {
+        if let Some(reads) = &self.reads {
+            reads.note(family, key);
+        }
         for table in &self.tables {
             // The keys of both families start with an inode id.
             if matches!(family, Family::Inodes | Family::Dentries)

@@ -2,7 +2,7 @@
 
 use super::{Parser, join};
 use quarry_common::Result;
-use quarry_common::ids::{ChunkId, DiskId, InodeId, PoolId, SessionId, Slot, Version};
+use quarry_common::ids::{ChunkId, DiskId, InodeId, PoolId, SessionId, ShardId, Slot, Version};
 use quarry_common::time::Nanos;
 
 /// A parsed key of `system`. Raft keeps its own keys in that family, with the prefix `raft/`.
@@ -62,6 +62,16 @@ pub enum SystemKey {
     UnencryptedReads,
     /// How many times `quarry fsck` has corrected counts.
     CountCorrections,
+    /// The number of this shard. The first shard does not store it.
+    Shard,
+    /// A prepared transaction, by its coordinator and number.
+    Prepared(ShardId, u64),
+    /// How many transactions are prepared, and whether one locks the whole shard.
+    PreparedSummary,
+    /// The locks of prepared transactions on an inode.
+    InodeLock(InodeId),
+    /// The locks of prepared transactions on a session.
+    SessionLock(SessionId),
 }
 
 const LAST_VERSION: &[u8] = b"last_version";
@@ -93,6 +103,11 @@ const UNENCRYPTED_READS: &[u8] = b"unencrypted_reads";
 const BALANCE_PAUSED: &[u8] = b"balance_paused";
 const MOVE_PACE: &[u8] = b"move_pace";
 const COUNT_CORRECTIONS: &[u8] = b"count_corrections";
+const SHARD: &[u8] = b"shard_number";
+const PREPARED: &[u8] = b"prepared/";
+const PREPARED_SUMMARY: &[u8] = b"prepared_summary";
+const INODE_LOCK: &[u8] = b"inode_lock/";
+const SESSION_LOCK: &[u8] = b"session_lock/";
 
 /// `system`: what the state knows of itself.
 pub fn system(part: SystemKey) -> Vec<u8> {
@@ -128,7 +143,26 @@ pub fn system(part: SystemKey) -> Vec<u8> {
         SystemKey::UnencryptedReads => UNENCRYPTED_READS.to_vec(),
         SystemKey::CountCorrections => COUNT_CORRECTIONS.to_vec(),
         SystemKey::Period(dir) => join(&[PERIOD, &dir.0.to_be_bytes()]),
+        SystemKey::Shard => SHARD.to_vec(),
+        SystemKey::Prepared(shard, number) => {
+            join(&[PREPARED, &shard.0.to_be_bytes(), &number.to_be_bytes()])
+        }
+        SystemKey::PreparedSummary => PREPARED_SUMMARY.to_vec(),
+        SystemKey::InodeLock(inode) => join(&[INODE_LOCK, &inode.0.to_be_bytes()]),
+        SystemKey::SessionLock(session) => join(&[SESSION_LOCK, &session.0.to_be_bytes()]),
     }
+}
+
+/// The prefix of all prepared transactions.
+pub fn prepared() -> Vec<u8> {
+    PREPARED.to_vec()
+}
+
+/// Reads the key of a prepared transaction: its coordinator and number.
+pub fn parse_prepared(key: &[u8]) -> Result<(ShardId, u64)> {
+    let mut parser = Parser::after(PREPARED, "a prepared transaction", key)?;
+    let parts = (ShardId(parser.u32()?), parser.u64()?);
+    parser.end(parts)
 }
 
 /// The prefix of all chunks that lost their last reference and are not doomed yet.
@@ -292,6 +326,9 @@ mod tests {
         let fragmented = system(SystemKey::Fragmented(i));
         assert!(fragmented.starts_with(&super::fragmented()));
         assert_eq!(parse_fragmented(&fragmented).unwrap(), i);
+        let voted = system(SystemKey::Prepared(ShardId(3), 77));
+        assert!(voted.starts_with(&prepared()));
+        assert_eq!(parse_prepared(&voted).unwrap(), (ShardId(3), 77));
         let place = (PoolId(3), ChunkId(99));
         let unreferenced = system(SystemKey::Unreferenced(place.0, place.1));
         assert!(unreferenced.starts_with(&super::unreferenced()));

@@ -3,14 +3,16 @@
 
 mod ranges;
 mod reply_cache;
+mod request;
 #[cfg(test)]
 mod tests;
 mod unnamed;
 
 pub use crate::deprecated::state_session::*;
 pub use ranges::{OpenRanges, RANGES_MAX, add_range, check_own, mark};
-pub(crate) use reply_cache::record_refusal;
+pub(crate) use reply_cache::replace;
 pub use reply_cache::{Admission, ReplyCache, admit, record, settle};
+pub use request::Request;
 pub use unnamed::{UNNAMED_MAX, hold, holds, release};
 
 use super::data_records::{AnswersRecord, LostAnswersRecord, LostSessionRecord, SessionRecord};
@@ -73,7 +75,7 @@ pub fn all(state: &dyn KvRead) -> Result<Vec<(SessionId, SessionRecord)>> {
     }
 }
 
-/// Opens a session. Its id has the incarnation of the map on top, so that none is ever used again.
+/// Opens a session. Its id has the shard and the incarnation of the map on top, so that none is ever used again.
 pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<SessionId> {
     let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
     let sequence = txn.number(SystemKey::NextSession)?.max(1);
@@ -81,7 +83,7 @@ pub fn open(txn: &mut Txn<'_>, user: String, certificate: [u8; 32]) -> OpResult<
         return Err(Error::new(Code::ClusterFull, "all session numbers are used up").into());
     }
     txn.set_number(SystemKey::NextSession, sequence + 1);
-    let session = SessionId(u64::from(incarnation) << 48 | sequence);
+    let session = SessionId::new(txn.shard(), incarnation, sequence);
     let opened = txn.version();
     let record = SessionRecord {
         user,
@@ -192,8 +194,9 @@ fn gone(txn: &Txn<'_>, session: SessionId, number: RequestNumber) -> OpResult<Er
         &keys::system(SystemKey::LostSession(session)),
     )?;
     let incarnation = Epoch(txn.number(SystemKey::Epoch)?).incarnation();
-    let next = u64::from(incarnation) << 48 | txn.number(SystemKey::NextSession)?.max(1);
-    let existed = session != SessionId::NONE && session.0 < next;
+    let sequence = txn.number(SystemKey::NextSession)?.max(1);
+    let next = SessionId::new(txn.shard(), incarnation, sequence);
+    let existed = session != SessionId::NONE && session < next;
     let may_be_done = match lost {
         Some(lost) => number <= lost.last,
         None => existed,

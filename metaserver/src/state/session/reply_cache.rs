@@ -204,7 +204,7 @@ fn admit_late(
 }
 
 /// Caches the refusal of an admitted request, with the text that the feature level prescribes.
-pub(crate) fn record_refusal(
+pub(super) fn record_refusal(
     txn: &mut Txn<'_>,
     session: SessionId,
     number: RequestNumber,
@@ -241,6 +241,27 @@ pub fn record(
     kept.record.answers.insert(number, answer);
     kept.changed = true;
     Ok(())
+}
+
+/// Replaces or removes the cached reply to a request, unless the session has acknowledged it meanwhile.
+pub(crate) fn replace(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    number: RequestNumber,
+    answer: Option<&Bytes>,
+) -> OpResult<()> {
+    let Some(kept) = kept(txn, session)? else {
+        return Ok(());
+    };
+    let Some(old) = kept.record.answers.remove(&number) else {
+        return Ok(());
+    };
+    kept.len -= weight(&old.answer, kept.level);
+    kept.changed = true;
+    match answer {
+        Some(answer) => record(txn, session, number, old.body_hash, answer),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -1,0 +1,83 @@
+//! Applies a client's mutation exactly once, unless it has to wait or needs other shards.
+
+use super::{AppliedCommand, encode_answer, whole};
+use crate::state::command::{Answer, Reply};
+use crate::state::session::Request;
+use crate::state::txn::{Actor, Txn};
+use crate::state::{delegation, ops, prepared};
+use bytes::Bytes;
+use quarry_common::Result;
+use quarry_common::token::Receipt;
+use quarry_common::wire::meta::{Caller, Op};
+
+/// What became of an attempt to run an operation.
+enum Attempt {
+    /// It was applied or refused.
+    Answered(Answer),
+    /// It was rolled back, and this tells the leader why. The request is still to be run.
+    Deferred(Reply),
+}
+
+/// Runs a mutation, or returns the answer that was recorded for the same request.
+pub(super) fn mutate(
+    txn: &mut Txn<'_>,
+    request: Request,
+    caller: &Caller,
+    op: &Op,
+    confirmed: Result<Vec<Receipt>>,
+) -> Result<(Bytes, Option<AppliedCommand>)> {
+    let (session, number) = (request.session, request.number);
+    if let Some(answer) = request.earlier_answer(txn, ends_with_session(op))? {
+        return Ok((answer, None));
+    }
+    if let Some(journal) = &mut txn.journal {
+        journal.set_request(session, number, caller.uid);
+    }
+    if let Op::TakeSnapshot { .. } | Op::RemoveTree { .. } = op {
+        // They note what is below a directory.
+        txn.settle_usage()?;
+    }
+    let answer = match &confirmed {
+        Ok(confirmed) => {
+            let actor = Actor {
+                caller,
+                session,
+                confirmed,
+            };
+            match attempt(txn, &actor, op)? {
+                Attempt::Answered(answer) => answer,
+                Attempt::Deferred(reply) => return Ok((encode_answer(&Ok(reply)), None)),
+            }
+        }
+        Err(error) => Err(error.clone()),
+    };
+    let answer = request.conclude(txn, &answer)?;
+    let ran = AppliedCommand {
+        request: Some((session, number)),
+        touched: txn.take_touched(),
+    };
+    Ok((answer, Some(ran)))
+}
+
+fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
+    let result = delegation::unless_delegated(txn, actor.session, op, |txn| {
+        prepared::unless_locked(txn, |txn| {
+            txn.unless_crossing(|txn| whole(txn, |txn| ops::run(txn, actor, op)))
+        })
+    });
+    Ok(match result? {
+        Err(roots) => Attempt::Deferred(Reply::Recall(roots)),
+        Ok(None) => Attempt::Deferred(Reply::Locked),
+        Ok(Some(None)) => Attempt::Deferred(Reply::NeedsTransaction),
+        Ok(Some(Some(result))) => Attempt::Answered(result.map(Reply::Op)),
+    })
+}
+
+/// Whether something that an operation gives ends with its session.
+fn ends_with_session(op: &Op) -> bool {
+    match op {
+        Op::Lock { .. } | Op::GrantRange { .. } | Op::CreateUnnamed { .. } => true,
+        Op::List { ops, .. } => ops.iter().any(ends_with_session),
+        _ => false,
+    }
+}

@@ -1,0 +1,108 @@
+//! What a [`Txn`] needs in a cluster of several shards: its shard, the reads that locks are derived from, and versions
+//! that another shard has chosen.
+
+use super::{Txn, TxnMark, load};
+use crate::kv::{Family, KvRead, Mark, Overlay};
+use crate::state::keys::{self, SystemKey};
+use crate::state::op_error::OpError;
+use crate::state::prepared::{self, ReadSet};
+use crate::state::records::NumberRecord;
+use quarry_common::ids::{ShardId, Version};
+use quarry_common::time::Nanos;
+use quarry_common::{Code, Error, Result};
+
+/// The shard that a state belongs to. Only the shards after the first store their number.
+pub fn shard_of(state: &dyn KvRead) -> Result<ShardId> {
+    let record: Option<NumberRecord> =
+        load(state, Family::System, &keys::system(SystemKey::Shard))?;
+    let number = u32::try_from(record.unwrap_or_default().0);
+    let damaged = |_| Error::malformed("the number of the shard is damaged");
+    number.map(ShardId).map_err(damaged)
+}
+
+/// The facts about its shard that every mutation needs. No mutation changes them.
+#[derive(Clone, Copy, Debug, Default)]
+pub(in crate::state) struct ShardState {
+    id: ShardId,
+    has_prepared: bool,
+}
+
+impl Txn<'_> {
+    /// The shard, as of the last [`Txn::load_shard`] or [`Txn::set_shard`].
+    pub fn shard(&self) -> ShardId {
+        self.shard_state.id
+    }
+
+    /// Makes an empty state that of a shard.
+    pub fn set_shard(&mut self, shard: ShardId) {
+        self.shard_state.id = shard;
+        self.set_number(SystemKey::Shard, shard.0.into());
+    }
+
+    /// Reads which shard this is and whether it has prepared transactions.
+    pub fn load_shard(&mut self) -> Result<()> {
+        self.shard_state = ShardState {
+            id: shard_of(self.state())?,
+            has_prepared: prepared::any(self.state())?,
+        };
+        Ok(())
+    }
+
+    pub(in crate::state) fn has_prepared(&self) -> bool {
+        self.shard_state.has_prepared
+    }
+
+    /// Stops a command that cannot run in this shard alone. However the returned error is passed on, the command is
+    /// rolled back and answered with [`Reply::NeedsTransaction`](crate::state::command::Reply::NeedsTransaction).
+    pub fn needs_transaction(&self) -> OpError {
+        self.crosses_border.set(true);
+        Error::new(Code::CrossDevice, "the operation involves another shard").into()
+    }
+
+    /// Calls `run`. If that [needs a transaction](Txn::needs_transaction), it is rolled back and the result is `None`.
+    pub(in crate::state) fn unless_crossing<T>(
+        &mut self,
+        run: impl FnOnce(&mut Txn<'_>) -> Result<T>,
+    ) -> Result<Option<T>> {
+        let mark = self.mark();
+        self.take_crossing();
+        let result = run(self)?;
+        if self.take_crossing() {
+            self.roll_back(mark);
+            return Ok(None);
+        }
+        Ok(Some(result))
+    }
+
+    /// Whether [`Txn::needs_transaction`] was called since this was last asked.
+    pub(in crate::state) fn take_crossing(&self) -> bool {
+        self.crosses_border.take()
+    }
+
+    /// Records all reads until [`Txn::take_reads`].
+    pub(in crate::state) fn record_reads(&mut self) {
+        self.state.reads = Some(ReadSet::default());
+    }
+
+    pub(in crate::state) fn take_reads(&mut self) -> ReadSet {
+        self.state.reads.take().unwrap_or_default()
+    }
+
+    pub(in crate::state) fn overlay(&self) -> &Overlay<'_> {
+        &self.state.inner
+    }
+
+    /// Continues at a version that another shard chose, and at a time of this shard's own. Were the time to follow the
+    /// version, one wrong clock would end undelete periods and retention locks in every shard.
+    pub(in crate::state) fn jump_to(&mut self, version: Version, time: Nanos) {
+        let time_us = u64::try_from(time.0 / 1_000).unwrap_or(0);
+        self.version_lead = version.0.saturating_sub(time_us);
+        (self.version, self.time) = (version, time);
+    }
+}
+
+impl TxnMark {
+    pub(in crate::state) fn overlay(&self) -> Mark {
+        self.state
+    }
+}
