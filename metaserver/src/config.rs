@@ -1,5 +1,6 @@
 //! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
+use crate::commit::Protocol;
 use crate::raft::Timing;
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
@@ -75,6 +76,9 @@ pub struct MetaserverConfig {
     /// This many rotated audit logs are kept, and older ones are deleted. 0 keeps all.
     #[serde(default = "default_audit_log_keep")]
     pub audit_log_keep: u32,
+    /// The commit protocol of the transactions that this server coordinates among three or more shards.
+    #[serde(default)]
+    pub commit_protocol: Protocol,
     /// The program `quarry`, which makes the backups of schedules; without, there are none.
     #[serde(skip)]
     pub program: Option<PathBuf>,
@@ -99,6 +103,7 @@ impl MetaserverConfig {
             audit_log: None,
             audit_log_max_mib: default_audit_log_max_mib(),
             audit_log_keep: default_audit_log_keep(),
+            commit_protocol: Protocol::default(),
             program: None,
         }
     }

@@ -36,6 +36,7 @@ pub const KEYS: &[&str] = &[
     "audit_log_keep",
     "heartbeat_interval_ms",
     "election_timeout_ms",
+    "commit_protocol",
     "dashboard_listen",
     "dashboard_url",
     "dashboard_cert",
@@ -103,6 +104,9 @@ pub struct Run {
     /// metaservers exceeds 300 ms [default: 700]
     #[arg(long, value_name = "MS", env = "QUARRY_ELECTION_TIMEOUT_MS", value_parser = setting(Unit::Milliseconds))]
     election_timeout_ms: Option<i64>,
+    /// Commit protocol for changes that span three or more shards [default: three-phase]
+    #[arg(long, value_name = "PROTOCOL", env = "QUARRY_COMMIT_PROTOCOL", value_parser = ["three-phase", "two-phase"])]
+    commit_protocol: Option<String>,
     /// Append a line of JSON to this file for every change of the namespace [default: off]
     #[arg(long, value_name = "FILE", env = "QUARRY_AUDIT_LOG")]
     audit_log: Option<PathBuf>,
@@ -230,6 +234,7 @@ impl Run {
         file.set("flap_wait_seconds", self.flap_wait_seconds);
         file.set("heartbeat_interval_ms", self.heartbeat_interval_ms);
         file.set("election_timeout_ms", self.election_timeout_ms);
+        file.set("commit_protocol", self.commit_protocol.clone());
         file.set("audit_log_max_mib", self.audit_log_max_mib);
         file.set("audit_log_keep", self.audit_log_keep);
         if let Some(log) = server::path(&mut file, "audit_log", &self.audit_log)? {
