@@ -2,6 +2,7 @@
 
 mod appends;
 mod backups;
+mod commit;
 mod dataservers;
 mod disks;
 mod drain;
