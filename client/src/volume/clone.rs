@@ -25,7 +25,7 @@ fn with_size(size: u64) -> SetAttr {
 impl Client {
     /// Creates a volume at `to` that shares the chunks of the file at `from`, which may be a path through `.snapshot`.
     /// The clone appears whole or not at all, and gives the group and others no access that the source denies them.
-    /// Its size is rounded up to a multiple of [`VOLUME_SECTOR_LEN`].
+    /// Its size is rounded up to a multiple of [`VOLUME_SECTOR_LEN`]. A clone in another shard is a full copy.
     ///
     /// The clone has the committed contents of one point in time, so it includes every write that was flushed before the
     /// call. If the source has many extents and changes meanwhile, this takes a temporary snapshot of its directory. That
@@ -116,9 +116,9 @@ impl Client {
         let (mut at, mut step) = (0, before.size);
         while at < before.size {
             let wanted = step.min(before.size - at);
-            let (len, _) = self.clone_range((from, at), (to, at), wanted).await?;
-            // One command is atomic, whatever is written before or after it.
-            if len == before.size {
+            let len = self.copy_range((from, at), (to, at), wanted).await?;
+            // One command is atomic, whatever is written before or after it. A copy between shards is not.
+            if len == before.size && from.shard() == to.shard() {
                 break;
             }
             if len == 0 || self.current_attr(from).await?.data_version != before.data_version {
