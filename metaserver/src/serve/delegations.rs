@@ -71,10 +71,18 @@ impl Service {
         let recalls = &self.invalidations.recalls;
         if let Some(table) = recalls.written() {
             let roots: Vec<InodeId> = table.below(dir).collect();
-            let until = Instant::now() + RECALL_READ_WAIT;
-            let _timer = trace::phase(Phase::Recall);
-            recalls.recall_for_read(&roots, until).await;
+            self.recall_briefly(&roots).await;
         }
+    }
+
+    /// Recalls delegations, and waits for them as long as a read would.
+    pub(super) async fn recall_briefly(&self, roots: &[InodeId]) {
+        let until = Instant::now() + RECALL_READ_WAIT;
+        let _timer = trace::phase(Phase::Recall);
+        self.invalidations
+            .recalls
+            .recall_for_read(roots, until)
+            .await;
     }
 
     /// Why a mutation has not been applied yet. Clients of every release resend it.
@@ -138,14 +146,5 @@ impl Service {
         let signed = openings.into_iter().map(|token| self.sign(peer, token));
         let openings = signed.collect();
         DelegationReply::Applied { openings }
-    }
-}
-
-/// The directory of which an operation takes a snapshot.
-pub(super) fn snapshot_of(op: &Op) -> Option<InodeId> {
-    match op {
-        Op::TakeSnapshot { dir, .. } => Some(*dir),
-        Op::Once { ops, .. } => ops.iter().find_map(snapshot_of),
-        _ => None,
     }
 }

@@ -67,18 +67,21 @@ async fn pass(service: &Arc<Service>, backups: &mut Backups) -> Result<()> {
     let mut all = schedules(&*service.kv, None)?;
     let next = all.partition_point(|(dir, number, _)| Some((*dir, *number)) <= backups.last());
     all.rotate_left(next);
+    let mut failed = None;
     for (dir, number, schedule) in all {
         if let Some(ran_for) = due(&schedule, now) {
             service.recall_below(dir).await;
             let run = service.run(dir, number, &schedule.plan, ran_for)?;
-            let action = Action::RunSchedule { dir, number, run };
-            service.propose(Default::default(), action).await?;
-            backups.handle_ran((dir, number));
+            match Box::pin(service.as_leader().run_schedule(dir, number, run)).await {
+                Ok(()) => backups.handle_ran((dir, number)),
+                // A shard that is down must not hold up the schedules of other directories.
+                Err(error) => failed = Some(error),
+            }
         } else if let Some(target) = &schedule.plan.backup {
             backups.begin(service, (dir, number), &schedule, target)?;
         }
     }
-    Ok(())
+    failed.map_or(Ok(()), Err)
 }
 
 /// The time for which a schedule is to run now, if it is.

@@ -5,9 +5,10 @@
 
 use crate::kv::{Family, KvRead};
 use crate::state::op_error::OpResult;
-use crate::state::ops;
 use crate::state::records::Record;
+use crate::state::transaction::Update;
 use crate::state::txn::{Actor, Txn, load};
+use crate::state::{ops, planning};
 use quarry_common::ids::Uid;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{CallKey, Expectation, Op, OpReply, Outcome};
@@ -81,8 +82,7 @@ pub fn once(
         },
         _ => ops::list::list(txn, actor, expectations, ops)?,
     };
-    let at = txn.time();
-    remember(txn, CallRecord { uid, key, at })?;
+    remember(txn, uid, key)?;
     Ok(reply)
 }
 
@@ -91,6 +91,7 @@ fn is_allowed(op: &Op) -> bool {
     matches!(
         op,
         Op::Mkdir { .. }
+            | Op::MkdirInShard { .. }
             | Op::Symlink { .. }
             | Op::Link { .. }
             | Op::Unlink { .. }
@@ -107,7 +108,10 @@ fn is_allowed(op: &Op) -> bool {
     )
 }
 
-fn remember(txn: &mut Txn<'_>, call: CallRecord) -> OpResult<()> {
+pub(in crate::state) fn remember(txn: &mut Txn<'_>, uid: Uid, key: CallKey) -> OpResult<()> {
+    let (shard, at) = (txn.shard(), txn.time());
+    planning::record_update(txn, || Update::Call(shard, key));
+    let call = CallRecord { uid, key, at };
     let mut queue: CallQueueRecord = txn.get(Family::System, QUEUE_KEY)?.unwrap_or_default();
     for position in (queue.first..queue.next).take(2) {
         let oldest = txn.get::<CallRecord>(Family::System, &by_position(position))?;

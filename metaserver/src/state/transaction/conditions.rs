@@ -2,6 +2,7 @@
 
 use super::Run;
 use crate::state::op_error::OpResult;
+use crate::state::planning;
 use crate::state::text::quoted;
 use quarry_common::wire::meta::{Condition, Expected, FileKind, FileVersion};
 use quarry_common::{Code, Error};
@@ -22,8 +23,9 @@ impl Run<'_, '_> {
                     FileKind::Symlink => self.stat(path, true)?,
                     _ => None,
                 };
-                if version.matches(&found) || target.is_some_and(|target| version.matches(&target))
-                {
+                let mut candidates = std::iter::once(&found).chain(&target);
+                if let Some(unchanged) = candidates.find(|attr| version.matches(attr)) {
+                    planning::record_contents(self.txn, unchanged.inode);
                     return Ok(());
                 }
                 format!("has changed: its version is {}", FileVersion::of(&found))

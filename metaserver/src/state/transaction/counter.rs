@@ -1,6 +1,6 @@
 //! Adds to a counter: reads the number in a small file and writes the sum, in one command.
 
-use super::Run;
+use super::{Run, Update};
 use crate::state::access::AccessMask;
 use crate::state::acls;
 use crate::state::audit::{Target, Value};
@@ -8,6 +8,7 @@ use crate::state::extents::Edit;
 use crate::state::extents::span::Span;
 use crate::state::op_error::OpResult;
 use crate::state::ops::contents;
+use crate::state::planning;
 use crate::state::records::{ExtentSource, InodeRecord};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{NewMode, Staged, View};
@@ -27,7 +28,7 @@ impl Run<'_, '_> {
         Ok(())
     }
 
-    fn add_to_file(&mut self, inode: InodeId, amount: i64) -> OpResult<i64> {
+    pub(super) fn add_to_file(&mut self, inode: InodeId, amount: i64) -> OpResult<i64> {
         let before = contents::readable(self.txn, self.actor, View::Live, inode)?;
         // As with open(2), the mode also binds the owner.
         acls::check(self.txn, self.actor, inode, &before, AccessMask::WRITE)?;
@@ -53,6 +54,8 @@ impl Run<'_, '_> {
         let fields = [("size", Value::Number(record.size))];
         self.txn
             .audit("write", Target::Inode(inode, &record), &fields);
+        planning::record_contents(self.txn, inode);
+        planning::record_update(self.txn, || Update::Add(inode, amount));
         Ok(new)
     }
 

@@ -12,16 +12,18 @@ mod remove;
 mod steps;
 #[cfg(test)]
 mod tests;
+mod update;
 
 pub use object::change_object;
 pub use publish_path::publish_path;
+pub use update::Update;
 
 use super::op_error::{OpError, OpResult};
 use super::refusal::stored_text;
-use super::session;
 use super::txn::{Actor, Txn};
+use super::{ops, planning, session};
 use quarry_common::limits::{LINKS_MAX, TRANSACTION_ENTRIES_MAX, TRANSACTION_STEPS_MAX};
-use quarry_common::wire::meta::{Outcome, Position, Transaction};
+use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Transaction};
 use quarry_common::{Code, Error};
 
 /// The limit on the records that a transaction examines to resolve paths and to find ancestors ([`Txn::see_names`]). It
@@ -54,6 +56,7 @@ pub fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, transaction: &Transaction) -> O
     let counters = run.counters;
     if applied.is_err() || transaction.dry_run {
         txn.roll_back(mark);
+        planning::record(txn, |recorder| recorder.steps.clear());
     }
     match applied {
         Ok(()) => {
@@ -83,13 +86,20 @@ impl<'r, 't> Run<'r, 't> {
     fn apply(&mut self, transaction: &Transaction) -> Result<(), (Position, OpError)> {
         for (at, condition) in (0..).zip(&transaction.conditions) {
             let checked = self.check(condition);
+            let checked = planning::unless_incomplete(self.txn, checked);
             checked.map_err(|error| (Position::Condition(at), error))?;
         }
         for (at, step) in (0..).zip(&transaction.steps) {
             let applied = self.step(step);
+            let applied = planning::unless_incomplete(self.txn, applied);
             applied.map_err(|error| (Position::Step(at), error))?;
         }
         Ok(())
+    }
+
+    /// Runs an operation. Every change goes through here or is an [`Update`], so that a dry run can record it.
+    fn op(&mut self, op: Op) -> OpResult<OpReply> {
+        ops::run(self.txn, self.actor, &op)
     }
 
     /// Refuses to go on once the transaction has examined too many records. Every command delays all others.

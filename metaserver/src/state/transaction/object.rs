@@ -6,9 +6,10 @@
 #[cfg(test)]
 mod tests;
 
-use super::Run;
+use super::{Run, Update};
 use crate::state::op_error::{OpError, OpResult};
-use crate::state::ops::{mkdir, publish, rmdir, unlink, xattrs};
+use crate::state::ops::xattrs;
+use crate::state::planning;
 use crate::state::read::object::{Location, locate, xattr_or_empty};
 use crate::state::schedules::schedules;
 use crate::state::text::quoted;
@@ -20,7 +21,7 @@ use quarry_common::wire::meta::object::{
     stamp,
 };
 use quarry_common::wire::meta::{
-    Attr, Contents, Expected, FileKind, NewMode, OpReply, Publish, XattrMode,
+    Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, XattrMode,
 };
 use quarry_common::{Code, Error};
 
@@ -79,6 +80,9 @@ impl Run<'_, '_> {
             let text = format!("'{}': the precondition does not hold", quoted(&path.key));
             return Err(Error::new(Code::Changed, text).into());
         }
+        if let (Some(Expected::Unchanged(_)), Some(object)) = (expected, location.object()) {
+            planning::record_contents(self.txn, object.inode);
+        }
         Ok(location)
     }
 
@@ -107,36 +111,31 @@ impl Run<'_, '_> {
         let (mut parent, last) = (location.dir, names.len() - 1);
         for name in &names[depth..last] {
             parent = self.make_directory(parent, name, put.umask)?;
-            self.attach(parent, &[(OBJECT_XATTR, IMPLICIT)])?;
+            self.attach(parent, &[], &[(OBJECT_XATTR, IMPLICIT)])?;
         }
-        let (inode, value) = match is_directory {
+        let (inode, marker, digest): (_, &[u8], &[u8]) = match is_directory {
             true => (
                 self.make_directory(parent, names[last], put.umask)?,
-                MARKER.to_vec(),
+                MARKER,
+                &[],
             ),
-            false => self.make_file(parent, names[last], put)?,
+            false => (self.make_file(parent, names[last], put)?, &[], &put.digest),
         };
         let values = [
-            (OBJECT_XATTR, value.as_slice()),
+            (OBJECT_XATTR, marker),
             (METADATA_XATTR, put.metadata.as_slice()),
             (TAGS_XATTR, put.tags.as_slice()),
         ];
-        self.attach(inode, &values)
+        self.attach(inode, digest, &values)
     }
 
     fn make_directory(&mut self, parent: InodeId, name: &[u8], umask: u16) -> OpResult<InodeId> {
-        let mode = NewMode { bits: 0o777, umask };
-        let made = mkdir::mkdir(self.txn, self.actor, parent, name, mode)?;
+        let (name, mode) = (name.to_vec(), NewMode { bits: 0o777, umask });
+        let made = self.op(Op::Mkdir { parent, name, mode })?;
         Ok(attr_of(made)?.inode)
     }
 
-    /// Publishes the file, and returns it with its stamp.
-    fn make_file(
-        &mut self,
-        parent: InodeId,
-        name: &[u8],
-        put: &ObjectPut,
-    ) -> OpResult<(InodeId, Vec<u8>)> {
+    fn make_file(&mut self, parent: InodeId, name: &[u8], put: &ObjectPut) -> OpResult<InodeId> {
         if let Contents::Unnamed(inode) = put.contents {
             self.inherit_group(inode, parent)?;
         }
@@ -152,19 +151,24 @@ impl Run<'_, '_> {
             xattrs: Vec::new(),
             contents: put.contents.clone(),
         };
-        let attr = attr_of(publish::publish(self.txn, self.actor, &file)?)?;
-        let value = match put.digest.is_empty() {
-            true => Vec::new(),
-            false => stamp(&attr, &put.digest),
-        };
-        Ok((attr.inode, value))
+        Ok(attr_of(self.op(Op::Publish(file))?)?.inode)
     }
 
-    /// Gives an inode that this command has named the attributes that are not empty. The mode that it has inherited does
-    /// not restrict that.
-    fn attach(&mut self, inode: InodeId, values: &[(&[u8], &[u8])]) -> OpResult<Attr> {
+    /// Gives an inode that this command has named the stamp of its digest and other attributes, unless they are empty.
+    /// The mode that it has inherited does not restrict that.
+    pub(super) fn attach(
+        &mut self,
+        inode: InodeId,
+        digest: &[u8],
+        values: &[(&[u8], &[u8])],
+    ) -> OpResult<Attr> {
         let mut record = self.txn.referred_inode(inode)?;
-        for (name, value) in values.iter().filter(|(_, value)| !value.is_empty()) {
+        let stamp = match digest.is_empty() {
+            true => Vec::new(),
+            false => stamp(&record.attr(inode, None), digest),
+        };
+        let all = std::iter::once((OBJECT_XATTR, stamp.as_slice())).chain(values.iter().copied());
+        for (name, value) in all.filter(|(_, value)| !value.is_empty()) {
             if value.len() > XATTR_LEN_MAX {
                 let text = format!(
                     "the value of '{}' exceeds {XATTR_LEN_MAX} bytes",
@@ -175,6 +179,13 @@ impl Run<'_, '_> {
             xattrs::keep(self.txn, inode, &mut record, name, value, XattrMode::Set)?;
         }
         self.txn.put_inode(inode, &mut record)?;
+        planning::record_update(self.txn, || Update::Attach {
+            inode,
+            digest: digest.to_vec(),
+            values: (values.iter())
+                .map(|(name, value)| (name.to_vec(), value.to_vec()))
+                .collect(),
+        });
         self.txn.attr(inode, &record)
     }
 
@@ -189,9 +200,15 @@ impl Run<'_, '_> {
         let names = [OBJECT_XATTR, METADATA_XATTR, TAGS_XATTR];
         for (name, value) in names.into_iter().zip(values) {
             if !value.is_empty() {
-                xattrs::set_xattr(self.txn, self.actor, dir, name, value, XattrMode::Set)?;
+                self.op(Op::SetXattr {
+                    inode: dir,
+                    name: name.to_vec(),
+                    value: value.to_vec(),
+                    mode: XattrMode::Set,
+                })?;
             } else if !self.xattr(dir, name)?.is_empty() {
-                xattrs::remove_xattr(self.txn, self.actor, dir, name)?;
+                let name = name.to_vec();
+                self.op(Op::RemoveXattr { inode: dir, name })?;
             }
         }
         Ok(())
@@ -209,11 +226,9 @@ impl Run<'_, '_> {
         let (names, mut dir) = (path.names(), location.dir);
         let name = names[location.above.len()];
         match entry.kind {
-            FileKind::File if location.is_object => {
-                unlink::unlink(self.txn, self.actor, dir, name)?;
-            }
+            FileKind::File if location.is_object => self.unlink(dir, name)?,
             FileKind::Directory if path.is_directory() && entry.size == 0 => {
-                rmdir::rmdir(self.txn, self.actor, dir, name)?;
+                self.rmdir(dir, name)?;
             }
             FileKind::Directory if location.is_object => {
                 return self.replace_values(entry.inode, [IMPLICIT, &[], &[]]);
@@ -233,10 +248,11 @@ impl Run<'_, '_> {
     /// the caller may remove it. Returns whether it was removed.
     fn prune(&mut self, parent: InodeId, name: &[u8], dir: InodeId) -> OpResult<bool> {
         let record = self.txn.referred_inode(dir)?;
-        if record.entries > 0
-            || record.undelete.is_some()
-            || self.xattr(dir, OBJECT_XATTR)? != IMPLICIT
-        {
+        if record.entries > 0 {
+            planning::record_occupied(self.txn, dir, record.entries);
+            return Ok(false);
+        }
+        if record.undelete.is_some() || self.xattr(dir, OBJECT_XATTR)? != IMPLICIT {
             return Ok(false);
         }
         let planned = schedules(self.txn.state(), Some(dir)).map_err(OpError::Broken)?;
@@ -244,8 +260,8 @@ impl Run<'_, '_> {
             return Ok(false);
         }
         let mark = self.txn.mark();
-        match rmdir::rmdir(self.txn, self.actor, parent, name) {
-            Ok(_) => Ok(true),
+        match self.rmdir(parent, name) {
+            Ok(()) => Ok(true),
             Err(OpError::Refused(_)) => {
                 self.txn.roll_back(mark);
                 Ok(false)

@@ -109,12 +109,16 @@ impl Run<'_, '_> {
         let resolved = walk(&state, self.actor.caller);
         let (reads, has_failed) = (state.reads.into_inner(), state.has_failed.into_inner());
         self.txn.see_names(reads);
-        resolved.map_err(
-            |error| match !has_failed && REFUSALS.contains(&error.code) {
-                true => OpError::Refused(error),
-                false => OpError::Broken(error),
-            },
-        )
+        resolved.map_err(|error| match error.code {
+            _ if has_failed => OpError::Broken(error),
+            // A dry run has the inodes of all shards, so to it this one does not exist.
+            Code::CrossDevice if self.txn.is_planning() => {
+                Error::new(Code::Stale, format!("{error}, and no longer exists")).into()
+            }
+            Code::CrossDevice => self.txn.needs_transaction(),
+            code if REFUSALS.contains(&code) => OpError::Refused(error),
+            _ => OpError::Broken(error),
+        })
     }
 
     /// The attributes at a path, or `None` if it leads nowhere. `follow` applies to a final symbolic link.

@@ -2,10 +2,9 @@
 
 use super::Run;
 use crate::state::op_error::OpResult;
-use crate::state::ops::publish::publish;
 use crate::state::txn::{Actor, Txn};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{OpReply, Publish};
+use quarry_common::wire::meta::{Op, OpReply, Publish};
 use quarry_common::{Code, Error};
 
 /// Resolves the name of `file` as a transaction resolves the destination of a write, and publishes it there.
@@ -14,11 +13,12 @@ pub fn publish_path(txn: &mut Txn<'_>, actor: &Actor<'_>, file: &Publish) -> OpR
         let text = "the parent of a file that is published by path must be the root directory";
         return Err(Error::new(Code::Invalid, text).into());
     }
-    let entry = Run::new(txn, actor).written_entry(&file.name)?;
+    let mut run = Run::new(txn, actor);
+    let entry = run.written_entry(&file.name)?;
     let resolved = Publish {
         parent: entry.parent.inode,
         name: entry.name,
         ..file.clone()
     };
-    publish(txn, actor, &resolved)
+    run.op(Op::Publish(resolved))
 }

@@ -5,12 +5,11 @@ use super::paths::{if_present, not_found};
 use crate::kv::{Family, after_prefix};
 use crate::state::access::AccessMask;
 use crate::state::op_error::OpResult;
-use crate::state::ops::{rmdir, unlink};
 use crate::state::records::DentryRecord;
 use crate::state::text::quoted;
-use crate::state::{acls, keys};
+use crate::state::{acls, keys, planning};
 use quarry_common::ids::InodeId;
-use quarry_common::wire::meta::{FileKind, Removal};
+use quarry_common::wire::meta::{FileKind, Op, Removal};
 use quarry_common::{Code, Error};
 use std::ops::ControlFlow;
 
@@ -42,9 +41,7 @@ impl Run<'_, '_> {
                 let text = format!("'{}' is a directory: use 'rm -r' or 'rmdir'", quoted(path));
                 Err(Error::new(Code::IsDirectory, text).into())
             }
-            (Removal::EmptyDirectory, _) => {
-                rmdir::rmdir(self.txn, self.actor, entry.parent, &entry.name).map(drop)
-            }
+            (Removal::EmptyDirectory, _) => self.rmdir(entry.parent, &entry.name),
             (Removal::Tree, _) => self.remove_tree(entry),
             (Removal::File | Removal::FileOrEmptyDirectory, _) => self.remove_entry(&entry),
         }
@@ -57,8 +54,9 @@ impl Run<'_, '_> {
         let mut next = 0;
         while let Some(entry) = entries.get(next) {
             if entry.kind == FileKind::Directory {
-                let children = self.children(entry.inode)?;
-                entries.extend(children);
+                let children = self.children(entry.inode);
+                let children = planning::unless_incomplete(self.txn, children)?;
+                entries.extend(children.unwrap_or_default());
             }
             next += 1;
         }
@@ -92,10 +90,19 @@ impl Run<'_, '_> {
 
     fn remove_entry(&mut self, entry: &Entry) -> OpResult<()> {
         self.check_effort()?;
-        let removed = match entry.kind {
-            FileKind::Directory => rmdir::rmdir(self.txn, self.actor, entry.parent, &entry.name),
-            _ => unlink::unlink(self.txn, self.actor, entry.parent, &entry.name),
-        };
-        removed.map(drop)
+        match entry.kind {
+            FileKind::Directory => self.rmdir(entry.parent, &entry.name),
+            _ => self.unlink(entry.parent, &entry.name),
+        }
+    }
+
+    pub(super) fn rmdir(&mut self, parent: InodeId, name: &[u8]) -> OpResult<()> {
+        let name = name.to_vec();
+        self.op(Op::Rmdir { parent, name }).map(drop)
+    }
+
+    pub(super) fn unlink(&mut self, parent: InodeId, name: &[u8]) -> OpResult<()> {
+        let name = name.to_vec();
+        self.op(Op::Unlink { parent, name }).map(drop)
     }
 }

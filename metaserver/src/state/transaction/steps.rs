@@ -1,26 +1,18 @@
 //! Translates the steps of a transaction into operations on inodes and names.
 
-use super::Run;
 use super::paths::{check_no_slash, not_found};
+use super::{Run, Update};
 use crate::state::op_error::OpResult;
-use crate::state::ops::names::Place;
-use crate::state::ops::{link, make, mkdir, publish, rename, symlink, unlink};
-use crate::state::session;
+use crate::state::ops::make;
 use crate::state::text::quoted;
-use quarry_common::ids::{FileOffset, InodeId};
+use crate::state::{planning, session};
+use quarry_common::ids::{FileOffset, Gid, InodeId};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
-    Contents, Destination, FileKind, NewExtent, NewMode, Publish, RenameMode, Resolved, Source,
+    Contents, Destination, FileKind, NewExtent, NewMode, Op, Publish, RenameMode, Resolved, Source,
     Staged, Step,
 };
 use quarry_common::{Code, Error};
-
-fn place(entry: &Resolved) -> Place<'_> {
-    Place {
-        parent: entry.parent.inode,
-        name: &entry.name,
-    }
-}
 
 fn inline(bytes: &[u8]) -> Contents {
     let size = bytes.len() as u64;
@@ -71,13 +63,23 @@ impl Run<'_, '_> {
                     return Ok(());
                 }
                 self.vacate(&entry, *force)?;
-                link::link(self.txn, self.actor, inode, entry.parent.inode, &entry.name).map(drop)
+                let link = Op::Link {
+                    inode,
+                    parent: entry.parent.inode,
+                    name: entry.name,
+                };
+                self.op(link).map(drop)
             }
             Step::Symlink { target, to, force } => {
                 let entry = self.link_entry(to)?;
                 self.vacate(&entry, *force)?;
-                let Place { parent, name } = place(&entry);
-                symlink::symlink(self.txn, self.actor, parent, name, target, None).map(drop)
+                let symlink = Op::Symlink {
+                    parent: entry.parent.inode,
+                    name: entry.name,
+                    target: target.clone(),
+                    mtime: None,
+                };
+                self.op(symlink).map(drop)
             }
             Step::Add { path, amount, mode } => self.add(path, *amount, *mode),
         }
@@ -107,28 +109,36 @@ impl Run<'_, '_> {
             xattrs: Vec::new(),
             contents,
         };
-        publish::publish(self.txn, self.actor, &file).map(drop)
+        self.op(Op::Publish(file)).map(drop)
     }
 
     /// Gives a staged file the group of a new file in `parent`. It was created elsewhere if `parent` did not exist yet.
     pub(super) fn inherit_group(&mut self, inode: InodeId, parent: InodeId) -> OpResult<()> {
-        if !session::holds(self.txn, self.actor.session, inode)? {
+        let holder = planning::holder(self.txn, self.actor, inode);
+        if !session::holds(self.txn, holder, inode)? {
             let text = "the uploaded data was discarded when its session ended: run the \
                         transaction again";
             return Err(Error::new(Code::SessionLost, text).into());
         }
-        let (mut record, parent) = (self.txn.inode(inode)?, self.txn.directory(parent)?);
+        let (record, parent) = (self.txn.inode(inode)?, self.txn.directory(parent)?);
         let new = make::bare_inode(self.txn, self.actor, &parent, FileKind::File, 0);
         if record.uid == new.uid && record.gid != new.gid {
-            record.gid = new.gid;
-            self.txn.put_inode(inode, &mut record)?;
+            self.set_group(inode, new.gid)?;
         }
         Ok(())
     }
 
+    pub(super) fn set_group(&mut self, inode: InodeId, gid: Gid) -> OpResult<()> {
+        let mut record = self.txn.inode(inode)?;
+        record.gid = gid;
+        planning::record_update(self.txn, || Update::Group(inode, gid));
+        self.txn.put_inode(inode, &mut record)
+    }
+
     fn mkdir(&mut self, path: &[u8], mode: NewMode) -> OpResult<()> {
         let entry = self.entry(path)?;
-        mkdir::mkdir(self.txn, self.actor, entry.parent.inode, &entry.name, mode).map(drop)
+        let (parent, name) = (entry.parent.inode, entry.name);
+        self.op(Op::Mkdir { parent, name, mode }).map(drop)
     }
 
     fn mkdir_all(&mut self, path: &[u8], mode: NewMode) -> OpResult<()> {
@@ -174,8 +184,14 @@ impl Run<'_, '_> {
             );
             return Err(Error::new(Code::Invalid, text).into());
         }
-        let (from, to) = (place(&source), place(&target));
-        rename::rename(self.txn, self.actor, from, to, RenameMode::Replace).map(drop)
+        let rename = Op::Rename {
+            from: source.parent.inode,
+            from_name: source.name,
+            to: target.parent.inode,
+            to_name: target.name,
+            mode: RenameMode::Replace,
+        };
+        self.op(rename).map(drop)
     }
 
     fn link_entry(&mut self, to: &Destination) -> OpResult<Resolved> {
@@ -190,7 +206,7 @@ impl Run<'_, '_> {
     /// Removes the entry that a link replaces.
     fn vacate(&mut self, entry: &Resolved, force: bool) -> OpResult<()> {
         if force && entry.attr.is_some() {
-            unlink::unlink(self.txn, self.actor, entry.parent.inode, &entry.name)?;
+            self.unlink(entry.parent.inode, &entry.name)?;
         }
         Ok(())
     }

@@ -14,6 +14,7 @@ use quarry_common::{Code, Result};
 
 fn path(key: &str) -> ObjectPath {
     ObjectPath {
+        base: InodeId::ROOT,
         bucket: b"/b".to_vec(),
         key: key.into(),
     }

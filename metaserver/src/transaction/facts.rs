@@ -1,0 +1,124 @@
+//! Derives the facts of a plan from what its dry run has read.
+//!
+//! A directory that the run only passed on a walk to the root gives no fact. Its shadows stand in for it, so its owner
+//! need not take part. Otherwise the first shard, which owns `/`, would be in every transaction.
+
+use super::view::Reads;
+use crate::kv::Family;
+use crate::state::keys;
+use crate::state::planning::Recorder;
+use crate::state::prepared::Fact;
+use crate::state::records::{DentryRecord, Record, XattrRecord};
+use crate::state::undelete::RemovedRecord;
+use quarry_common::Result;
+use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::wire::meta::Expectation;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Facts by the shard that can check them.
+#[derive(Debug, Default)]
+pub(super) struct Facts(pub BTreeMap<ShardId, Vec<Fact>>);
+
+impl Facts {
+    /// The names that a run has resolved, and the permissions that it may have checked.
+    pub(super) fn of_reads(reads: &Reads, recorder: &Recorder) -> Result<Facts> {
+        let mut facts = Facts::default();
+        let files = reads
+            .inodes
+            .iter()
+            .filter(|(_, record)| !record.is_directory());
+        let mut checked: BTreeSet<InodeId> = files.map(|(inode, _)| *inode).collect();
+        checked.extend(recorder.expectations.iter().map(subject));
+        let mut xattrs = Vec::new();
+        for ((family, key), value) in &reads.records {
+            let value = value.as_deref();
+            match family {
+                Family::Dentries => {
+                    let (parent, name) = keys::parse_dentry(key)?;
+                    let dentry = value.map(DentryRecord::from_bytes).transpose()?;
+                    let inode = dentry.map(|dentry| dentry.inode);
+                    // A directory that the run has created is not in any shard yet.
+                    if inode.is_some() || reads.inodes.contains_key(&parent) {
+                        checked.extend(inode.into_iter().chain([parent]));
+                        let name = name.to_vec();
+                        facts.expect(Expectation::Dentry {
+                            parent,
+                            name,
+                            inode,
+                        });
+                    }
+                }
+                Family::Removed => {
+                    let removed = value.map(RemovedRecord::from_bytes).transpose()?;
+                    checked.extend(removed.map(|removed| removed.inode));
+                    checked.insert(keys::parse_removed(key)?.0);
+                }
+                _ => xattrs.push((keys::parse_xattr(key)?, value)),
+            }
+        }
+        checked.retain(|inode| reads.inodes.contains_key(inode));
+        for inode in &checked {
+            facts.add(inode.shard(), Fact::inode(*inode, &reads.inodes[inode]));
+        }
+        for ((inode, name), value) in xattrs {
+            if checked.contains(&inode) {
+                let xattr = value.map(XattrRecord::from_bytes).transpose()?;
+                let fact = Fact::Xattr {
+                    inode,
+                    name: name.to_vec(),
+                    modified_at: xattr.map(|xattr| xattr.modified_at),
+                };
+                facts.add(inode.shard(), fact);
+            }
+        }
+        Ok(facts)
+    }
+
+    /// Adds the versions and counts on which the success of a run depends.
+    pub(super) fn add_conditions(&mut self, reads: &Reads, recorder: &Recorder) {
+        for expectation in &recorder.expectations {
+            // Names are among the reads.
+            if !matches!(expectation, Expectation::Dentry { .. }) {
+                self.expect(expectation.clone());
+            }
+        }
+        for inode in &recorder.contents {
+            if let Some(record) = reads.inodes.get(inode) {
+                self.expect(Expectation::Data {
+                    inode: *inode,
+                    data_version: record.data_version,
+                });
+            }
+        }
+        for (dir, remaining) in &recorder.occupied {
+            if let Some(record) = reads.inodes.get(dir) {
+                let at_least = record.entries.saturating_sub(*remaining) + 1;
+                let at_least = at_least.min(record.entries);
+                self.add(
+                    dir.shard(),
+                    Fact::Entries {
+                        dir: *dir,
+                        at_least,
+                    },
+                );
+            }
+        }
+    }
+
+    pub(super) fn add(&mut self, shard: ShardId, fact: Fact) {
+        self.0.entry(shard).or_default().push(fact);
+    }
+
+    fn expect(&mut self, expectation: Expectation) {
+        self.add(subject(&expectation).shard(), Fact::Expected(expectation));
+    }
+}
+
+fn subject(expectation: &Expectation) -> InodeId {
+    match expectation {
+        Expectation::Dentry { parent: inode, .. }
+        | Expectation::Inode { inode, .. }
+        | Expectation::Data { inode, .. }
+        | Expectation::Range { inode, .. } => *inode,
+    }
+}
