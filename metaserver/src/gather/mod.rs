@@ -11,7 +11,7 @@ mod older_clients;
 mod tests;
 
 pub use borders::check_borders;
-pub use older_clients::for_older_client;
+pub use older_clients::{for_older_client, upgrade};
 
 use crate::intershard::{self, Host, back_off, join_all};
 use crate::kv::KvRead;

@@ -1,4 +1,4 @@
-//! What the clients of release 0.1.0 see of other shards: remote entries with their attributes, and nothing behind them.
+//! Serves the clients of release 0.1.0, which can list remote entries but cannot follow them.
 
 use super::{ask, merge, snapshot_deleted};
 use crate::intershard::{Host, join_all};
@@ -29,7 +29,8 @@ pub async fn for_older_client(
     }
 }
 
-fn upgrade() -> Error {
+/// The error for a client of the first release that reaches into another shard.
+pub fn upgrade() -> Error {
     let text = "this is stored in another metadata shard, which release 0.1.0 cannot reach: upgrade the client";
     Error::new(Code::NotSupported, text)
 }

@@ -342,7 +342,7 @@ async fn an_older_client_lists_a_remote_entry_and_cannot_follow_it() {
     }
 }
 
-/// What the check of each shard reports.
+/// Runs the check in both shards, and returns the shard, count and path of each finding.
 async fn disagreements(states: &[&dyn Kv]) -> Vec<(u32, Count, String)> {
     let mut found = Vec::new();
     for shard in [0, 1].map(ShardId) {

@@ -13,7 +13,7 @@ use quarry_common::wire::meta::{Caller, Read, ReadReply, Watched, shown_by_read}
 use quarry_common::{Code, Result};
 
 impl Service {
-    /// Answers a read. For a client with an invalidation stream, `watched` receives what has changed meanwhile.
+    /// Answers a read. For a client with an invalidation stream, `watched` receives the concurrent changes.
     pub(super) async fn answer_read(
         &self,
         peer: &Peer,

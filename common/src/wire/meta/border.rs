@@ -1,7 +1,7 @@
 //! Reads that cross the border between two metadata shards.
 //!
 //! A shard answers from its own state alone. When a read reaches an inode of another shard, the reply is a [`Border`]
-//! with what is known so far, and the client completes it with further reads.
+//! with a partial answer, and the client completes it with further reads.
 
 #![expect(
     missing_docs,
@@ -64,7 +64,7 @@ pub struct PathCursor {
     pub rest: Vec<u8>,
     /// The number of symbolic links that may still be followed.
     pub links_left: u32,
-    /// What to answer at the end of the path.
+    /// The purpose of the walk.
     pub goal: Goal,
 }
 

@@ -45,7 +45,7 @@ impl Shared {
     }
 }
 
-/// What one shard records of something [`Shared`].
+/// One shard's side of a [`Shared`] record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Half {
     /// `None` if the shard does not have it.

@@ -299,7 +299,7 @@ impl Reader<'_> {
         Ok(Reached::Here(End { at, way }))
     }
 
-    /// The directory above; of `/`, of what has no name, and of the directory of a snapshot, itself.
+    /// The directory above. The root, an unnamed inode and a snapshot's directory are their own parents.
     fn parent(&self, at: &Place) -> InodeId {
         match &self.snapshot {
             Some(snapshot) if snapshot.dir == at.inode => at.inode,
