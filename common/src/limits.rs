@@ -51,6 +51,9 @@ pub const XATTRS_MAX: usize = XATTR_LEN_MAX / 2;
 /// Hard links of one inode, as in ext4.
 pub const LINKS_MAX: u32 = 65_000;
 
+/// Metadata shards of a cluster. Each costs its members a database, and a transaction may involve all of them.
+pub const SHARDS_MAX: u32 = 64;
+
 /// Schedules of one directory.
 pub const SCHEDULES_PER_DIRECTORY_MAX: usize = 16;
 

@@ -97,10 +97,22 @@ export interface Work {
 /** The part of `quarry status --json` that the pages use. Its times are in RFC 3339. */
 export interface Status {
   pools: Pool[];
+  /** Present if the cluster has several shards. */
+  shards?: Shard[];
   checkpoints?: {
     newest: { path: string; metaserver: number; taken_at: string; bytes: number } | null;
     schedule: { dir: string; every_seconds: number; failure: string | null } | null;
   } | null;
+}
+
+/** The figures are null while the shard has no leader. */
+export interface Shard {
+  shard: number;
+  members: number[];
+  leader: number | null;
+  files: number | null;
+  directories: number | null;
+  sessions: number | null;
 }
 
 export interface Pool {

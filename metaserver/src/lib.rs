@@ -7,16 +7,21 @@
 
 pub mod audit;
 pub mod clock;
+pub mod commit;
 pub mod config;
 pub mod controller;
 mod deprecated;
+pub mod gather;
+pub mod intershard;
 pub mod kv;
+pub mod plane;
 pub mod raft;
 pub mod recovery;
 pub mod serve;
 pub mod server;
 pub mod session;
 pub mod state;
+pub mod transaction;
 
 pub use config::{ClusterSeed, MetaserverConfig};
 pub use server::{Metaserver, check_directory, check_identity, has_state};

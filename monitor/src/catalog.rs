@@ -71,6 +71,12 @@ metrics! {
     RAFT_APPLIED_INDEX: Gauge = "quarry_raft_applied_index";
     /// The growth of the Raft log since its latest snapshot.
     RAFT_LOG: Gauge = "quarry_raft_log_bytes";
+    /// 1 if this metaserver serves as the leader of a shard other than shard 0.
+    SHARD_IS_LEADER: Gauge = "quarry_shard_is_leader";
+    /// The Raft term of a shard other than shard 0.
+    SHARD_TERM: Gauge = "quarry_shard_term";
+    /// The index of the last entry that is applied to the state of a shard other than shard 0.
+    SHARD_APPLIED_INDEX: Gauge = "quarry_shard_applied_index";
     /// Records written to the audit log.
     AUDIT_WRITTEN: Counter = "quarry_audit_records_written_total";
     /// Records that the audit log has dropped.
@@ -100,6 +106,8 @@ metrics! {
     CLUSTER_METASERVER_UP: Gauge = "quarry_cluster_metaserver_up";
     /// Log entries that the leader has applied and this metaserver has not.
     CLUSTER_METASERVER_LAG: Gauge = "quarry_cluster_metaserver_lag_entries";
+    /// 1 if a shard other than shard 0 has a leader that answers.
+    CLUSTER_SHARD_UP: Gauge = "quarry_cluster_shard_up";
     /// 1 if a dataserver sends heartbeats.
     CLUSTER_DATASERVER_UP: Gauge = "quarry_cluster_dataserver_up";
     /// 1 during a dataserver's maintenance window.

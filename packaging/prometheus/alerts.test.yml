@@ -41,6 +41,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'quarry_cluster_metaserver_up{job="quarry",instance="m1",server="2"}', values: 0x20}
+      - {series: 'quarry_cluster_shard_up{job="quarry",instance="m1",shard="1"}', values: 0x20}
       - {series: 'quarry_ready{job="quarry",instance="m1"}', values: 0x20}
       - {series: 'process_start_time_seconds{job="quarry",instance="m1"}', values: 0+60x20}
       - {series: 'quarry_raft_term{job="quarry",instance="m1"}', values: 1+1x20}
@@ -54,6 +55,7 @@ tests:
         eval_time: 20m
         exp_samples:
           - {labels: '{alertname="QuarryMetaserverDown"}', value: 1}
+          - {labels: '{alertname="QuarryShardDown"}', value: 1}
           - {labels: '{alertname="QuarryNotReady"}', value: 1}
           - {labels: '{alertname="QuarryRestarting"}', value: 1}
           - {labels: '{alertname="QuarryLeaderUnstable"}', value: 1}

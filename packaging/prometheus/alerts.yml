@@ -14,6 +14,13 @@ groups:
         annotations:
           summary: The cluster has no leader, so all metadata operations wait.
           runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrynoleader
+      - alert: QuarryShardDown
+        expr: min by (job, shard) (quarry_cluster_shard_up) == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Shard {{ $labels.shard }} has no leader, so operations on its files wait.
+          runbook_url: file:///usr/share/doc/quarry/docs/runbooks/alerts.md#quarrysharddown
       - alert: QuarryMetaserverDown
         expr: min by (job, server) (quarry_cluster_metaserver_up) == 0
         for: 1m

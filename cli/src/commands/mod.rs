@@ -60,6 +60,7 @@ pub mod rmdir;
 pub mod schedule;
 pub mod scrub;
 pub mod server;
+pub mod shard;
 pub mod snapshot;
 pub mod stat;
 pub mod status;

@@ -1,5 +1,7 @@
 //! `quarry txn`: commits a script of changes atomically.
 
+mod list;
+
 use crate::context::Context;
 use crate::error::{Exit, Interrupted, UsageError, report_one};
 use crate::os::stdin::{is_standard_input, named_input, standard_input};
@@ -11,7 +13,7 @@ use anyhow::{Context as _, Result, anyhow};
 use quarry_client::{Client, Committed, Progress, TransactionError, Upload};
 use quarry_common::Code;
 use serde_json::json;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::io::Read;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -55,13 +57,30 @@ const SCRIPT_LEN_MAX: u64 = 16 << 20;
 ///   4  a precondition is false, and nothing was changed
 ///   5  the cluster did not answer: all changes were applied, or none
 #[derive(Debug, clap::Args)]
-#[command(verbatim_doc_comment)]
+#[command(
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    verbatim_doc_comment
+)]
 pub struct Txn {
+    #[command(subcommand)]
+    inspection: Option<Inspection>,
     /// Check whether the transaction would succeed, without uploading or changing anything
     #[arg(short = 'n', long)]
     dry_run: bool,
     /// The script, or '-' for standard input
-    file: OsString,
+    #[arg(required = true)]
+    file: Option<OsString>,
+}
+
+#[derive(Debug, clap::Subcommand)]
+enum Inspection {
+    /// List the transactions across shards that are in doubt, and what they wait for
+    ///
+    /// Each participant that has not finished a transaction has a line. Exits with
+    /// code 1 if a shard does not answer. To run a script named 'list', pass './list'.
+    #[command(verbatim_doc_comment)]
+    List,
 }
 
 /// Why a transaction was not committed, or may not have been.
@@ -82,6 +101,9 @@ impl Txn {
     /// # Errors
     /// The script is invalid, a precondition is false, or a change fails.
     pub async fn run(self, context: &Context) -> Result<()> {
+        if let Some(Inspection::List) = self.inspection {
+            return Box::pin(list::run(context)).await;
+        }
         match self.execute(context).await {
             Ok(committed) if context.json => context.print_json(&json!({
                 "committed": !self.dry_run,
@@ -112,11 +134,16 @@ impl Txn {
             })
     }
 
+    /// The script's name, which clap requires unless there is a subcommand.
+    fn file(&self) -> &OsStr {
+        self.file.as_deref().unwrap_or_default()
+    }
+
     fn read_script(&self) -> Result<Vec<u8>> {
-        let name = escaped(self.file.as_bytes());
-        let input: Box<dyn Read> = match self.file == "-" {
+        let name = escaped(self.file().as_bytes());
+        let input: Box<dyn Read> = match self.file() == "-" {
             true => Box::new(std::io::stdin()),
-            false => Box::new(std::fs::File::open(local(&self.file)?).context(name.clone())?),
+            false => Box::new(std::fs::File::open(local(self.file())?).context(name.clone())?),
         };
         let mut script = Vec::new();
         let read = input.take(SCRIPT_LEN_MAX + 1).read_to_end(&mut script);
@@ -135,7 +162,7 @@ impl Txn {
         actions: Vec<(usize, Action)>,
     ) -> Result<Committed, (Option<usize>, anyhow::Error)> {
         let mut transaction = client.transaction();
-        let mut is_input_used = is_standard_input(Path::new(&self.file));
+        let mut is_input_used = is_standard_input(Path::new(self.file()));
         let mut has_uploads = false;
         for (index, (_, action)) in actions.into_iter().enumerate() {
             match action {

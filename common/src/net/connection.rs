@@ -35,11 +35,13 @@ pub enum StreamType {
     Push = 6,
     /// A snapshot of a shard's state between metaservers.
     RaftSnapshot = 7,
+    /// Like `Push`, for the shard whose [id](crate::ids::ShardId) is the first message.
+    ShardPush = 8,
 }
 
 impl StreamType {
     /// Every kind.
-    pub const ALL: [StreamType; 7] = [
+    pub const ALL: [StreamType; 8] = [
         StreamType::MetaRequests,
         StreamType::DataRequests,
         StreamType::WriteChunk,
@@ -47,6 +49,7 @@ impl StreamType {
         StreamType::Raft,
         StreamType::Push,
         StreamType::RaftSnapshot,
+        StreamType::ShardPush,
     ];
 
     fn from_byte(byte: u8) -> Option<StreamType> {
@@ -61,7 +64,8 @@ impl StreamType {
             StreamType::MetaRequests
             | StreamType::DataRequests
             | StreamType::Raft
-            | StreamType::Push => 1,
+            | StreamType::Push
+            | StreamType::ShardPush => 1,
             StreamType::WriteChunk | StreamType::ReadChunk | StreamType::RaftSnapshot => 0,
         }
     }
@@ -459,6 +463,7 @@ mod tests {
             (5, "Raft"),
             (6, "Push"),
             (7, "RaftSnapshot"),
+            (8, "ShardPush"),
         ];
         assert_eq!(kinds, pinned.map(|(byte, name)| (byte, name.to_owned())));
         for (code, pinned) in [

@@ -27,6 +27,7 @@ pub fn describe_meta(body: &MetaBody) {
         },
         MetaBody::WaitForLock(_) => Request::new("wait_for_lock", Class::Wait),
         MetaBody::AwaitRecall(_) => Request::new("await_recall", Class::Wait),
+        MetaBody::Shard(_) => control("shard"),
         MetaBody::OpenSession => control("open_session"),
         MetaBody::RenewSession(_) => control("renew_session"),
         MetaBody::CloseSession(_) => control("close_session"),
@@ -107,6 +108,7 @@ fn of_read(read: &Read) -> (&'static str, Option<InodeId>) {
         Read::Usage { dir, .. } => ("usage", Some(*dir)),
         Read::Open { inode, .. } => ("open", Some(*inode)),
         Read::Files { .. } => ("read_files", None),
+        Read::Border { read, .. } => ("continue_read", read.main_inode()),
         Read::Snapshots { dir, .. } | Read::SnapshotUsage { dir } => ("snapshot_list", Some(*dir)),
         Read::Touched { dir, .. } => ("snapshot_diff", Some(*dir)),
         Read::Removed { dir, .. } => ("list_removed", Some(*dir)),
@@ -118,7 +120,7 @@ fn of_read(read: &Read) -> (&'static str, Option<InodeId>) {
 fn of_op(op: &Op) -> (&'static str, Option<InodeId>) {
     match op {
         Op::Create { parent, .. } | Op::CreateUnnamed { parent, .. } => ("create", Some(*parent)),
-        Op::Mkdir { parent, .. } => ("mkdir", Some(*parent)),
+        Op::Mkdir { parent, .. } | Op::MkdirInShard { parent, .. } => ("mkdir", Some(*parent)),
         Op::MakeNode { parent, .. } => ("mknod", Some(*parent)),
         Op::Symlink { parent, .. } => ("symlink", Some(*parent)),
         Op::Link { parent, .. } => ("link", Some(*parent)),

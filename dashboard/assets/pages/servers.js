@@ -10,7 +10,8 @@ export function serversPage(root) {
   return (overview) => {
     const racks = overview.racks.map((rack) => rackCard(rack, overview));
     if (racks.length === 0) racks.push(card("Dataservers", null, noServers(overview)));
-    patch(root, raftCard(overview, true), lastKnown(overview, ...racks, ...poolCards(overview)));
+    const cards = [...shardCards(overview), ...racks, ...poolCards(overview)];
+    patch(root, raftCard(overview, true), lastKnown(overview, ...cards));
   };
 }
 
@@ -51,6 +52,20 @@ export function raftCard({ raft }, detailed) {
   const tenure = raft.leads_for_ms === null ? "" : ` for ${duration(raft.leads_for_ms / 1000)}`;
   const summary = raft.leader === null ? "No leader" : `Metaserver ${raft.leader} has led${tenure}`;
   return card("Raft group", summary, table(headings, rows));
+}
+
+/** @param {Overview} overview */
+function shardCards(overview) {
+  if (!overview.status?.shards) return [];
+  const rows = overview.status.shards.map((shard) => [
+    String(shard.shard),
+    shard.leader === null ? el("span.alarm", "No leader") : `Metaserver ${shard.leader}`,
+    shard.members.join(", "),
+    ...[shard.files, shard.directories, shard.sessions].map(countOrNone),
+  ]);
+  const figures = ["Files.number", "Directories.number.wide", "Sessions.number.wide"];
+  const shards = table(["Shard", "Leader", "Members.grow", ...figures], rows);
+  return [card("Metadata shards", lastKnownNote(overview), shards)];
 }
 
 /**

@@ -77,7 +77,8 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
             StreamType::MetaRequests
             | StreamType::Raft
             | StreamType::RaftSnapshot
-            | StreamType::Push => {
+            | StreamType::Push
+            | StreamType::ShardPush => {
                 tracing::warn!(
                     "{} opened a {kind:?} stream, which a dataserver does not serve",
                     connection.peer()

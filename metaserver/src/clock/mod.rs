@@ -18,30 +18,34 @@ use quarry_common::Result;
 use quarry_common::ids::Version;
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 /// One metaserver's view of the cluster's time. Followers maintain it too, so it is right when they are elected.
 pub struct ClusterClock {
     started_at: Instant,
-    state: RwLock<State>,
-}
-
-struct State {
-    guard: Guard,
-    ages: VersionAges,
+    /// Shared by the shards of a process.
+    guard: Arc<RwLock<Guard>>,
+    /// The ages of one shard's versions.
+    ages: RwLock<VersionAges>,
 }
 
 impl ClusterClock {
     /// Starts at the wall clock. `last` is the newest version in the state, or zero.
     pub fn new(last: Version) -> ClusterClock {
-        let state = State {
-            guard: Guard::new(Nanos::now(), last.time()),
-            ages: VersionAges::default(),
-        };
         ClusterClock {
+            guard: Arc::new(RwLock::new(Guard::new(Nanos::now(), last.time()))),
             started_at: Instant::now(),
-            state: RwLock::new(state),
+            ages: RwLock::default(),
+        }
+    }
+
+    /// A clock with the same time, for the versions of another shard.
+    pub(crate) fn for_other_shard(&self) -> ClusterClock {
+        ClusterClock {
+            started_at: self.started_at,
+            guard: Arc::clone(&self.guard),
+            ages: RwLock::default(),
         }
     }
 
@@ -54,7 +58,7 @@ impl ClusterClock {
 
     /// The cluster's time. It equals the wall clock unless that is wrong or has just stepped.
     pub fn now(&self) -> Nanos {
-        self.read().guard.now(self.reading())
+        read(&self.guard).now(self.reading())
     }
 
     /// The later of the cluster's time and the wall clock. Capabilities expire a lifetime after it, so that dataservers
@@ -66,46 +70,46 @@ impl ClusterClock {
     /// The cluster's time without its forward steps of the last two hours. For lifetimes that a step must not cut
     /// short.
     pub fn steady(&self) -> Nanos {
-        self.read().guard.steady(self.reading())
+        read(&self.guard).steady(self.reading())
     }
 
     /// The time to write into the next log entry.
     pub fn entry_time(&self) -> Nanos {
-        let (state, reading) = (self.read(), self.reading());
-        let now = state.guard.now(reading);
-        state.ages.entry_time(reading.elapsed, now)
+        let (guard, ages, reading) = (read(&self.guard), read(&self.ages), self.reading());
+        let now = guard.now(reading);
+        ages.entry_time(reading.elapsed, now)
     }
 
     /// All versions below the result are at least `age` old, even if versions are ahead of the cluster's time.
     pub fn version_before(&self, age: Duration) -> Version {
-        let (state, reading) = (self.read(), self.reading());
-        let by_clock = state.guard.steady(reading).micros();
+        let (guard, ages, reading) = (read(&self.guard), read(&self.ages), self.reading());
+        let by_clock = guard.steady(reading).micros();
         let by_clock = by_clock.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
-        Version(by_clock).max(state.ages.before(reading.elapsed, age))
+        Version(by_clock).max(ages.before(reading.elapsed, age))
     }
 
     /// Whether the time may be far off. Nothing is deleted because of its age until the other servers have settled that.
     pub fn is_in_doubt(&self) -> bool {
-        self.read().guard.is_in_doubt()
+        read(&self.guard).is_in_doubt()
     }
 
     /// Whether the time is in doubt and has not been compared with any other server's yet.
     pub(crate) fn is_unchecked(&self) -> bool {
-        self.read().guard.is_unchecked()
+        read(&self.guard).is_unchecked()
     }
 
     /// Records the newest version in the state. `age_max` is the greatest age that [`ClusterClock::version_before`] is
     /// asked for.
     pub(crate) fn handle_version(&self, last: Version, level: FeatureLevel, age_max: Duration) {
-        let (mut state, reading) = (self.write(), self.reading());
-        let now = state.guard.now(reading);
-        state.ages.record(reading.elapsed, last, age_max);
-        state.ages.track_lead(reading.elapsed, now, last, level);
+        let (guard, mut ages, reading) = (read(&self.guard), write(&self.ages), self.reading());
+        let now = guard.now(reading);
+        ages.record(reading.elapsed, last, age_max);
+        ages.track_lead(reading.elapsed, now, last, level);
     }
 
     /// Follows small corrections of the wall clock. Returns whether to poll the other servers now.
     pub(crate) fn tick(&self) -> bool {
-        self.write().guard.tick(self.reading())
+        write(&self.guard).tick(self.reading())
     }
 
     /// Converts a peer's offset from the wall clock, as just measured, into an entry of a [`Poll`].
@@ -116,7 +120,7 @@ impl ClusterClock {
 
     /// Takes the other servers' clocks into account. Returns by how many nanoseconds the cluster's time stepped.
     pub(crate) fn handle_poll(&self, poll: &Poll) -> i64 {
-        self.write().guard.handle_poll(self.reading(), poll)
+        write(&self.guard).handle_poll(self.reading(), poll)
     }
 
     fn reading(&self) -> Reading {
@@ -125,14 +129,14 @@ impl ClusterClock {
             wall: Nanos::now(),
         }
     }
+}
 
-    fn read(&self) -> RwLockReadGuard<'_, State> {
-        self.state.read().unwrap_or_else(PoisonError::into_inner)
-    }
+fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
+    lock.read().unwrap_or_else(PoisonError::into_inner)
+}
 
-    fn write(&self) -> RwLockWriteGuard<'_, State> {
-        self.state.write().unwrap_or_else(PoisonError::into_inner)
-    }
+fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
+    lock.write().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn nanos(duration: Duration) -> i64 {

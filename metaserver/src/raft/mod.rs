@@ -42,7 +42,7 @@ pub use group::{Raft, RaftOptions};
 pub(crate) use log::SYNCED;
 pub use network::Network;
 pub(crate) use recovery::{
-    DAMAGED, Decision, Finding, Inspection, RESTORE, Rebuilder, set_snapshots_aside,
+    DAMAGED, Decision, Finding, Inspection, MEMBERS, RESTORE, Rebuilder, set_snapshots_aside,
 };
 pub use recovery::{Replayed, replay};
 pub(crate) use timing::OPENRAFT_LEASE;

@@ -5,10 +5,10 @@ use crate::kv::{Family, KvRead};
 use crate::state::keys::{self, SystemKey};
 use crate::state::records::NumberRecord;
 use crate::state::txn::load;
-use crate::state::{level, map_state, recovery};
+use crate::state::{level, map_state, recovery, shards};
 use bytes::Bytes;
 use quarry_common::identity::Authority;
-use quarry_common::ids::{ServerId, Version};
+use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::{Result, codec};
@@ -20,7 +20,7 @@ const BLOCK_LEN_MAX: usize = 1 << 20;
 /// The keys in `system` that belong to one Raft group. A restore starts another.
 const RAFT_KEYS: &[u8] = b"raft/";
 
-/// The header for `state` on metaserver `server` at the time `now`.
+/// The header for the `state` of shard 0 on metaserver `server` at the time `now`.
 pub(crate) fn header(
     state: &dyn KvRead,
     server: ServerId,
@@ -29,26 +29,34 @@ pub(crate) fn header(
     now: Nanos,
 ) -> Result<Header> {
     let map = map_state::load(state)?;
-    let last = keys::system(SystemKey::LastVersion);
-    let NumberRecord(version) = load(state, Family::System, &last)?.unwrap_or_default();
     Ok(Header {
         cluster: map.topology.cluster,
         level: level::load(state)?,
         taken_at: now,
-        version: Version(version),
+        version: last_version(state)?,
         epoch: map.epoch,
         incarnation: recovery::last_restore(state)?.map(|restore| restore.incarnation),
         server,
         metaservers: map.topology.metaservers,
         settings,
         authority: authority.to_pem(),
+        shards: shards::count(state)?,
     })
 }
 
-/// The position of the first block of the export with this number.
-pub(super) fn start(export: u64) -> ExportCursor {
+/// The version of the last command in `state`.
+pub(super) fn last_version(state: &dyn KvRead) -> Result<Version> {
+    let key = keys::system(SystemKey::LastVersion);
+    let NumberRecord(version) = load(state, Family::System, &key)?.unwrap_or_default();
+    Ok(Version(version))
+}
+
+/// The position of the first block of the export with this number, in a cluster of so many `shards`.
+pub(super) fn start(export: u64, shards: u32) -> ExportCursor {
     ExportCursor {
         export,
+        shard: ShardId::FIRST,
+        shards,
         family: 0,
         key: Bytes::new(),
         records: 0,
@@ -57,30 +65,37 @@ pub(super) fn start(export: u64) -> ExportCursor {
 
 /// The payload of the first frame, and the position of the second.
 pub(crate) fn first_frame(header: Header, export: u64) -> (Bytes, ExportCursor) {
-    (
-        codec::encode(&Frame::Header(Box::new(header))).into(),
-        start(export),
-    )
+    let next = start(export, header.shards);
+    (codec::encode(&Frame::Header(Box::new(header))).into(), next)
 }
 
 /// The payload of the last frame, if `at` is its position. It needs no view.
 pub(crate) fn last_frame(at: &ExportCursor) -> Option<Bytes> {
-    (usize::from(at.family) >= Family::COUNT).then(|| codec::encode(&Frame::End(at.records)).into())
+    let is_last = usize::from(at.family) >= Family::COUNT && following(at).is_none();
+    is_last.then(|| codec::encode(&Frame::End(at.records)).into())
 }
 
-/// The payload of the frame at `at`, and the position of the next one.
+/// The shard after that of `at`, if there is one.
+fn following(at: &ExportCursor) -> Option<ShardId> {
+    let next = at.shard.0.saturating_add(1);
+    (next < at.shards).then_some(ShardId(next))
+}
+
+/// The payload of the frame at `at`, and the position of the next one. `state` is that of the shard of `at`.
 pub(crate) fn frame(
     state: &dyn KvRead,
     at: &ExportCursor,
 ) -> Result<(Bytes, Option<ExportCursor>)> {
     let mut next = at.clone();
-    Ok(match next_block(state, &mut next)? {
-        Some((family, block)) => (
-            codec::encode(&Frame::Block(family.name().into(), block)).into(),
-            Some(next),
-        ),
-        None => (codec::encode(&Frame::End(at.records)).into(), None),
-    })
+    let frame = match (next_block(state, &mut next)?, following(at)) {
+        (Some((family, block)), _) => Frame::Block(family.name().into(), block),
+        (None, Some(shard)) => {
+            (next.shard, next.family) = (shard, 0);
+            Frame::Shard(shard)
+        }
+        (None, None) => return Ok((codec::encode(&Frame::End(at.records)).into(), None)),
+    };
+    Ok((codec::encode(&frame).into(), Some(next)))
 }
 
 /// Records of one family.

@@ -1,6 +1,7 @@
 //! The format of a checkpoint file: all records of the state, independent of how RocksDB stores them.
 //!
-//! The file begins with `QCkp` and the version byte. Frames follow: one header, any number of blocks, and an end.
+//! The file begins with `QCkp` and the version byte. Frames follow: one header, any number of blocks, and an end. The
+//! blocks of shard 0 come first, and a frame announces each further shard.
 //!
 //! | Bytes of a frame | Field |
 //! | --- | --- |
@@ -13,8 +14,8 @@
 use super::failed;
 use crate::kv::Family;
 use bytes::Bytes;
-use quarry_common::ids::{ClusterId, Epoch, ServerId, Version};
-use quarry_common::limits::MESSAGE_LEN_MAX;
+use quarry_common::ids::{ClusterId, Epoch, ServerId, ShardId, Version};
+use quarry_common::limits::{MESSAGE_LEN_MAX, SHARDS_MAX};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::recovery::Incarnation;
@@ -52,6 +53,8 @@ pub struct Header {
     pub settings: Vec<(String, u64)>,
     /// The certificate and the private key of the cluster's CA, in PEM.
     pub authority: String,
+    /// The number of shards.
+    pub shards: u32,
 }
 
 impl std::fmt::Debug for Header {
@@ -72,6 +75,8 @@ pub(crate) enum Frame {
     Block(String, Vec<(Bytes, Bytes)>),
     /// The number of records in all blocks.
     End(u64),
+    /// The following blocks belong to this shard.
+    Shard(ShardId),
 }
 
 /// A checkpoint that has been read in full.
@@ -142,26 +147,31 @@ impl Reader {
             return Err(Error::new(Code::TooNew, text));
         }
         match reader.frame()? {
-            Frame::Header(header) => Ok((reader, *header)),
-            Frame::Block(..) | Frame::End(_) => Err(reader.damaged("it has no header")),
+            Frame::Header(header) if (1..=SHARDS_MAX).contains(&header.shards) => {
+                Ok((reader, *header))
+            }
+            _ => Err(reader.damaged("it has no valid header")),
         }
     }
 
     /// Passes every block to `visit`. The checkpoint is known to be complete only when this returns.
     pub(super) fn read_all(
         path: &Path,
-        mut visit: impl FnMut(Family, Vec<(Bytes, Bytes)>) -> Result<()>,
+        mut visit: impl FnMut(ShardId, Family, Vec<(Bytes, Bytes)>) -> Result<()>,
     ) -> Result<Summary> {
         let (mut reader, header) = Reader::open(path)?;
-        let mut records = 0;
+        let (mut shard, mut records) = (ShardId::FIRST, 0);
         loop {
             match reader.frame()? {
                 Frame::Block(name, block) => {
                     records += block.len() as u64;
-                    visit(family(&name)?, block)?;
+                    visit(shard, family(&name)?, block)?;
                 }
-                Frame::End(count) if count == records => break,
-                Frame::End(_) | Frame::Header(_) => {
+                Frame::Shard(next) if next.0 == shard.0 + 1 && next.0 < header.shards => {
+                    shard = next
+                }
+                Frame::End(count) if count == records && shard.0 + 1 == header.shards => break,
+                Frame::End(_) | Frame::Header(_) | Frame::Shard(_) => {
                     return Err(reader.damaged("records are missing"));
                 }
             }

@@ -1,13 +1,16 @@
-//! Builds the directory of a restored metaserver: the records of the source, and a new Raft group with one member.
+//! Builds the directory of a restored metaserver: the records of the source, and for each shard a new Raft group with
+//! one member.
 
+use super::export;
 use super::source::Source;
 use crate::kv::{Kv, Rocks, RocksOptions};
 use crate::raft::{Consensus, Raft, RaftOptions, blocking};
-use crate::state::accounts;
+use crate::server::shard_dir;
 use crate::state::apply::Machine;
 use crate::state::command::{Action, Answer, Command};
 use crate::state::map_state::users;
 use crate::state::recovery::{Change, Restore, unused_metaserver};
+use crate::state::{accounts, copies};
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::time::{Nanos, rounded};
@@ -68,10 +71,16 @@ pub async fn restore(source: &Source, plan: &RestorePlan, dir: &Path) -> Result<
             format!("{} already exists: choose a new directory", dir.display()),
         ));
     }
-    quarry_common::durable::create_directory(dir)
-        .map_err(|error| super::failed("create", dir, error))?;
-    let kv: Arc<dyn Kv> = Arc::new(Rocks::open(&dir.join("state"), RocksOptions::default())?);
-    blocking(|| source.load_into(&*kv))?;
+    let mut states: Vec<Arc<dyn Kv>> = Vec::new();
+    for shard in 0..header.shards {
+        let dir = shard_dir(dir, ShardId(shard));
+        quarry_common::durable::create_directory(&dir)
+            .map_err(|error| super::failed("create", &dir, error))?;
+        let rocks = Rocks::open(&dir.join("state"), RocksOptions::default())?;
+        states.push(Arc::new(rocks));
+    }
+    blocking(|| source.load_into(&states))?;
+    let kv = Arc::clone(&states[0]);
 
     let after_last = header.incarnation.map(|last| Nanos(last.restored_at.0 + 1));
     let incarnation = Incarnation {
@@ -81,24 +90,37 @@ pub async fn restore(source: &Source, plan: &RestorePlan, dir: &Path) -> Result<
     let server = plan
         .server
         .unwrap_or(unused_metaserver(&*kv, incarnation.number)?);
-    // Versions that were ahead of the clock may have stayed ahead.
-    let lead = header.version.0.saturating_sub(header.taken_at.micros());
-    let begin = Restore {
-        incarnation,
-        state_at: header.taken_at,
-        version: Version(now.micros().saturating_add(lead)),
-        metaserver: (server, plan.address.clone()),
-        secret: rand::random(),
-        salt: rand::random(),
-    };
-    let options = RaftOptions {
-        snapshot_entries: 1,
-        kept_entries: 0,
-        ..RaftOptions::new(dir, server, ShardId::FIRST)
-    };
-    let raft = Raft::start(options, Arc::clone(&kv), Arc::new(Machine::new())).await?;
-    let begun = begin_group(&raft, begin).await;
-    begun.and(raft.stop().await)?;
+    let metaserver = (server, plan.address.clone());
+    for (index, state) in states.into_iter().enumerate() {
+        let shard = ShardId(index as u32);
+        // Versions that were ahead of the clock may have stayed ahead.
+        let last = export::last_version(&*state)?;
+        let lead = last.0.saturating_sub(header.taken_at.micros());
+        let (version, salt) = (Version(now.micros().saturating_add(lead)), rand::random());
+        let begin = match shard {
+            ShardId::FIRST => Action::Recovery(Change::Restore(Restore {
+                incarnation,
+                state_at: header.taken_at,
+                version,
+                metaserver: metaserver.clone(),
+                secret: rand::random(),
+                salt,
+            })),
+            _ => Action::Copies(copies::Change::Restore {
+                incarnation: incarnation.number,
+                version,
+                salt,
+            }),
+        };
+        let options = RaftOptions {
+            snapshot_entries: 1,
+            kept_entries: 0,
+            ..RaftOptions::new(&shard_dir(dir, shard), server, shard)
+        };
+        let raft = Raft::start(options, state, Arc::new(Machine::new())).await?;
+        let begun = begin_group(&raft, &metaserver, begin).await;
+        begun.and(raft.stop().await)?;
+    }
 
     let authority = Authority::from_pem(&header.authority)?;
     let issue = |name: PeerName, valid| {
@@ -115,13 +137,10 @@ pub async fn restore(source: &Source, plan: &RestorePlan, dir: &Path) -> Result<
     })
 }
 
-async fn begin_group(raft: &Raft, begin: Restore) -> Result<()> {
-    raft.init(std::slice::from_ref(&begin.metaserver)).await?;
+async fn begin_group(raft: &Raft, member: &(ServerId, String), begin: Action) -> Result<()> {
+    raft.init(std::slice::from_ref(member)).await?;
     raft.wait_until_leading(STEP_TIMEOUT).await?;
-    for action in [
-        Action::RaiseFeatureLevel(FeatureLevel::V2.0),
-        Action::Recovery(Change::Restore(begin)),
-    ] {
+    for action in [Action::RaiseFeatureLevel(FeatureLevel::V2.0), begin] {
         let seen = Version::default();
         let answer = raft
             .propose(codec::encode(&Command { seen, action }).into())

@@ -4,12 +4,12 @@ use super::format::{Header, Reader};
 use super::{export, failed, markers};
 use crate::kv::{Batch, Family, Kv, Rocks, RocksOptions};
 use crate::raft::{self, Replayed};
-use crate::server::{DirectoryLock, has_state};
+use crate::server::{DirectoryLock, has_state, shard_dir};
 use crate::state::apply::Machine;
 use crate::state::level;
 use bytes::Bytes;
 use quarry_common::identity::Authority;
-use quarry_common::ids::Epoch;
+use quarry_common::ids::{Epoch, ShardId};
 use quarry_common::time::Nanos;
 use quarry_common::version::Build;
 use quarry_common::{Code, Error, Result};
@@ -31,9 +31,9 @@ pub struct Source {
 
 enum Records {
     File(PathBuf),
-    /// The fields are dropped in this order, so the state is closed before it is removed.
+    /// The fields are dropped in this order, so the states are closed before they are removed.
     State {
-        kv: Arc<dyn Kv>,
+        shards: Vec<Arc<dyn Kv>>,
         _scratch: Scratch,
     },
 }
@@ -53,7 +53,7 @@ impl Source {
     /// # Errors
     /// `ChecksumMismatch` if it is damaged or incomplete; `Invalid` if it is no checkpoint; IO errors.
     pub fn checkpoint(path: &Path) -> Result<Source> {
-        let header = Reader::read_all(path, |_, _| Ok(()))?.header;
+        let header = Reader::read_all(path, |_, _, _| Ok(()))?.header;
         Build::current().check_level("this program", header.level)?;
         Ok(Source {
             header,
@@ -67,8 +67,8 @@ impl Source {
     /// there. An entry that this metaserver did not know to be committed may have been acknowledged. Blocks.
     ///
     /// # Errors
-    /// `Configuration` if the metaserver is running, has no state, or belongs to another CA; `ChecksumMismatch` if its
-    /// files are damaged; IO errors.
+    /// `Configuration` if the metaserver is running, has no state, lacks a shard or belongs to another CA;
+    /// `ChecksumMismatch` if its files are damaged; IO errors.
     pub fn survivor(dir: &Path, authority: &Authority, scratch: &Path) -> Result<Source> {
         let refuse =
             |what: String| Error::new(Code::Configuration, format!("{} {what}", dir.display()));
@@ -87,23 +87,7 @@ impl Source {
             .create(scratch)
             .map_err(|error| failed("create", scratch, error))?;
         let cleanup = Scratch(scratch.to_owned());
-        for part in ["state", "log", "snapshots"]
-            .into_iter()
-            .filter(|part| dir.join(part).exists())
-        {
-            copy_tree(&dir.join(part), &scratch.join(part))?;
-        }
-        let replay = || {
-            let kv: Arc<dyn Kv> = Arc::new(Rocks::open(
-                &scratch.join("state"),
-                RocksOptions::default(),
-            )?);
-            level::check_supported(&*kv, dir)?;
-            let log = raft::replay(scratch, Arc::clone(&kv), Arc::new(Machine::new()))?;
-            Ok::<_, Error>((kv, log))
-        };
-        let (kv, log) = replay()
-            .map_err(|error| error.context(format!("cannot read a copy of {}", dir.display())))?;
+        let (kv, log) = replay_copy(dir, scratch, ShardId::FIRST)?;
         let mut header = export::header(&*kv, log.server, authority, Vec::new(), Nanos::now())?;
         header.taken_at = header.taken_at.min(header.version.time());
         if header.epoch == Epoch::ZERO {
@@ -115,12 +99,26 @@ impl Source {
                 "belongs to cluster {own}, but the CA file to cluster {other}: use its own CA file"
             )));
         }
+        let others = (1..header.shards).map(ShardId);
+        if let Some(missing) = others
+            .clone()
+            .find(|shard| !has_state(&shard_dir(dir, *shard)))
+        {
+            return Err(refuse(format!(
+                "has no replica of shard {missing}: copy the directory shards/{missing} into it from a stopped member \
+                 of that shard, or restore from a checkpoint"
+            )));
+        }
+        let mut shards = vec![kv];
+        for shard in others {
+            shards.push(replay_copy(&shard_dir(dir, shard), &shard_dir(scratch, shard), shard)?.0);
+        }
         Ok(Source {
             header,
             log: Some(log),
             home: dir.to_owned(),
             records: Records::State {
-                kv,
+                shards,
                 _scratch: cleanup,
             },
         })
@@ -135,9 +133,14 @@ impl Source {
         number
     }
 
-    /// Writes all records to an empty state, durably. Blocks.
-    pub(super) fn load_into(&self, target: &dyn Kv) -> Result<()> {
-        let write = |family: Family, block: Vec<(Bytes, Bytes)>| {
+    /// Writes all records to empty states, one for each shard, durably. Blocks.
+    pub(super) fn load_into(&self, targets: &[Arc<dyn Kv>]) -> Result<()> {
+        let replaced = || {
+            let text = "the checkpoint was replaced during the restore: try again";
+            Error::new(Code::Changed, text)
+        };
+        let write = |shard: ShardId, family: Family, block: Vec<(Bytes, Bytes)>| {
+            let target = targets.get(shard.0 as usize).ok_or_else(replaced)?;
             let mut batch = Batch::new();
             for (key, value) in block {
                 batch.put(family, key, value);
@@ -147,22 +150,42 @@ impl Source {
         match &self.records {
             Records::File(path) => {
                 if Reader::read_all(path, write)?.header != self.header {
-                    let text = format!(
-                        "{} was replaced during the restore: try again",
-                        path.display()
-                    );
-                    return Err(Error::new(Code::Changed, text));
+                    return Err(replaced());
                 }
             }
-            Records::State { kv, .. } => {
-                let mut at = export::start(0);
-                while let Some((family, block)) = export::next_block(&**kv, &mut at)? {
-                    write(family, block)?;
+            Records::State { shards, .. } => {
+                for (shard, kv) in (0..).map(ShardId).zip(shards) {
+                    let mut at = export::start(0, 1);
+                    while let Some((family, block)) = export::next_block(&**kv, &mut at)? {
+                        write(shard, family, block)?;
+                    }
                 }
             }
         }
-        target.flush()
+        targets.iter().try_for_each(|target| target.flush())
     }
+}
+
+/// Copies the replica of `shard` in `dir` to `scratch`, and applies its whole log there.
+fn replay_copy(dir: &Path, scratch: &Path, shard: ShardId) -> Result<(Arc<dyn Kv>, Replayed)> {
+    fs::create_dir_all(scratch).map_err(|error| failed("create", scratch, error))?;
+    for part in ["state", "log", "snapshots"] {
+        if dir.join(part).exists() {
+            copy_tree(&dir.join(part), &scratch.join(part))?;
+        }
+    }
+    let replay = || {
+        let rocks = Rocks::open(&scratch.join("state"), RocksOptions::default())?;
+        let kv: Arc<dyn Kv> = Arc::new(rocks);
+        level::check_supported(&*kv, dir)?;
+        let log = raft::replay(scratch, Arc::clone(&kv), Arc::new(Machine::new()))?;
+        if log.shard != shard {
+            let text = format!("it holds shard {} instead of shard {shard}", log.shard);
+            return Err(Error::new(Code::Configuration, text));
+        }
+        Ok((kv, log))
+    };
+    replay().map_err(|error| error.context(format!("cannot read a copy of {}", dir.display())))
 }
 
 /// Copies a directory. RocksDB never changes a table file, so those are linked where that is possible.

@@ -92,7 +92,7 @@ impl NewCheckpoint {
         self.writer.file.sync_all().map_err(unwritten)?;
         // Only a hint. Where it is ignored, the verification reads the page cache.
         rustix::fs::fadvise(&self.writer.file, 0, None, rustix::fs::Advice::DontNeed).ok();
-        let summary = Reader::read_all(&self.partial, |_, _| check())?;
+        let summary = Reader::read_all(&self.partial, |_, _, _| check())?;
         fs::rename(&self.partial, &self.path).map_err(unwritten)?;
         sync_directory(&self.dir).map_err(unwritten)?;
         let path = self.path.clone();

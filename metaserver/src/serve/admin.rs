@@ -2,7 +2,6 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::kv;
 use crate::state::map_state::place::is_clean;
 use crate::state::map_state::users;
 use quarry_common::ids::{PgId, PoolId};
@@ -36,6 +35,8 @@ impl Service {
             AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Dashboard(op) => self.dashboard_op(peer, op).await.map(AdminReply::Dashboard),
+            AdminOp::Shards(op) => self.shards_op(peer, op).await.map(AdminReply::Shards),
+            AdminOp::InDoubt => self.in_doubt().await.map(AdminReply::InDoubt),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
@@ -60,9 +61,8 @@ impl Service {
                 let servers = self.servers().await?;
                 let mut warnings = self.health().refused(Instant::now());
                 warnings.extend(self.certificate_warnings(peer, &servers)?);
-                warnings.extend(kv::warning(&self.settings.dir));
-                warnings.extend(self.consensus.warnings());
-                warnings.extend(self.failed_schedules()?);
+                warnings.extend(self.shard_warnings()?);
+                warnings.extend(self.other_shards_warnings().await?);
                 warnings.extend(self.endpoint.incompatible_servers());
                 warnings.extend(self.clock_warnings(&servers)?);
                 Ok(AdminReply::Warnings(warnings))
@@ -97,6 +97,8 @@ impl Service {
             }
             AdminOp::RemoveMetaserver(id) => {
                 self.check_admin(peer)?;
+                self.consensus.read_barrier().await?;
+                self.check_hosts_no_shard(id)?;
                 self.consensus.remove_member(id).await?;
                 tracing::info!(metaserver = %id, "removed a metaserver");
                 Ok(AdminReply::Done)

@@ -46,10 +46,13 @@ impl Service {
         // Read first: the list may then be newer than the generation, but never older.
         let current = generation(&*self.kv)?;
         if *applied != Some(current) {
-            self.endpoint.set_admission(Admission {
-                revocations: accounts::revocations(&*self.kv)?,
-                level: Some(current.1),
-            });
+            // Another shard's copy may be older than what the endpoint has.
+            if self.is_first() {
+                self.endpoint.set_admission(Admission {
+                    revocations: accounts::revocations(&*self.kv)?,
+                    level: Some(current.1),
+                });
+            }
             *applied = Some(current);
         }
         Ok(())

@@ -44,7 +44,8 @@ pub async fn keep_time(service: Arc<Service>) {
             let recorded = service.record_version();
             // Until a sole metaserver has replayed its log, it may know no dataserver and would confirm its own clock.
             let knows_peers = service.is_serving() || service.consensus.members().len() > 1;
-            if service.clock.tick() && knows_peers {
+            // The other shards share the time that shard 0 maintains.
+            if service.is_first() && service.clock.tick() && knows_peers {
                 service.poll_clocks(POLL_WAIT).await?;
             }
             recorded
@@ -61,10 +62,15 @@ impl Service {
         Service { clock, ..self }
     }
 
+    /// A clock for another shard in this process.
+    pub(crate) fn clock_for_other_shard(&self) -> ClusterClock {
+        self.clock.for_other_shard()
+    }
+
     /// Checks a time that is in doubt before a new leader dates its first entry.
     pub(super) async fn check_clock(&self) -> Result<()> {
         if self.clock.is_unchecked() {
-            self.poll_clocks(ELECTED_POLL_WAIT).await?;
+            self.first().poll_clocks(ELECTED_POLL_WAIT).await?;
         }
         self.record_version()
     }

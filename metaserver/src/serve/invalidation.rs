@@ -6,7 +6,7 @@ use crate::session::{InvalidationStreamId, InvalidationTable, Recalls};
 use crate::state::apply::{AppliedCommand, Listener};
 use crate::state::delegation::Table;
 use quarry_common::limits::INVALIDATION_TIMEOUT;
-use quarry_common::net::{BulkReader, BulkWriter, RecvStream, SendStream};
+use quarry_common::net::{BulkReader, BulkWriter, SendStream};
 use quarry_common::wire::meta::PushReply;
 use quarry_common::{Code, Error, Result};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -59,7 +59,12 @@ fn ended(why: &str) -> Error {
 impl Service {
     /// Serves a `Push` stream until the client leaves, says nothing any more, or this metaserver does not lead any more.
     /// What answers on the same connection show from now on is of interest to it.
-    pub(super) async fn push(&self, peer: &Peer, send: SendStream, recv: RecvStream) -> Result<()> {
+    pub(super) async fn push(
+        &self,
+        peer: &Peer,
+        send: SendStream,
+        mut reader: BulkReader,
+    ) -> Result<()> {
         self.caller(peer, None, &[])?;
         self.check_leading()?;
         let wake = Arc::new(Notify::new());
@@ -69,7 +74,7 @@ impl Service {
             watch,
         };
         peer.set_watch(watch);
-        let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
+        let mut writer = BulkWriter::new(send);
         let (asks, asked) = watch::channel(0);
         let asked = tokio::sync::Mutex::new(asked);
         let reading = async {

@@ -59,7 +59,7 @@ pub async fn lead(
     lead: watch::Sender<LeaderStatus>,
     stop: Stop,
 ) {
-    let mut leading = service.consensus.leading();
+    let (shard, mut leading) = (service.shard(), service.consensus.leading());
     while !stop.is_stopped() {
         let begun = tokio::select! {
             () = stop.stopped() => return,
@@ -69,7 +69,7 @@ pub async fn lead(
         let Ok(term) = begun else { return };
         let elected_at = Instant::now();
         if let Err(error) = service.begin_leading(&bootstrap_options).await {
-            tracing::warn!(%error, "this metaserver was elected leader but cannot serve yet");
+            tracing::warn!(%shard, %error, "this metaserver was elected leader but cannot serve yet");
             service.end_leading();
             lead.send_replace(LeaderStatus::Failed(error));
             if !stop.sleep(AGAIN_AFTER).await {
@@ -77,27 +77,10 @@ pub async fn lead(
             }
             continue;
         }
-        tracing::info!(term, "this metaserver is the leader");
+        tracing::info!(%shard, term, "this metaserver is the leader");
         lead.send_replace(LeaderStatus::Yes);
         let part = stop.part();
-        part.spawn_cancellable("housekeeping", run_maintenance(Arc::clone(&service)));
-        part.spawn_cancellable("placement", place(Arc::clone(&service)));
-        let removals = super::retirement::complete_removals(Arc::clone(&service));
-        part.spawn_cancellable("drain", removals);
-        part.spawn_cancellable("collection", collect_garbage(Arc::clone(&service)));
-        part.spawn_cancellable("clients", expire_dead_clients(Arc::clone(&service)));
-        part.spawn_cancellable("merging", merge(Arc::clone(&service)));
-        part.spawn_cancellable("schedules", run_schedules(Arc::clone(&service)));
-        part.spawn_cancellable("keys", super::rotation::rotate_keys(Arc::clone(&service)));
-        part.spawn_cancellable("members", reconcile_members(Arc::clone(&service)));
-        part.spawn_cancellable(
-            "checkpoints",
-            super::recovery::take_checkpoints(Arc::clone(&service)),
-        );
-        part.spawn_cancellable(
-            "fencing",
-            super::recovery::fence_former(Arc::clone(&service)),
-        );
+        spawn_tasks(&service, &part);
         part.spawn_cancellable("last leader", outlast(Arc::clone(&service), elected_at));
         tokio::select! {
             () = stop.stopped() => {}
@@ -106,7 +89,33 @@ pub async fn lead(
         service.end_leading();
         lead.send_replace(LeaderStatus::No);
         part.stop().await;
-        tracing::info!(term, "this metaserver is no longer the leader");
+        tracing::info!(%shard, term, "this metaserver is no longer the leader");
+    }
+}
+
+/// Starts the background work of a leader.
+fn spawn_tasks(service: &Arc<Service>, part: &Stop) {
+    let own = || Arc::clone(service);
+    part.spawn_cancellable("housekeeping", run_maintenance(own()));
+    part.spawn_cancellable("collection", collect_garbage(own()));
+    part.spawn_cancellable("clients", expire_dead_clients(own()));
+    part.spawn_cancellable("merging", merge(own()));
+    part.spawn_cancellable("schedules", run_schedules(own()));
+    part.spawn_cancellable("checkpoints", super::recovery::take_checkpoints(own()));
+    part.spawn_cancellable(
+        "transactions",
+        super::intershard::finish_transactions(own()),
+    );
+    part.spawn_cancellable("shadows", super::transactions::drop_shadows(own()));
+    if service.is_first() {
+        part.spawn_cancellable("placement", place(own()));
+        part.spawn_cancellable("drain", super::retirement::complete_removals(own()));
+        part.spawn_cancellable("keys", super::rotation::rotate_keys(own()));
+        part.spawn_cancellable("members", reconcile_members(own()));
+        part.spawn_cancellable("fencing", super::recovery::fence_former(own()));
+    } else {
+        part.spawn_cancellable("copying", super::plane::follow_first_shard(own()));
+        part.spawn_cancellable("members", super::shards::follow_shard_table(own()));
     }
 }
 
@@ -126,18 +135,13 @@ impl Service {
         self.consensus.read_barrier().await?;
         self.check_clock().await?;
         self.consensus.announce(&bootstrap_options.address).await?;
-        self.load_map()?;
-        let members = self.voters();
-        match (self.map().topology.pools.len(), &bootstrap_options.seed) {
-            // Nobody has led before.
-            (0, Some(seed)) => {
-                let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
-                self.change_map(begin).await?;
-            }
-            _ => self.invalidations.table().handle_lead(),
+        if self.is_first() {
+            self.begin_first_shard(bootstrap_options).await?;
+        } else {
+            self.activate_shard().await?;
+            self.begin_copying().await?;
+            self.invalidations.table().handle_lead();
         }
-        self.follow_members().await?;
-        self.load_map()?;
         let now = Instant::now();
         // A full lease for everybody; and the silence of dataservers counts from now, beside what was noted of it.
         let sessions = blocking(|| session::all(&*self.kv))?.into_iter();
@@ -149,6 +153,21 @@ impl Service {
         self.update_admission()?;
         self.set_serving(true);
         Ok(())
+    }
+
+    async fn begin_first_shard(&self, bootstrap_options: &BootstrapOptions) -> Result<()> {
+        self.load_map()?;
+        let members = self.voters();
+        match (self.map().topology.pools.len(), &bootstrap_options.seed) {
+            // Nobody has led before.
+            (0, Some(seed)) => {
+                let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
+                self.change_map(begin).await?;
+            }
+            _ => self.invalidations.table().handle_lead(),
+        }
+        self.follow_members().await?;
+        self.load_map()
     }
 
     fn end_leading(&self) {

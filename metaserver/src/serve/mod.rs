@@ -1,7 +1,8 @@
 //! Handles requests from clients, dataservers and admins.
 //!
 //! [`Service`] holds the state that they share. `requests` authenticates and dispatches each request. Mutations go
-//! through Raft, and reads through a read barrier and a view of the state.
+//! through Raft, and reads through a read barrier and a view of the state. A process has one service for each of its
+//! `shards`.
 
 mod accounts;
 mod admin;
@@ -19,6 +20,7 @@ mod delegations;
 mod fsck;
 mod gateways;
 mod gc;
+mod intershard;
 mod invalidation;
 mod join;
 mod leadership;
@@ -29,18 +31,24 @@ mod members;
 mod merging;
 mod metrics;
 mod overload;
+mod plane;
 mod publishing;
 mod read_encryption;
+mod reads;
 mod recovery;
+mod relay;
 mod requests;
 mod retirement;
 mod rotation;
 mod schedules;
 mod scrub;
 mod sessions;
+mod shards;
+mod shortage;
 mod split;
 mod status;
 mod survey;
+mod transactions;
 mod upgrade;
 mod workers;
 
@@ -116,9 +124,11 @@ pub struct Settings {
     pub dir: PathBuf,
     /// The program that makes backups.
     pub program: Option<PathBuf>,
+    /// The protocol for transactions among three or more shards.
+    pub commit_protocol: crate::commit::Protocol,
 }
 
-/// The state that all requests to a metaserver share.
+/// The state that all requests to one shard of a metaserver share.
 pub struct Service {
     consensus: Arc<dyn Consensus>,
     kv: Arc<dyn Kv>,
@@ -150,10 +160,14 @@ pub struct Service {
     scrub_reports: scrub::ScrubReports,
     status_cache: tokio::sync::Mutex<status::StatusCache>,
     pending_deletes: gc::PendingDeletes,
+    copies: plane::CopyState,
+    shards: shards::ShardState,
+    commits: crate::commit::Driver,
     exports: recovery::Exports,
     balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
+    planner: crate::transaction::Planner,
     dashboard: dashboard::DashboardState,
     audit: Option<Arc<crate::audit::Queue>>,
     /// The state that the endpoint's admission rules were last read from.
@@ -169,7 +183,7 @@ pub struct Service {
 }
 
 impl Service {
-    /// Creates a service that only redirects to the leader until this metaserver leads.
+    /// Creates a service of shard 0, which only redirects to the leader until this metaserver leads.
     pub fn new(
         consensus: Arc<dyn Consensus>,
         kv: Arc<dyn Kv>,
@@ -191,11 +205,13 @@ impl Service {
             authority,
             health: Mutex::new(Health::with_timeouts(settings.disk_timeouts(), now)),
             leases: Mutex::new(Leases::with_length(settings.session_lease, [], now)),
+            commits: crate::commit::Driver::new(settings.commit_protocol),
             settings,
             clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,
             gateways: Mutex::default(),
             recounts: Default::default(),
+            planner: Default::default(),
             dashboard: Default::default(),
             audit: None,
             is_serving: AtomicBool::new(false),
@@ -211,6 +227,8 @@ impl Service {
             introducing: Mutex::default(),
             status_cache: Default::default(),
             pending_deletes: Default::default(),
+            copies: Default::default(),
+            shards: Default::default(),
             exports: Default::default(),
             balancing: Default::default(),
             admitted: tokio::sync::watch::Sender::new(None),

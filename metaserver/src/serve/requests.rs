@@ -3,22 +3,21 @@
 use super::caller::Peer;
 use super::publishing::Mutation;
 use super::{Service, locks, lookup, overload};
-use crate::kv::KvRead;
 use crate::state::command::{Action, Reply};
 use crate::state::keys::SystemKey;
 use crate::state::ops::grant_range;
 use crate::state::read;
 use bytes::Bytes;
 use quarry_common::identity::Role;
-use quarry_common::ids::{ChunkId, PoolId, ShardId, Version};
+use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::meta::dashboard::DashboardOp;
 use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{
-    AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, OpReply, RangeGrant, Read,
-    ReadReply, Shown, Watched, shown_by_op, shown_by_read,
+    AdminOp, MetaAnswer, MetaBody, MetaReply, MetaRequest, Op, OpReply, RangeGrant, Shown, Watched,
+    shown_by_op,
 };
 use quarry_common::{Code, Error, Result, codec};
 use std::sync::Arc;
@@ -33,7 +32,11 @@ impl Service {
             let request = codec::decode::<MetaRequest>("a request", &bytes);
             request.inspect(|request| trace::describe_meta(&request.body))
         };
-        let result = match decode() {
+        let request = decode();
+        let is_for_other = request
+            .as_ref()
+            .is_ok_and(|request| request.shard != self.shard());
+        let result = match request {
             Ok(MetaRequest {
                 body: MetaBody::Mutate { .. },
                 ..
@@ -49,6 +52,8 @@ impl Service {
         };
         // The version may be older than the reply's: it is read before the reply is sent, after it was made.
         let (version, result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
+            // The client must not take it for a version of the shard that it asked.
+            Ok(_) if is_for_other => (Version::default(), result),
             Ok(version) => (Version(version), result),
             Err(error) => (Version::default(), Err(error)),
         };
@@ -73,12 +78,7 @@ impl Service {
         len: usize,
         watched: &mut Option<Watched>,
     ) -> Result<MetaReply> {
-        if request.shard != ShardId::FIRST {
-            return Err(Error::new(
-                Code::OldMap,
-                format!("shard {} is not served here", request.shard),
-            ));
-        }
+        self.check_addressed(request.shard, &request.body)?;
         if peer.name.role == Role::Join
             && !matches!(request.body, MetaBody::Admin(AdminOp::Join(_)))
         {
@@ -98,34 +98,19 @@ impl Service {
         ) {
             self.check_leading()?;
             self.check_follows(peer, &request.body)?;
+            if self.lacks_user(peer)? {
+                Box::pin(self.catch_up()).await?;
+            }
             peer.count_request();
         }
         // The first request of a client and of a dataserver.
-        if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_)) {
+        if matches!(request.body, MetaBody::Map { .. } | MetaBody::Register(_)) && self.is_first() {
             self.note_certificate(peer)?;
         }
         match request.body {
             MetaBody::Read(read) => {
-                let _admitted = self.queues.read(peer.client).await?;
-                let timer = trace::phase(Phase::Barrier);
-                self.consensus.read_barrier().await?;
-                drop(timer);
-                let caller = self.caller(peer, request.act_as, &request.opened)?;
-                let watch = peer.watch();
-                let answer = |state: &dyn KvRead| self.read(state, peer, &caller, &read);
-                let (point, reply) = self.read_recalling(peer, watch, &read, answer).await?;
-                let Some(watch) = watch else {
-                    return reply.map(MetaReply::Read);
-                };
-                let shown = shown_by_read(&read, reply.as_ref());
-                let since = self
-                    .invalidations
-                    .table()
-                    .handle_shown(watch, point, &shown);
-                *watched = since.map(|since| Watched {
-                    since,
-                    ..Watched::default()
-                });
+                let credentials = (request.act_as, request.opened.as_slice());
+                let reply = self.answer_read(peer, credentials, &read, watched).await;
                 reply.map(MetaReply::Read)
             }
             MetaBody::Mutate {
@@ -139,7 +124,7 @@ impl Service {
                 self.check_plan(&op)?;
                 self.note_holder(peer, session, &op);
                 let is_first_grant = match op {
-                    Op::GrantRange { pool, .. } => self.check_grant(pool)?,
+                    Op::GrantRange { pool, .. } => Box::pin(self.admit_grant(pool)).await?,
                     _ => false,
                 };
                 let locked = locks::changes(session, &op);
@@ -183,6 +168,7 @@ impl Service {
                 "a read or mutation reached the dispatcher for other requests",
             )),
             MetaBody::AwaitRecall(poll) => self.await_recall(peer, poll).await,
+            MetaBody::Shard(call) => self.handle_call(peer, &call).await.map(MetaReply::Shard),
             MetaBody::OpenSession => self.open_session(peer).await,
             MetaBody::RenewSession(renewal) => self.renew_session(peer, renewal).await,
             MetaBody::WaitForLock(wait) => self.wait_for_lock(peer, wait).await,
@@ -237,7 +223,7 @@ impl Service {
         let op = watch.map(|_| mutation.op.clone());
         self.invalidations.table().begin(watch, request);
         let reply = match self.check_lock(request, &mutation.op).await {
-            Ok(()) => self.mutate(mutation).await,
+            Ok(()) => self.mutate_anywhere(peer, mutation).await,
             Err(refused) => Err(refused),
         };
         let told = self.invalidations.table().told(request);
@@ -275,34 +261,8 @@ impl Service {
         reply
     }
 
-    fn read(
-        &self,
-        state: &dyn KvRead,
-        peer: &Peer,
-        caller: &quarry_common::wire::meta::Caller,
-        read: &Read,
-    ) -> Result<ReadReply> {
-        let key = self.capability_key()?;
-        let expires_at = self.capability_expiry();
-        let capability = |pool: PoolId, chunk: ChunkId| {
-            Capability::issue(
-                &key,
-                &peer.certificate,
-                Access::Read,
-                pool,
-                chunk..=chunk,
-                expires_at,
-            )
-        };
-        let mut reply = read::read(state, caller, read, &capability)?;
-        if let ReadReply::Opened { opening, .. } = &mut reply {
-            *opening = opening.take().map(|opening| self.sign(peer, opening));
-        }
-        Ok(reply)
-    }
-
-    /// What an asker says that it has seen, as far as it can be: there is one shard, so all versions come from here, and what
-    /// was answered is applied. A greater one would set the time of all that follows ahead.
+    /// The version that a client claims to have seen, capped at this shard's newest. A client sends each shard only that
+    /// shard's versions, so a greater one is false, and would move the time of all later changes ahead.
     fn seen(&self, claimed: Version) -> Result<Version> {
         let last = lookup::number(&*self.kv, SystemKey::LastVersion)?;
         Ok(claimed.min(Version(last)))

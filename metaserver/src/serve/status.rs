@@ -44,22 +44,39 @@ impl StatusCache {
 impl Service {
     /// The status of the cluster. The caller has passed a read barrier.
     pub(super) async fn status(&self) -> Result<Status> {
-        // Concurrent requests wait here, and then find the work done.
-        let mut cache = self.status_cache.lock().await;
-        blocking(|| {
-            let totals = cache.totals(&*self.kv.view(), Instant::now())?;
-            self.status_with(&mut cache, totals)
-        })
+        self.cluster_status(true).await
     }
 
     /// The status for those who poll it, from counters and memory alone. Its `orphans` is 0.
     pub(super) async fn status_without_scans(&self) -> Result<Status> {
+        self.cluster_status(false).await
+    }
+
+    async fn cluster_status(&self, scans: bool) -> Result<Status> {
+        // Concurrent requests wait here, and then find the work done.
         let mut cache = self.status_cache.lock().await;
-        blocking(|| {
-            let mut totals = usage::stored_totals(&*self.kv.view())?;
-            totals.sessions = self.leases().session_count() as u64;
+        let mut status = blocking(|| {
+            let totals = self.count(&mut cache, scans)?;
             self.status_with(&mut cache, totals)
-        })
+        })?;
+        drop(cache);
+        self.add_other_totals(&mut status, scans).await?;
+        Ok(status)
+    }
+
+    /// The totals of this shard alone.
+    pub(super) async fn own_totals(&self, scans: bool) -> Result<Totals> {
+        let mut cache = self.status_cache.lock().await;
+        blocking(|| self.count(&mut cache, scans))
+    }
+
+    fn count(&self, cache: &mut StatusCache, scans: bool) -> Result<Totals> {
+        if scans {
+            return cache.totals(&*self.kv.view(), Instant::now());
+        }
+        let mut totals = usage::stored_totals(&*self.kv.view())?;
+        totals.sessions = self.leases().session_count() as u64;
+        Ok(totals)
     }
 
     fn status_with(&self, cache: &mut StatusCache, totals: Totals) -> Result<Status> {

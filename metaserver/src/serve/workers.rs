@@ -89,8 +89,15 @@ impl Service {
     }
 
     fn own_report(&self) -> ServerReport {
+        let mut workers = self.workers.reports();
+        for replica in self.other_replicas() {
+            workers.extend(replica.workers.reports().into_iter().map(|mut worker| {
+                worker.name = format!("{} (shard {})", worker.name, replica.shard());
+                worker
+            }));
+        }
         ServerReport {
-            workers: self.workers.reports(),
+            workers,
             has_clients: false,
             refusals: self.queues.refusals.report(),
             traffic: Traffic::default(),

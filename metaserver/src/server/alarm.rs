@@ -13,6 +13,14 @@ pub(super) struct Alarm {
 }
 
 impl Alarm {
+    /// An alarm for another shard's replica. A failure that either reports stops the whole metaserver.
+    pub(super) fn for_other_shard(&self) -> Alarm {
+        Alarm {
+            failure: self.failure.clone(),
+            raft: OnceLock::new(),
+        }
+    }
+
     /// Sets the member that tells whether there are others to rebuild from.
     pub(super) fn attach(&self, raft: &Arc<Raft>) {
         self.raft.get_or_init(|| Arc::downgrade(raft));

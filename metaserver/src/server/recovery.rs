@@ -1,5 +1,6 @@
-//! Gets a metaserver's directory ready for a start: waits for space, checks the files, and gives up damaged ones.
+//! Gets the directory of a replica ready for a start: waits for space, checks the files, and gives up damaged ones.
 
+use super::group::Replica;
 use super::standby::Standby;
 use super::{Setup, check_cluster, has_state};
 use crate::kv::{DiskSpace, KvRead};
@@ -8,12 +9,14 @@ use crate::raft::{
     set_snapshots_aside,
 };
 use crate::state::{level, map_state};
+use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
 use quarry_common::wire::Revision;
 use quarry_common::{Code, Error, Result};
 use std::ops::ControlFlow;
 use std::time::{Duration, Instant};
+use tokio::sync::watch;
 
 /// An ordinary start verifies this many bytes of the state, and leaves the rest to the background.
 const VERIFIED_AT_START: usize = 64 << 20;
@@ -45,7 +48,10 @@ pub(super) enum Cause {
 /// The preparation of one start.
 pub(super) struct Recovery<'a> {
     pub(super) setup: &'a Setup,
+    pub(super) replica: &'a Replica,
     pub(super) endpoint: &'a Endpoint,
+    /// Takes the reason for a wait in a shard other than shard 0. For shard 0, a standby answers on the endpoint.
+    pub(super) reason: Option<&'a watch::Sender<String>>,
     pub(super) stop: &'a Stop,
     /// Called when the wait may be long.
     pub(super) waiting: &'a mut (dyn FnMut() + Send),
@@ -82,14 +88,21 @@ impl Recovery<'_> {
         self.rebuild(&damage).await
     }
 
+    fn standby(&self, reason: String) -> Standby {
+        match self.reason {
+            Some(sender) => Standby::of_shard(sender.clone()),
+            None => Standby::start(self.endpoint, reason),
+        }
+    }
+
     async fn wait_for_space(&mut self, error: &Error, delay: Duration) {
-        let (dir, server) = (&self.setup.config.dir, self.setup.server);
+        let (dir, server) = (&self.replica.dir, self.setup.server);
         let space = DiskSpace::of(dir).map_or(String::new(), |space| format!(" ({space})"));
         let reason = format!(
             "metaserver {server} is out of space: {error}{space}; it resumes by itself when {} MiB are free",
             RESUME_LEN >> 20
         );
-        let mut standby = Standby::start(self.endpoint, reason.clone());
+        let mut standby = self.standby(reason.clone());
         standby.explain(reason);
         (self.waiting)();
         let began = Instant::now();
@@ -104,7 +117,7 @@ impl Recovery<'_> {
 
     /// Whether the operator has allowed a sole metaserver to start on damaged files.
     fn accepts_damage(&self) -> bool {
-        let dir = &self.setup.config.dir;
+        let dir = &self.replica.dir;
         let accepts = dir.join(ACCEPT_DAMAGE).exists() && self.rebuilder().is_alone();
         if accepts {
             tracing::warn!(
@@ -123,8 +136,9 @@ impl Recovery<'_> {
 
     /// Checks the files, and sets a damaged snapshot aside if the rest is intact.
     fn find_damage(&self, verified_len: usize) -> Result<Option<Error>> {
-        let (dir, identity) = (&self.setup.config.dir, &self.setup.identity);
-        if self.setup.has_run && !has_state(dir) {
+        let (dir, identity) = (&self.replica.dir, &self.setup.identity);
+        // Another shard may be new to a metaserver that has run. Its empty log does not vote either way.
+        if self.replica.shard == ShardId::FIRST && self.setup.has_run && !has_state(dir) {
             let text = format!("the files in {} have disappeared", dir.display());
             return Ok(Some(Error::new(Code::ChecksumMismatch, text)));
         }
@@ -132,6 +146,7 @@ impl Recovery<'_> {
         let inspection = Inspection {
             dir,
             server: self.setup.server,
+            shard: self.replica.shard,
             is_running: false,
             check_state: &|state: &dyn KvRead| {
                 level::check_supported(state, dir)?;
@@ -163,24 +178,29 @@ impl Recovery<'_> {
     }
 
     fn rebuilder(&self) -> Rebuilder {
-        let setup = self.setup;
-        Rebuilder::new(&setup.config.dir, setup.server, setup.configured_members())
+        let Replica {
+            shard,
+            dir,
+            members,
+        } = self.replica;
+        Rebuilder::new(dir, (self.setup.server, *shard), members.clone())
     }
 
     /// Waits until the other members can supply the state, and then sets the damaged files aside.
     async fn rebuild(&mut self, damage: &Error) -> Result<()> {
-        let (dir, server) = (&self.setup.config.dir, self.setup.server);
-        let damaged = format!(
-            "the files of metaserver {server} are damaged ({})",
-            damage.clone()
-        );
+        let (dir, server) = (&self.replica.dir, self.setup.server);
+        let owner = match self.replica.shard {
+            ShardId::FIRST => format!("metaserver {server}"),
+            shard => format!("shard {shard} on metaserver {server}"),
+        };
+        let damaged = format!("the files of {owner} are damaged ({})", damage.clone());
         let mut rebuilder = self.rebuilder();
-        if !rebuilder.is_alone() {
+        if !rebuilder.is_alone() && self.replica.shard == ShardId::FIRST {
             // The certificate may have expired while the server was off.
             self.setup.renewer(self.endpoint)?.renew_if_due().await;
         }
         let network = Network::over(self.endpoint.offering(Revision::LATEST));
-        let mut standby = Standby::start(self.endpoint, damaged.clone());
+        let mut standby = self.standby(damaged.clone());
         let decision = loop {
             let decision = rebuilder.ask(&network).await;
             let Decision::Wait(why) = &decision else {

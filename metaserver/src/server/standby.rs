@@ -46,6 +46,15 @@ impl Standby {
         }
     }
 
+    /// The standby of one shard in a metaserver that serves others. The service of shard 0 answers with `reason`.
+    pub(super) fn of_shard(reason: watch::Sender<String>) -> Standby {
+        Standby {
+            reason,
+            logged_at: None,
+            stop: Stop::new(),
+        }
+    }
+
     /// Gives this reason from now on, and logs it.
     pub(super) fn explain(&mut self, reason: String) {
         let is_same = *self.reason.borrow() == reason;

@@ -194,8 +194,12 @@ impl Attempts {
             Err(error) => return Outcome::Refused(error),
         };
         let (address, started) = (self.setup.config.listen, &mut self.started);
+        let verifies_all = matches!(cause, Cause::Failed);
+        let replica = self.setup.first_replica();
         let recovery = Recovery {
             setup: &self.setup,
+            replica: &replica,
+            reason: None,
             endpoint: &endpoint,
             stop: &self.stop,
             waiting: &mut || announce(started, address),
@@ -205,7 +209,7 @@ impl Attempts {
         let outcome = match prepared {
             Err(error) => Outcome::of_refusal(error),
             Ok(()) if self.stop.is_stopped() => Outcome::Stopped,
-            Ok(()) => Box::pin(self.serve(&endpoint, &mut running)).await,
+            Ok(()) => Box::pin(self.serve(&endpoint, &mut running, verifies_all)).await,
         };
         if matches!(outcome, Outcome::Stopped) {
             // New requests first, then those in progress, then the log and the state.
@@ -241,9 +245,16 @@ impl Attempts {
         Ok(endpoint)
     }
 
-    /// Serves until the metaserver fails or is to stop.
-    async fn serve(&mut self, endpoint: &Endpoint, running: &mut Running) -> Outcome {
-        let mut leading = match Box::pin(launch(&self.setup, endpoint, running)).await {
+    /// Serves until the metaserver fails or is to stop. `verifies_all` is set after a failure, which any shard's files
+    /// may have caused.
+    async fn serve(
+        &mut self,
+        endpoint: &Endpoint,
+        running: &mut Running,
+        verifies_all: bool,
+    ) -> Outcome {
+        let mut leading = match Box::pin(launch(&self.setup, endpoint, running, verifies_all)).await
+        {
             Ok(leading) => leading,
             Err(error) => {
                 // The first failure is the cause of the others.

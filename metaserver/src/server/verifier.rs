@@ -3,7 +3,7 @@
 
 use super::alarm::Alarm;
 use crate::raft::{Finding, Inspection};
-use quarry_common::ids::ServerId;
+use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::task::Stop;
 use quarry_common::worker::{Pace, Progress, Unit, Worker, Workers};
 use quarry_common::{Code, Error, Result};
@@ -31,16 +31,23 @@ const AGAIN_AFTER: Duration = Duration::from_millis(500);
 pub(super) struct Verifier {
     dir: PathBuf,
     server: ServerId,
+    shard: ShardId,
     worker: Worker,
     stop: Stop,
 }
 
 impl Verifier {
-    pub(super) fn new(dir: PathBuf, server: ServerId, workers: &Workers, stop: Stop) -> Verifier {
+    pub(super) fn new(
+        dir: PathBuf,
+        (server, shard): (ServerId, ShardId),
+        workers: &Workers,
+        stop: Stop,
+    ) -> Verifier {
         let worker = workers.register("verify metadata", Pace::BytesPerSecond(LEN_PER_SECOND));
         Verifier {
             dir,
             server,
+            shard,
             worker,
             stop,
         }
@@ -95,6 +102,7 @@ impl Verifier {
         let inspection = Inspection {
             dir: &self.dir,
             server: self.server,
+            shard: self.shard,
             is_running: true,
             check_state: &|_| Ok::<(), Error>(()),
             pace: &mut pace,

@@ -92,6 +92,11 @@ fn coordination_runs() -> Result<()> {
 }
 
 #[test]
+fn shards_runs() -> Result<()> {
+    run_examples("docs/shards.md")
+}
+
+#[test]
 fn users_runs() -> Result<()> {
     run_examples("docs/users.md")
 }

@@ -15,6 +15,7 @@ use quarry_common::ids::{ClusterId, ServerId};
 use quarry_common::input_file;
 use quarry_common::wire::meta::User;
 use quarry_dataserver::{DataserverConfig, DiskConfig};
+use quarry_metaserver::commit::Protocol;
 use quarry_metaserver::{ClusterSeed, MetaserverConfig};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -71,6 +72,8 @@ pub struct RequestedTopology {
     pub dataservers: Option<u32>,
     /// Number of disks per dataserver.
     pub disks: Option<u32>,
+    /// Number of metadata shards. The cluster stores it, not `dev.toml`.
+    pub shards: Option<u32>,
 }
 
 /// The servers and ports of a development cluster, stored in `dev.toml`.
@@ -102,6 +105,19 @@ fn one_or_more<'de, D: Deserializer<'de>>(ports: D) -> Result<Vec<u16>, D::Error
     Ok(match Ports::deserialize(ports)? {
         Ports::One(port) => vec![port],
         Ports::More(ports) => ports,
+    })
+}
+
+/// The protocol that `QUARRY_COMMIT_PROTOCOL` selects, as it does for `quarry metaserver run`.
+fn commit_protocol() -> Result<Protocol> {
+    let name = std::env::var("QUARRY_COMMIT_PROTOCOL").unwrap_or_default();
+    if name.is_empty() {
+        return Ok(Protocol::default());
+    }
+    toml::Value::String(name.clone()).try_into().map_err(|_| {
+        let text =
+            format!("invalid QUARRY_COMMIT_PROTOCOL '{name}': expected three-phase or two-phase");
+        UsageError::new(text).into()
     })
 }
 
@@ -416,6 +432,7 @@ impl DevDir {
             audit_log: std::env::var_os("QUARRY_AUDIT_LOG")
                 .filter(|path| !path.is_empty() && server == ServerId(1))
                 .map(Into::into),
+            commit_protocol: commit_protocol()?,
             program: std::env::current_exe().ok(),
             ..MetaserverConfig::new(listen, dir)
         };
@@ -545,7 +562,7 @@ mod tests {
         let wanted = RequestedTopology {
             metaservers: Some(3),
             dataservers: Some(2),
-            disks: None,
+            ..RequestedTopology::default()
         };
         let topology = dev_dir.load_or_create(wanted).unwrap();
         assert_eq!(
@@ -588,7 +605,7 @@ mod tests {
         let differ = |metaservers, dataservers| RequestedTopology {
             metaservers,
             dataservers,
-            disks: None,
+            ..RequestedTopology::default()
         };
         for wanted in [differ(None, Some(4)), differ(Some(3), None)] {
             let error = dev_dir.load_or_create(wanted).unwrap_err();

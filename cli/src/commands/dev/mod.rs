@@ -22,6 +22,7 @@ use crate::error::UsageError;
 use anyhow::{Context as _, Result};
 use clap::Subcommand;
 use directory::DevDir;
+use quarry_common::limits::SHARDS_MAX;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 
@@ -67,6 +68,9 @@ pub struct Start {
     /// Number of disks per dataserver in a new cluster [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     disks: Option<u32>,
+    /// Number of metadata shards; a later run can add more [default: 1]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(SHARDS_MAX)))]
+    shards: Option<u32>,
     /// Run each server in its own process, logging to DIR/NAME.log
     ///
     /// The servers always exit with this command, even if it is killed. A
@@ -187,6 +191,7 @@ impl Dev {
                     metaservers: self.start.metaservers,
                     dataservers: self.start.dataservers,
                     disks: self.start.disks,
+                    shards: self.start.shards,
                 };
                 let on_loopback = |port: u16| SocketAddr::from((Ipv4Addr::LOCALHOST, port));
                 let mode = run::RunMode {

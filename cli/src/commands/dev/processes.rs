@@ -514,6 +514,7 @@ mod tests {
             metaservers: Some(3),
             dataservers: Some(2),
             disks: Some(2),
+            shards: None,
         };
         dev_dir.make().unwrap();
         let topology = dev_dir.load_or_create(wanted).unwrap();

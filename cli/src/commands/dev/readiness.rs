@@ -1,8 +1,10 @@
 //! Waits until a development cluster accepts writes.
 
 use super::directory::Topology;
+use crate::error::UsageError;
 use anyhow::{Result, bail};
 use quarry_client::{Client, ClientFile, Options};
+use quarry_common::Code;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::{Liveness, Status};
 use std::time::{Duration, Instant};
@@ -60,7 +62,43 @@ pub async fn wait_until_ready(file: ClientFile, topology: &Topology) -> Result<(
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
+    while client.shard_count().await? > 1 {
+        let mut shards = client.shard_status().await?.into_iter();
+        match shards.find_map(|shard| shard.report.err()) {
+            None => break,
+            Some(error) if Instant::now() > until => bail!("the cluster is not ready: {error}"),
+            Some(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+        }
+    }
     Ok(client.close().await?)
+}
+
+/// Adds shards to a running cluster until it has `wanted`.
+///
+/// # Errors
+/// It has more already, or a shard does not start.
+pub async fn add_shards(file: ClientFile, wanted: u32) -> Result<()> {
+    let client = Client::connect_with(file, Options::default()).await?;
+    let until = Instant::now() + READY_TIMEOUT;
+    loop {
+        let count = client.shard_count().await?;
+        if count == wanted {
+            return Ok(client.close().await?);
+        }
+        if count > wanted {
+            let text =
+                format!("the cluster has {count} shards, and none can be removed: omit --shards");
+            return Err(UsageError::new(text).into());
+        }
+        match Box::pin(client.add_shard(&[])).await {
+            // A majority has made the cluster ready, and the other metaservers may still be starting.
+            Err(error) if error.code == Code::Busy && Instant::now() < until => {
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+            Err(error) => return Err(error.into()),
+            Ok(_) => {}
+        }
+    }
 }
 
 /// Describes the first unmet condition for readiness of a cluster with this many dataservers, if any.

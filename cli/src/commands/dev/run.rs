@@ -6,10 +6,11 @@ use super::directory::{DevDir, RequestedTopology, Topology};
 use super::gateways::Gateway;
 use super::lock::{Holder, Lock, holder};
 use super::log::{log_len, log_tail};
-use super::readiness::{READY_TIMEOUT, is_retired, wait_until_ready};
+use super::readiness::{READY_TIMEOUT, add_shards, is_retired, wait_until_ready};
 use super::{hdfs, processes, s3};
 use crate::commands::metaserver::BootstrapMarker;
 use crate::context::Context;
+use crate::context::runtime::run_client;
 use crate::error::Interrupted;
 use crate::output::format::counted;
 use crate::server::{self, Stopped};
@@ -101,6 +102,9 @@ pub fn foreground(
         });
         let ready = async || {
             let mut mode = mode;
+            if let Some(count) = wanted.shards {
+                Box::pin(add_shards(file.clone(), count)).await?;
+            }
             if let Some(listen) = mode.hdfs {
                 let (address, stop) = Box::pin(hdfs::start(file.clone(), listen)).await?;
                 started.send(stop).ok();
@@ -422,7 +426,11 @@ pub fn detach(
                         dev_dir.dir_flag()
                     );
                 }
-                let place = publish(dev_dir, &ClientFile::load(&dev_dir.client_file())?)?;
+                let file = ClientFile::load(&dev_dir.client_file())?;
+                if let Some(count) = wanted.shards.filter(|_| child.is_none()) {
+                    run_client(Box::pin(add_shards(file.clone(), count)))?;
+                }
+                let place = publish(dev_dir, &file)?;
                 return announce(context, dev_dir, &topology, &place, pid, mode);
             }
             Holder::Nobody if child.is_none() => {
@@ -472,6 +480,9 @@ fn spawn(dev_dir: &DevDir, wanted: RequestedTopology, mode: RunMode) -> Result<C
     }
     if let Some(count) = wanted.disks {
         command.arg("--disks").arg(count.to_string());
+    }
+    if let Some(count) = wanted.shards {
+        command.arg("--shards").arg(count.to_string());
     }
     if mode.processes {
         command.arg("--processes");

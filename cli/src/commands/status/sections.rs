@@ -1,7 +1,7 @@
 //! The parts of the status that other commands contribute, each from a request of its own.
 
 use super::workers;
-use crate::commands::{balance, disk, read_encryption, recovery_status, scrub};
+use crate::commands::{balance, disk, read_encryption, recovery_status, scrub, shard};
 use quarry_client::Client;
 use quarry_common::ids::ServerId;
 use quarry_common::{Code, Result};
@@ -35,7 +35,8 @@ impl Section {
 
 /// Fetches all sections concurrently, in the order in which they are shown.
 pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
-    let (recovery, drains, balance, scrub, workers, encryption) = tokio::join!(
+    let (shards, recovery, drains, balance, scrub, workers, encryption) = tokio::join!(
+        fetch("the shards", Box::pin(shard::status_section(client))),
         fetch(
             "checkpoints",
             Box::pin(recovery_status::status_section(client))
@@ -49,7 +50,9 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
             Box::pin(read_encryption::status_section(client))
         ),
     );
-    vec![recovery, drains, balance, scrub, workers, encryption]
+    vec![
+        shards, recovery, drains, balance, scrub, workers, encryption,
+    ]
 }
 
 /// Fetches one section. It is empty if the cluster is too old to have it, and a note if the request fails.

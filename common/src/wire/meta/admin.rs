@@ -86,6 +86,10 @@ pub enum AdminOp {
     ReadEncryption(super::read_encryption::ReadEncryptionOp),
     /// A request of the web dashboard. → `Dashboard`
     Dashboard(super::dashboard::DashboardOp),
+    /// A request about the metadata shards. → `Shards`
+    Shards(super::shards::ShardsOp),
+    /// The transactions across shards that the receiving shard has not finished. Open to all users. → `InDoubt`
+    InDoubt,
 }
 
 impl AdminOp {
@@ -108,6 +112,8 @@ impl AdminOp {
             | AdminOp::Fsck(_)
             | AdminOp::ReadEncryption(_)
             | AdminOp::Dashboard(_)
+            | AdminOp::Shards(_)
+            | AdminOp::InDoubt
             | AdminOp::Join(_) => Revision::V2,
             _ => Revision::V1,
         }
@@ -172,6 +178,10 @@ pub enum AdminReply {
     ReadEncryption(bool),
     /// To `Dashboard`.
     Dashboard(super::dashboard::DashboardReply),
+    /// To `Shards`.
+    Shards(super::shards::ShardsReply),
+    /// To `InDoubt`.
+    InDoubt(Vec<super::txn::InDoubt>),
 }
 
 /// The settings in effect. Each leader applies its own configuration.

@@ -4,6 +4,7 @@ pub mod account;
 pub mod admin;
 pub mod attr;
 pub mod balance;
+pub mod border;
 pub mod certificate;
 pub mod dashboard;
 pub mod delegation;
@@ -23,11 +24,14 @@ pub mod read_encryption;
 pub mod recovery;
 mod removed;
 pub mod retirement;
+mod route;
 mod schedule;
 pub mod scrub;
 pub mod servers;
+pub mod shards;
 pub mod snapshot;
 pub mod transaction;
+pub mod txn;
 pub mod upgrade;
 pub mod workers;
 
@@ -45,8 +49,8 @@ pub use gateway::{
 pub use leader::{leader_named, no_leader_because, no_leader_reason, not_leader};
 pub use lock::{HeldLock, Lock, LockWait};
 pub use op::{
-    Caller, CloneRange, Contents, Expectation, NewExtent, NodeKind, Op, OpReply, Publish, Range,
-    RangeGrant, RenameMode, Source, XattrMode,
+    Caller, CloneRange, Contents, Expectation, NewExtent, NodeKind, Op, OpReply, PLACEMENT_SPREAD,
+    PLACEMENT_XATTR, Publish, Range, RangeGrant, RenameMode, Source, XattrMode,
 };
 pub use push::{
     Changes, Push, PushReply, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op, shown_by_read,
@@ -172,6 +176,8 @@ pub enum MetaBody {
     ),
     /// From the holder of delegations: waits for a recall. Reply: `Recalled`.
     AwaitRecall(delegation::RecallPoll),
+    /// From a metaserver: a message from one shard to the leader of another. Only metaservers decode it. Reply: `Shard`.
+    Shard(bytes::Bytes),
 }
 
 impl MetaBody {
@@ -179,8 +185,10 @@ impl MetaBody {
     pub fn revision(&self) -> Revision {
         match self {
             MetaBody::Admin(op) => op.revision(),
-            MetaBody::AwaitRecall(_) => Revision::V2,
-            MetaBody::Read(Read::Gateway { .. } | Read::Files { .. }) => Revision::V2,
+            MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
+            MetaBody::Read(Read::Gateway { .. } | Read::Files { .. } | Read::Border { .. }) => {
+                Revision::V2
+            }
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }
@@ -286,6 +294,8 @@ pub enum MetaReply {
     LockTurn(bool),
     /// To `AwaitRecall`: the roots of the delegations to return, if any.
     Recalled(Vec<InodeId>),
+    /// To `Shard`.
+    Shard(bytes::Bytes),
 }
 
 #[cfg(test)]

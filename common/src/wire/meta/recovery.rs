@@ -1,7 +1,7 @@
 //! Messages about checkpoints of the metadata, and about the recovery of a cluster after a restore.
 
 use super::CommittedChunk;
-use crate::ids::{ChunkId, DiskId, PgId, PoolId, ServerId};
+use crate::ids::{ChunkId, DiskId, PgId, PoolId, ServerId, ShardId};
 use crate::time::Nanos;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -76,8 +76,12 @@ pub enum RecoveryReply {
 /// A position in a checkpoint that is being read from the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExportCursor {
-    /// The leader's number for the view of its state.
+    /// The leader's number for the views of the state.
     pub export: u64,
+    /// The shard whose records come next.
+    pub shard: ShardId,
+    /// The number of shards in the checkpoint.
+    pub shards: u32,
     /// The index of the family.
     pub family: u8,
     /// The next key in it.

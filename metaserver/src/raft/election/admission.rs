@@ -18,6 +18,7 @@ use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::{self, RecvStream, SendStream};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
+use std::ops::Deref;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -73,6 +74,16 @@ impl Raft {
         send: SendStream,
         recv: RecvStream,
     ) -> Result<()> {
+        Raft::serve_groups(peer, send, recv, |_| Ok(Arc::clone(self))).await
+    }
+
+    /// Like [`Raft::serve`], in a process that is a member of several groups. `find` returns its member of a shard.
+    pub(crate) async fn serve_groups(
+        peer: &PeerName,
+        send: SendStream,
+        recv: RecvStream,
+        find: impl Fn(ShardId) -> Result<Arc<Raft>> + Sync,
+    ) -> Result<()> {
         let peer = match metaserver(peer) {
             Ok(peer) => peer,
             Err(error) => {
@@ -81,10 +92,11 @@ impl Raft {
             }
         };
         let handler = |bytes: Bytes| {
-            let raft = Arc::clone(self);
+            let request = codec::decode::<RaftRequest>("a request", &bytes);
+            let found = request.and_then(|request| Ok((find(request.shard)?, request)));
             async move {
-                let answer = match codec::decode("a request", &bytes) {
-                    Ok(request) => raft.handle_request(peer, request).await,
+                let answer = match found {
+                    Ok((raft, request)) => raft.handle_request(peer, request).await,
                     Err(error) => Err(error),
                 };
                 if let Err(error) = &answer {
@@ -106,6 +118,16 @@ impl Raft {
         send: SendStream,
         recv: RecvStream,
     ) -> Result<()> {
+        Raft::serve_snapshot_of_group(peer, send, recv, |_| Ok(self)).await
+    }
+
+    /// Like [`Raft::serve_snapshot`], in a process that is a member of several groups.
+    pub(crate) async fn serve_snapshot_of_group<R: Deref<Target = Raft>>(
+        peer: &PeerName,
+        send: SendStream,
+        recv: RecvStream,
+        find: impl FnOnce(ShardId) -> Result<R>,
+    ) -> Result<()> {
         let peer = match metaserver(peer) {
             Ok(peer) => peer,
             Err(error) => {
@@ -114,7 +136,10 @@ impl Raft {
             }
         };
         let mut arriving = Arriving::begin(send, recv).await?;
-        let answer: SnapshotAnswer = self.receive(peer, &mut arriving).await;
+        let answer: SnapshotAnswer = match find(arriving.head.shard) {
+            Ok(raft) => raft.receive(peer, &mut arriving).await,
+            Err(error) => Err(error),
+        };
         let outcome = answer.as_ref().map(drop).map_err(Error::clone);
         arriving.answer(&answer).await;
         outcome

@@ -14,6 +14,7 @@ use std::path::Path;
 pub(crate) struct Inspection<'a> {
     pub(crate) dir: &'a Path,
     pub(crate) server: ServerId,
+    pub(crate) shard: ShardId,
     /// Whether the metaserver is running. Its files then change during the check, which can fail for that reason.
     pub(crate) is_running: bool,
     /// Refuses a state that belongs to another cluster or release. That is a mistake of configuration, not damage.
@@ -48,7 +49,7 @@ impl Inspection<'_> {
         let synced = Synced::read(self.dir)?;
         let log = StoredLog::read(&self.dir.join("log"));
         if let Ok(log) = &log {
-            log.check_owner((self.server, ShardId::FIRST))?;
+            log.check_owner((self.server, self.shard))?;
         }
         let applied = self.check_stored_state()?;
         let log = log?;

@@ -15,7 +15,7 @@ pub(super) use inspect::check_ends;
 pub(crate) use inspect::{Finding, Inspection};
 pub(crate) use rebuild::{Decision, Rebuilder};
 pub use replay::{Replayed, replay};
-pub(crate) use roster::Roster;
+pub(crate) use roster::{MEMBERS, Roster};
 pub(crate) use set_aside::{DAMAGED, set_snapshots_aside};
 
 /// The advice for metadata that no other metaserver can supply.

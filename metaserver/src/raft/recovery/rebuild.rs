@@ -28,6 +28,7 @@ pub(crate) enum Decision {
 pub(crate) struct Rebuilder {
     dir: PathBuf,
     own: ServerId,
+    shard: ShardId,
     /// The newest known members.
     roster: Roster,
     /// Everyone who is or was a member.
@@ -38,12 +39,13 @@ impl Rebuilder {
     /// `configured` are the members that the configuration names.
     pub(crate) fn new(
         dir: &Path,
-        own: ServerId,
+        (own, shard): (ServerId, ShardId),
         configured: BTreeMap<ServerId, String>,
     ) -> Rebuilder {
         Rebuilder {
             dir: dir.to_owned(),
             own,
+            shard,
             roster: Roster::load(dir, own, &configured),
             contacts: configured,
         }
@@ -61,7 +63,7 @@ impl Rebuilder {
             .extend(members.map(|member| (member.id, member.address.clone())));
         self.contacts.remove(&self.own);
         let contacts = self.contacts.clone();
-        let reports = ask_reports(network, ShardId::FIRST, contacts, REPORT_TIMEOUT).await;
+        let reports = ask_reports(network, self.shard, contacts, REPORT_TIMEOUT).await;
         for report in reports.values().flatten() {
             if !report.progress.is_new && report.roster.at > self.roster.at {
                 self.roster = report.roster.clone();

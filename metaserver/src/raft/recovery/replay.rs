@@ -7,7 +7,7 @@ use crate::raft::log::{Growth, LogStore, StoredLog};
 use crate::raft::machine::Machine;
 use crate::raft::snapshot::Snapshots;
 use crate::raft::types::Fatal;
-use quarry_common::ids::ServerId;
+use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::{Code, Error, Result};
 use std::path::Path;
 use std::sync::Arc;
@@ -17,6 +17,8 @@ use std::sync::Arc;
 pub struct Replayed {
     /// The metaserver to which the log belongs.
     pub server: ServerId,
+    /// Its shard.
+    pub shard: ShardId,
     /// The term of the last entry.
     pub term: u64,
     /// The index of the last entry.
@@ -66,6 +68,7 @@ pub fn replay(dir: &Path, kv: Arc<dyn Kv>, apply: Arc<dyn Apply>) -> Result<Repl
     let last = applied.ok_or_else(empty)?;
     Ok(Replayed {
         server: owner.0,
+        shard: owner.1,
         term: last.leader_id.term,
         index: last.index,
         entries,

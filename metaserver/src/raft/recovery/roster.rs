@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::Path;
 
-const MEMBERS: &str = "members";
+/// The file of the roster. It exists once a replica has caught up with its group.
+pub(crate) const MEMBERS: &str = "members";
 
 /// The members as of one entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -48,6 +48,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn inspect(dir: &Path) -> Finding {
     let before = contents(dir);
     let inspection = Inspection {
+        shard: ShardId::FIRST,
         dir,
         server: SERVER,
         is_running: false,

@@ -5,6 +5,7 @@ mod samples;
 
 use super::Service;
 use super::caller::Peer;
+use super::shards::{Call, SHORT_CALL};
 use crate::raft::blocking;
 use crate::state::accounts;
 use crate::state::read::{self, PathEnd};
@@ -14,7 +15,7 @@ use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::dashboard::{
     DashboardOp, DashboardReply, LinkIssuer, ListedSchedule, SCHEDULES_MAX,
 };
-use quarry_common::{Code, Result};
+use quarry_common::{Code, Result, codec};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// A list of schedules ends after this many bytes of paths and messages.
@@ -67,7 +68,7 @@ impl Service {
             }
             DashboardOp::Schedules => {
                 let caller = self.caller(peer, None, &[])?;
-                blocking(|| self.visible_schedules(&caller))
+                self.schedules_of_all_shards(caller).await
             }
         }
     }
@@ -83,7 +84,31 @@ impl Service {
         Ok(DashboardReply::Poll { samples, accounts })
     }
 
-    fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
+    async fn schedules_of_all_shards(&self, caller: Caller) -> Result<DashboardReply> {
+        let own = blocking(|| self.visible_schedules(&caller))?;
+        let others = self.ask_other_shards::<DashboardReply>(Call::Schedules(caller), SHORT_CALL);
+        let others = others.await?.into_iter().map(|(_, reply)| reply);
+        let (mut listed, mut is_partial, mut len) = (Vec::new(), false, 0);
+        for reply in [Ok(own)].into_iter().chain(others) {
+            match reply {
+                Ok(DashboardReply::Schedules { schedules, more })
+                    if listed.len() < SCHEDULES_MAX && len <= SCHEDULES_LEN_MAX =>
+                {
+                    len += codec::encode(&schedules).len();
+                    is_partial |= more;
+                    listed.extend(schedules);
+                }
+                _ => is_partial = true,
+            }
+        }
+        let more = is_partial || listed.len() > SCHEDULES_MAX;
+        listed.truncate(SCHEDULES_MAX);
+        let schedules = listed;
+        Ok(DashboardReply::Schedules { schedules, more })
+    }
+
+    /// This shard's schedules in directories that `caller` may enter.
+    pub(super) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
         let view = self.kv.view();
         let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
         for (dir, number, record) in schedules(&*view, None)? {

@@ -13,9 +13,13 @@ use std::time::{Duration, Instant};
 /// How long the result of a handshake with a server is reused. This bounds the handshakes, however often scrapes come.
 const CLOCKS_REUSED_FOR: Duration = Duration::from_secs(60);
 
-/// Writes the metrics. They need no read barrier, because a stale value lasts only until the next scrape.
+/// Writes the metrics. They need no read barrier, because a stale value lasts only until the next scrape. The leader of a
+/// shard other than shard 0 adds only its schedules.
 pub(super) async fn collect(service: &Service, samples: &mut Samples) -> Result<()> {
     let out = &mut samples.series();
+    if !service.is_first() {
+        return blocking(|| collect_schedules(service, &mut out.with("shard", service.shard())));
+    }
     status::collect(&service.status_without_scans().await?, out);
     blocking(|| collect_stored(service, out))?;
 
@@ -31,7 +35,12 @@ pub(super) async fn collect(service: &Service, samples: &mut Samples) -> Result<
                 .set(&catalog::CLUSTER_CLOCK_OFFSET, ms as f64 / 1e3);
         }
     }
-    collect_voters(&service.metaservers().await?, out);
+    let (voters, shards) = tokio::join!(service.metaservers(), service.other_shards_up());
+    collect_voters(&voters?, out);
+    for (shard, is_up) in shards? {
+        out.with("shard", shard)
+            .set(&catalog::CLUSTER_SHARD_UP, is_up);
+    }
     Ok(())
 }
 
@@ -66,8 +75,22 @@ fn collect_stored(service: &Service, out: &mut Series<'_>) -> Result<()> {
             .set(&catalog::CLUSTER_DATASERVER_MAINTENANCE, is_open);
     }
 
+    collect_schedules(service, out)?;
+
+    let checkpoints = recovery::checkpoints(state)?;
+    if let Some(newest) = checkpoints.newest {
+        out.set(&catalog::CLUSTER_CHECKPOINT_TIME, newest.taken_at.seconds());
+    }
+    if let Some(schedule) = checkpoints.schedule {
+        let is_failing = schedule.failure.is_some();
+        out.set(&catalog::CLUSTER_CHECKPOINT_FAILING, is_failing);
+    }
+    Ok(())
+}
+
+fn collect_schedules(service: &Service, out: &mut Series<'_>) -> Result<()> {
     let (mut ok, mut failed, mut paused) = (0u64, 0u64, 0u64);
-    for (_, _, schedule) in schedules::schedules(state, None)? {
+    for (_, _, schedule) in schedules::schedules(&*service.kv, None)? {
         match (schedule.paused, schedule.failed) {
             (true, _) => paused += 1,
             (false, Some(_)) => failed += 1,
@@ -77,15 +100,6 @@ fn collect_stored(service: &Service, out: &mut Series<'_>) -> Result<()> {
     for (outcome, count) in [("ok", ok), ("failed", failed), ("paused", paused)] {
         out.with("state", outcome)
             .set(&catalog::CLUSTER_SCHEDULES, count);
-    }
-
-    let checkpoints = recovery::checkpoints(state)?;
-    if let Some(newest) = checkpoints.newest {
-        out.set(&catalog::CLUSTER_CHECKPOINT_TIME, newest.taken_at.seconds());
-    }
-    if let Some(schedule) = checkpoints.schedule {
-        let is_failing = schedule.failure.is_some();
-        out.set(&catalog::CLUSTER_CHECKPOINT_FAILING, is_failing);
     }
     Ok(())
 }

@@ -1,94 +1,27 @@
 //! Serves checkpoints to admins frame by frame, and writes the scheduled ones.
 
-use crate::kv::KvRead;
-use crate::raft::blocking;
-use crate::recovery::{Header, NewCheckpoint, Summary, export, prune};
+use super::exports::EXPORTS_MAX;
+use crate::recovery::{NewCheckpoint, Summary, prune};
 use crate::serve::Service;
 use crate::state::recovery::{self, Change};
+use bytes::Bytes;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::retention::Retention;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
 };
-use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
-
-/// The interval between checks of the schedule.
-const EVERY: Duration = Duration::from_secs(1);
 
 /// A failed run is repeated after this long, or after the schedule's interval if that is shorter.
 const RETRY_AFTER: Duration = Duration::from_secs(60);
 
-/// The limit on concurrent checkpoints of admins. Each keeps RocksDB from dropping overwritten records.
-const EXPORTS_MAX: usize = 8;
-
-/// A view that has not been read for this long is closed.
-const IDLE_MAX: Duration = Duration::from_secs(60);
-
-/// A view of the state, and when it was last read.
-type Export = (Arc<dyn KvRead>, Instant);
-
-/// The views that admins are reading, by their random numbers.
-#[derive(Default)]
-pub(in crate::serve) struct Exports(Mutex<HashMap<u64, Export>>);
-
-impl Exports {
-    fn lock(&self) -> MutexGuard<'_, HashMap<u64, Export>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn open(&self, view: Arc<dyn KvRead>) -> Result<u64> {
-        let (mut views, number) = (self.lock(), rand::random());
-        if views.len() >= EXPORTS_MAX {
-            let text = format!("{EXPORTS_MAX} checkpoints are in progress: try again in a minute");
-            return Err(Error::new(Code::Overloaded, text));
-        }
-        views.insert(number, (view, Instant::now()));
-        Ok(number)
-    }
-
-    fn get(&self, number: u64) -> Result<Arc<dyn KvRead>> {
-        let mut views = self.lock();
-        let gone = || {
-            Error::new(
-                Code::Changed,
-                "the leader changed during the checkpoint, or the checkpoint stalled",
-            )
-        };
-        let (view, read_at) = views.get_mut(&number).ok_or_else(gone)?;
-        *read_at = Instant::now();
-        Ok(Arc::clone(view))
-    }
-}
-
-/// Closes all views when the leadership ends.
-struct CloseOnDrop<'a>(&'a Exports);
-
-impl Drop for CloseOnDrop<'_> {
-    fn drop(&mut self) {
-        self.0.lock().clear();
-    }
-}
-
-/// Writes the scheduled checkpoints and closes abandoned views, forever.
-pub(in crate::serve) async fn take_checkpoints(service: Arc<Service>) {
-    let _close = CloseOnDrop(&service.exports);
-    let worker = service.workers.register("checkpoints", Pace::Every(EVERY));
-    loop {
-        worker.tick().await;
-        service
-            .exports
-            .lock()
-            .retain(|_, (_, read_at)| read_at.elapsed() < IDLE_MAX);
-        worker.step(service.run_checkpoint_schedule()).await;
-    }
-}
+/// The frames that may wait for the thread that writes a scheduled checkpoint.
+const QUEUED_FRAMES_MAX: usize = 2;
 
 /// Whether a schedule should run. A run that is dated in the future does not postpone the next.
 fn is_due(status: &ScheduleStatus, now: Nanos) -> bool {
@@ -112,37 +45,15 @@ pub(super) fn check_path(path: &str) -> Result<()> {
 }
 
 impl Service {
-    pub(super) fn export(&self, at: Option<ExportCursor>) -> Result<RecoveryReply> {
-        let Some(at) = at else {
-            let view: Arc<dyn KvRead> = self.kv.view().into();
-            let header = blocking(|| self.checkpoint_header(&*view))?;
-            let (payload, at) = export::first_frame(header, self.exports.open(view)?);
-            return Ok(RecoveryReply::Frame {
-                payload,
-                next: Some(at),
-            });
+    pub(super) async fn export(&self, at: Option<ExportCursor>) -> Result<RecoveryReply> {
+        let (payload, next) = match at {
+            Some(at) => self.export_frame(at).await?,
+            None => {
+                let (payload, at) = self.begin_export(EXPORTS_MAX).await?;
+                (payload, Some(at))
+            }
         };
-        if let Some(payload) = export::last_frame(&at) {
-            self.exports.lock().remove(&at.export);
-            return Ok(RecoveryReply::Frame {
-                payload,
-                next: None,
-            });
-        }
-        let view = self.exports.get(at.export)?;
-        let (payload, next) = blocking(|| export::frame(&*view, &at))?;
         Ok(RecoveryReply::Frame { payload, next })
-    }
-
-    fn checkpoint_header(&self, view: &dyn KvRead) -> Result<Header> {
-        let own = self.identity.name().server_id()?;
-        export::header(
-            view,
-            own,
-            &self.authority,
-            self.shared_settings(),
-            self.clock.now(),
-        )
     }
 
     pub(super) fn check_checkpoint_schedule(&self, schedule: &CheckpointSchedule) -> Result<()> {
@@ -163,7 +74,7 @@ impl Service {
         Err(Error::new(Code::Invalid, text))
     }
 
-    async fn run_checkpoint_schedule(&self) -> Result<()> {
+    pub(super) async fn run_checkpoint_schedule(&self) -> Result<()> {
         let status = recovery::checkpoints(&*self.kv)?.schedule;
         let Some(status) = status.filter(|status| is_due(status, self.clock.now())) else {
             return Ok(());
@@ -187,8 +98,7 @@ impl Service {
     }
 
     async fn write_scheduled(&self, schedule: &CheckpointSchedule) -> Result<Summary> {
-        let (view, dir) = (self.kv.view(), PathBuf::from(&schedule.dir));
-        let header = blocking(|| self.checkpoint_header(&*view))?;
+        let dir = PathBuf::from(&schedule.dir);
         // Until a restore is confirmed, the admin may want an older checkpoint.
         let may_prune = !self.is_held()? && !self.clock.is_in_doubt();
         let rule = may_prune
@@ -196,20 +106,40 @@ impl Service {
             .transpose()?;
         let cancel = CancellationToken::new();
         let _cancel_on_drop = cancel.clone().drop_guard();
-        let write = move || {
-            let summary = write(view, header, &dir, &cancel)?;
+        // The admins' checkpoints cannot take the schedule's place.
+        let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
+        let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
+        let writer = tokio::task::spawn_blocking(move || {
+            let summary = write(&dir, &first, queued, &cancel)?;
             rule.map_or(Ok(()), |rule| prune(&summary, &rule))
                 .map(|()| summary)
-        };
-        let written = tokio::task::spawn_blocking(write).await;
+        });
+        let sent = self.send_frames(at, frames).await;
+        self.end_export(number).await;
+        let written = writer.await;
+        // Without all frames the writer fails too, but does not know why.
+        sent?;
         written.map_err(|error| Error::bug(format!("the checkpoint task failed: {error}")))?
+    }
+
+    /// Sends the frames from `at` on, unless the writer fails first.
+    async fn send_frames(&self, at: ExportCursor, frames: mpsc::Sender<Bytes>) -> Result<()> {
+        let mut next = Some(at);
+        while let Some(at) = next {
+            let payload;
+            (payload, next) = self.export_frame(at).await?;
+            if frames.send(payload).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
     }
 }
 
 fn write(
-    view: Box<dyn KvRead>,
-    header: Header,
     dir: &Path,
+    first: &[u8],
+    mut frames: mpsc::Receiver<Bytes>,
     cancel: &CancellationToken,
 ) -> Result<Summary> {
     let check = || match cancel.is_cancelled() {
@@ -219,15 +149,11 @@ fn write(
         )),
         false => Ok(()),
     };
-    let (first, at) = export::first_frame(header, 0);
-    let (mut file, mut next) = (NewCheckpoint::begin(dir, &first, true)?, Some(at));
-    while let Some(at) = next {
-        check()?;
-        let payload;
-        (payload, next) = export::frame(&*view, &at)?;
+    let mut file = NewCheckpoint::begin(dir, first, true)?;
+    while let Some(payload) = frames.blocking_recv() {
         file.append(&payload)?;
     }
-    drop(view);
+    check()?;
     file.finish_unless(check)
 }
 

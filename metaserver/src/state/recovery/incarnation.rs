@@ -12,8 +12,8 @@ use crate::state::op_error::{OpError, OpResult};
 use crate::state::records::NumberRecord;
 use crate::state::rotation::{self, RotationRecord};
 use crate::state::txn::{Txn, load};
-use crate::state::{accounts, join, session};
-use quarry_common::ids::{DiskId, Epoch, KeyNumber, PgId, ServerId, Slot, Version};
+use crate::state::{accounts, join, prepared, session, shards};
+use quarry_common::ids::{DiskId, Epoch, KeyNumber, PgId, ServerId, Version};
 use quarry_common::map::{DiskState, Topology};
 use quarry_common::time::Nanos;
 use quarry_common::token::Key;
@@ -78,10 +78,8 @@ pub(super) fn begin(txn: &mut Txn<'_>, restore: Restore) -> OpResult<()> {
         return Err(Error::new(Code::Invalid, text).into());
     }
     txn.go_on(txn.version().max(restore.version));
-    // Not as lost sessions, whose stored replies would claim that later requests were never applied.
-    for (id, _) in session::all(txn.state()).map_err(OpError::Broken)? {
-        session::end(txn, id, false)?;
-    }
+    end_sessions(txn)?;
+    shards::restore(txn, metaserver.0)?;
     for (disk, _) in downs::downs(txn.state()).map_err(OpError::Broken)? {
         txn.delete(Family::System, keys::system(SystemKey::DownFor(disk)));
     }
@@ -128,21 +126,40 @@ pub(super) fn renumber(txn: &mut Txn<'_>, record: &mut RestoreRecord, number: u1
     restart_map(txn, topology, number)
 }
 
-/// Advances every counter from the incarnation of the map to that of `record`.
-fn skip_ids(txn: &mut Txn<'_>, record: &mut RestoreRecord, salt: u64) -> OpResult<()> {
-    let number = record.incarnation.number;
-    let steps = u64::from(number - map_state::current_epoch(txn)?.incarnation());
+/// Ends the sessions of the lost history. One that a prepared transaction uses expires after that has finished: another
+/// shard may have committed the transaction, so it cannot be aborted here.
+pub(in crate::state) fn end_sessions(txn: &mut Txn<'_>) -> OpResult<()> {
+    for (id, _) in session::all(txn.state()).map_err(OpError::Broken)? {
+        if !prepared::uses_session(txn.state(), id).map_err(OpError::Broken)? {
+            // Not as lost sessions, whose stored replies would claim that later requests were never applied.
+            session::end(txn, id, false)?;
+        }
+    }
+    Ok(())
+}
+
+/// Advances this shard's chunk, inode and session ids by so many incarnations.
+pub(in crate::state) fn skip_sequences(txn: &mut Txn<'_>, steps: u64, salt: u64) -> OpResult<()> {
+    let slot = txn.shard().slot();
     for key in [
-        SystemKey::NextChunk(Slot(0)),
-        SystemKey::NextInode(Slot(0)),
+        SystemKey::NextChunk(slot),
+        SystemKey::NextInode(slot),
         SystemKey::NextSession,
     ] {
-        let next = txn.number(key)? + steps * SEQUENCE_STRIDE + salt;
+        let next = txn.number(key)? + steps * SEQUENCE_STRIDE + salt % (SEQUENCE_STRIDE / 2);
         if next + SEQUENCE_STRIDE >= 1 << 48 {
             return Err(used_up().into());
         }
         txn.set_number(key, next);
     }
+    Ok(())
+}
+
+/// Advances every counter from the incarnation of the map to that of `record`.
+fn skip_ids(txn: &mut Txn<'_>, record: &mut RestoreRecord, salt: u64) -> OpResult<()> {
+    let number = record.incarnation.number;
+    let steps = u64::from(number - map_state::current_epoch(txn)?.incarnation());
+    skip_sequences(txn, steps, salt)?;
     let next_disk = txn.number(SystemKey::NextDisk)?.max(1) + steps * DISK_STRIDE;
     record.new_disks_from = DiskId(narrow(next_disk)?);
     txn.set_number(SystemKey::NextDisk, next_disk);

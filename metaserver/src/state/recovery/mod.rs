@@ -13,6 +13,7 @@ mod tests;
 
 pub use checkpoints::{CheckpointsRecord, checkpoints};
 pub use incarnation::{Restore, unused_metaserver};
+pub(super) use incarnation::{end_sessions, skip_sequences};
 pub(super) use search::readmit;
 
 use super::map_state;

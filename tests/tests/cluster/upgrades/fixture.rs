@@ -6,7 +6,7 @@ use anyhow::{Result, ensure};
 use quarry_tests::mounts::Mount;
 use quarry_tests::power::LoopDisk;
 use quarry_tests::processes::{Net, Processes};
-use quarry_tests::run::{ok, quarry, tool, wait_until};
+use quarry_tests::run::{feed, ok, quarry, tool, wait_until};
 use rustix::fs::{Mode, OFlags, open};
 use std::fs;
 use std::io::Write;
@@ -90,6 +90,37 @@ fn the_first_release_opens_whole_before_and_after_finalizing() -> Result<()> {
     json(cluster, &schedule)?;
     ok(&mut contents.quarry(&["backup", "create", "/data", "backups"]))?;
     ok(&mut contents.quarry(&["backup", "verify", "--deep", "backups"])).map(drop)
+}
+
+#[test]
+fn the_first_release_gets_a_second_shard_and_keeps_its_data_and_snapshots() -> Result<()> {
+    let mut fixture = Fixture::start()?;
+    let (cluster, contents) = (&mut fixture.cluster, &fixture.contents);
+    let said = refused(cluster, &["shard", "add"])?;
+    ensure!(said.contains("upgrade finalize"), "{said}");
+    finalize(cluster)?;
+    ensure!(json(cluster, &["shard", "add", "--on", "1"])?["shard"] == 1);
+    cluster.ok(["mkdir", "--shard", "1", "/new"])?;
+    let fresh = "in the second shard\n".repeat(1_000);
+    feed(&mut cluster.quarry(["put", "-", "/new/fresh"]), &fresh)?;
+    SERVERS.iter().try_for_each(|server| cluster.stop(server))?;
+    cluster.start_several(&SERVERS)?;
+    contents.verify()?;
+
+    // An old directory moves into the new shard, and the new one below a directory with old snapshots.
+    let read = |path: &str| cluster.ok(["cat", path]).map(|output| output.stdout);
+    let old = read("/data/.snapshot/first/large")?;
+    let notes = read("/home/anna/notes")?;
+    cluster.ok(["mv", "/home/anna", "/new/anna"])?;
+    cluster.ok(["mv", "/new", "/data/new"])?;
+    cluster.ok(["snapshot", "create", "/data", "third"])?;
+    cluster.ok(["rm", "/data/new/fresh", "/data/new/anna/notes"])?;
+    ensure!(read("/data/.snapshot/third/new/fresh")? == fresh.as_bytes());
+    ensure!(read("/data/.snapshot/third/new/anna/notes")? == notes);
+    ensure!(read("/data/.snapshot/first/large")? == old);
+    refused(cluster, &["stat", "/data/.snapshot/second/new"])?;
+    contents.undelete()?;
+    cluster.ok(["fsck"]).map(drop)
 }
 
 #[test]

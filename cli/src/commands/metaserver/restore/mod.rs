@@ -178,6 +178,7 @@ fn source_json(origin: &Origin, source: &Source) -> Value {
         "source": origin.path().display().to_string(),
         "cluster": header.cluster.to_string(),
         "feature_level": header.level.0,
+        "shards": header.shards,
         "state_at": rfc3339(header.taken_at),
         "former_incarnation": header.epoch.incarnation(),
         "former_metaservers": metaservers.collect::<Vec<_>>(),
@@ -194,6 +195,15 @@ fn source_text(origin: &Origin, source: &Source) -> String {
         local(header.taken_at),
         former(header)
     );
+    if header.shards > 1 {
+        text.push_str(&format!("shards       {}\n", header.shards));
+    }
+    if header.shards > 1 && source.log.is_some() {
+        text.push_str(
+            "note         each shard's log ends at its own point, so the last changes across shards may be \
+             incomplete: run 'quarry fsck' after the restore\n",
+        );
+    }
     if let Some(log) = source.log {
         let replayed = counted(log.entries, "entry", "entries");
         text.push_str(&format!(

@@ -130,7 +130,11 @@ async fn a_member_of_a_group_of_two_is_rebuilt() {
     group.kill(victim).await;
     let endpoint = group.endpoint(&group.name(victim));
     let network = Network::over(endpoint.offering(Revision::LATEST));
-    let mut rebuilder = Rebuilder::new(&group.dir(victim), victim, group.addresses.clone());
+    let mut rebuilder = Rebuilder::new(
+        &group.dir(victim),
+        (victim, ShardId::FIRST),
+        group.addresses.clone(),
+    );
     let begun = Instant::now();
     while rebuilder.ask(&network).await != Decision::Rebuild {
         assert!(begun.elapsed() < LONG, "{}", group.report());

@@ -1,0 +1,177 @@
+//! The messages between the leaders of shards, and their dispatch.
+//!
+//! A [`MetaBody::Shard`](quarry_common::wire::meta::MetaBody::Shard) holds an encoded [`Call`], and the reply holds the
+//! encoded value that each variant names. A call may arrive more than once.
+
+use crate::intershard::{self, BoxFuture};
+use crate::raft::{GroupMember, blocking};
+use crate::serve::Service;
+use crate::serve::caller::Peer;
+use crate::serve::recovery::ExportCall;
+use crate::state::command::Action;
+use crate::state::shards::{self, Change};
+use bytes::Bytes;
+use quarry_common::identity::Role;
+use quarry_common::ids::{ShardId, Version};
+use quarry_common::wire::meta::Caller;
+use quarry_common::wire::meta::shards::ShardTable;
+use quarry_common::{Code, Error, Result, codec};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The time for a call whose caller can do without the reply, such as one for `quarry status`.
+pub(in crate::serve) const SHORT_CALL: Duration = Duration::from_secs(1);
+
+/// The time for a call that must outlast an election. A client's attempt lasts five seconds.
+pub(in crate::serve) const LONG_CALL: Duration = Duration::from_secs(3);
+
+/// An upper bound for the requests of [`intershard`], whose callers have shorter timeouts of their own.
+const INTERSHARD_CALL: Duration = Duration::from_secs(10);
+
+/// A request to the leader of a shard.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(in crate::serve) enum Call {
+    /// Only a leader answers. Reply: `()`.
+    Ping,
+    /// An encoded [`intershard::Request`]. Reply: that of [`intershard::handle`].
+    Intershard(Bytes),
+    /// To shard 0. Reply: the shard table and all metaservers.
+    Table,
+    /// To shard 0: a shard reports that it has started, or has other voters. Reply: `()`.
+    Change(Change),
+    /// Reply: the members of the shard's Raft group.
+    Members,
+    /// Reply: `ShardTotals`.
+    Totals {
+        /// Whether to count the orphans too.
+        scans: bool,
+    },
+    /// Reply: the shard's warnings.
+    Warnings,
+    /// Reply: `ShardReport`.
+    Report,
+    /// Reply: a `DashboardReply` with the shard's schedules that this user may see.
+    Schedules(Caller),
+    /// A step of a checkpoint.
+    Export(ExportCall),
+}
+
+fn encoded<T: Serialize>(value: T) -> Result<Bytes> {
+    Ok(codec::encode(&value).into())
+}
+
+impl Service {
+    /// Sends an encoded [`intershard::Request`] to the leader of a shard, and returns the reply.
+    ///
+    /// # Errors
+    /// Those of the handler, or `Unreachable` if no leader answered. The request may then have been handled.
+    pub(in crate::serve) async fn send_to_shard(
+        &self,
+        to: ShardId,
+        request: Bytes,
+    ) -> Result<Bytes> {
+        self.shards.hold.pass().await;
+        let call = Call::Intershard(request);
+        self.exchange(to, call, INTERSHARD_CALL).await
+    }
+
+    /// Sends a call to the leader of a shard, and decodes the reply. Fails like [`Service::send_to_shard`].
+    pub(in crate::serve) async fn ask_shard<R: DeserializeOwned>(
+        &self,
+        to: ShardId,
+        call: Call,
+        limit: Duration,
+    ) -> Result<R> {
+        let reply = self.exchange(to, call, limit).await?;
+        codec::decode("a shard's reply", &reply)
+    }
+
+    /// Sends a call to all shards but shard 0 at once, and returns the replies in the order of the shards.
+    pub(in crate::serve) async fn ask_other_shards<R: DeserializeOwned>(
+        &self,
+        call: Call,
+        limit: Duration,
+    ) -> Result<Vec<(ShardId, Result<R>)>> {
+        let count = shards::count(&*self.kv)?;
+        let mut calls = Vec::new();
+        for shard in 1..count {
+            calls.push(self.exchange(ShardId(shard), call.clone(), limit));
+        }
+        let replies = intershard::join_all(calls).await.into_iter();
+        let replies = replies.map(|reply| codec::decode("a shard's reply", &reply?));
+        Ok((1..count).map(ShardId).zip(replies).collect())
+    }
+
+    /// The current shard table and all metaservers, from the leader of shard 0.
+    pub(crate) async fn current_shard_table(&self) -> Result<(ShardTable, Vec<GroupMember>)> {
+        self.ask_shard(ShardId::FIRST, Call::Table, LONG_CALL).await
+    }
+
+    /// The current members of a shard's Raft group, from its leader.
+    pub(crate) async fn current_members(&self, shard: ShardId) -> Result<Vec<GroupMember>> {
+        self.ask_shard(shard, Call::Members, LONG_CALL).await
+    }
+
+    /// Has shard 0 record a change in the shard table.
+    pub(super) async fn report_change(&self, change: Change) -> Result<()> {
+        self.ask_shard(ShardId::FIRST, Call::Change(change), LONG_CALL)
+            .await
+    }
+
+    /// Answers an encoded call from another process.
+    pub(in crate::serve) async fn handle_call(&self, peer: &Peer, call: &[u8]) -> Result<Bytes> {
+        if peer.name.role != Role::Metaserver {
+            let text = format!("{} may not act as a shard", peer.name);
+            return Err(Error::new(Code::WrongRole, text));
+        }
+        // A metaserver that was removed, or replaced by a restore, still has a valid certificate.
+        let id = peer.name.server_id()?;
+        if id == self.own_id()? || self.known_metaservers().iter().all(|known| known.id != id) {
+            let text = format!("metaserver {id} is not a member of this cluster");
+            return Err(Error::new(Code::Unreachable, text));
+        }
+        self.answer_call(codec::decode("a shard's request", call)?)
+            .await
+    }
+
+    /// Answers a call if this service leads. The future is boxed because a handler may call further shards.
+    pub(super) fn answer_call(&self, call: Call) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(async move {
+            self.check_leading()?;
+            match call {
+                Call::Ping => encoded(()),
+                Call::Intershard(request) => {
+                    let reply = intershard::handle(self, &request).await;
+                    self.shards.hold.pass().await;
+                    reply
+                }
+                call => Box::pin(self.answer_control(call)).await,
+            }
+        })
+    }
+
+    async fn answer_control(&self, call: Call) -> Result<Bytes> {
+        self.consensus.read_barrier().await?;
+        match call {
+            Call::Table if self.is_first() => {
+                encoded((shards::table(&*self.kv)?, self.consensus.members()))
+            }
+            Call::Change(change) if self.is_first() => {
+                self.propose(Version::default(), Action::Shards(change))
+                    .await?;
+                encoded(())
+            }
+            Call::Members => encoded(self.consensus.members()),
+            Call::Totals { scans } => encoded(self.shard_totals(scans).await?),
+            Call::Warnings => encoded(self.shard_warnings()?),
+            Call::Report => encoded(self.shard_report().await?),
+            Call::Schedules(caller) => encoded(blocking(|| self.visible_schedules(&caller))?),
+            Call::Export(call) => self.answer_export(call),
+            Call::Ping | Call::Intershard(_) | Call::Table | Call::Change(_) => {
+                let text = format!("shard {} cannot answer {call:?}", self.shard());
+                Err(Error::malformed(text))
+            }
+        }
+    }
+}

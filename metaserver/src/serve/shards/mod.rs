@@ -1,0 +1,102 @@
+//! Lets one process serve several shards, each with a [`Service`] of its own.
+//!
+//! Every metaserver is a member of shard 0, whose service knows the process's other `replicas`. `transport` carries
+//! `calls` from one shard to the leader of another, and `hold` stops them during a checkpoint. `admin` changes the shard
+//! table, `members` makes a shard's Raft group follow it, and `placement` chooses members and leaders. `reports` collects
+//! the status of all shards.
+
+mod admin;
+mod calls;
+mod hold;
+mod members;
+mod placement;
+mod replicas;
+mod reports;
+mod transport;
+
+pub(super) use calls::{Call, LONG_CALL, SHORT_CALL};
+pub(super) use members::follow_shard_table;
+
+use super::Service;
+use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::wire::meta::{AdminOp, MetaBody};
+use quarry_common::{Code, Error, Result};
+use std::sync::Arc;
+
+/// What a service knows about its own shard and the others.
+#[derive(Default)]
+pub(super) struct ShardState {
+    id: ShardId,
+    /// The service of shard 0 in this process. `None` in that service itself.
+    first: Option<Arc<Service>>,
+    /// Only shard 0 has entries.
+    replicas: replicas::Replicas,
+    routes: transport::Routes,
+    pub(super) hold: hold::Hold,
+    last_totals: reports::LastTotals,
+}
+
+impl Service {
+    /// Makes this the service of `shard`, in the process in which `first` serves shard 0.
+    pub(crate) fn for_shard(mut self, shard: ShardId, first: Arc<Service>) -> Service {
+        self.shards.id = shard;
+        self.shards.first = Some(first);
+        self
+    }
+
+    /// The shard that this service belongs to.
+    pub(crate) fn shard(&self) -> ShardId {
+        self.shards.id
+    }
+
+    /// Whether this is the service of shard 0.
+    pub(crate) fn is_first(&self) -> bool {
+        self.shards.first.is_none()
+    }
+
+    /// The service of shard 0 in this process, which may or may not lead.
+    pub(super) fn first(&self) -> &Service {
+        self.shards.first.as_deref().unwrap_or(self)
+    }
+
+    fn own_id(&self) -> Result<ServerId> {
+        self.identity.name().server_id()
+    }
+
+    /// Refuses a request that is meant for another shard, or that only shard 0 answers.
+    pub(super) fn check_addressed(&self, shard: ShardId, body: &MetaBody) -> Result<()> {
+        if shard != self.shard() {
+            return Err(self.not_hosted(shard));
+        }
+        if self.is_first() || is_for_any_shard(body) {
+            return Ok(());
+        }
+        let text = format!("shard {shard} does not answer this request: send it to shard 0");
+        Err(Error::new(Code::Invalid, text))
+    }
+}
+
+/// False for the requests of dataservers, and for those about the whole cluster.
+fn is_for_any_shard(body: &MetaBody) -> bool {
+    matches!(
+        body,
+        MetaBody::Read(_)
+            | MetaBody::Mutate { .. }
+            | MetaBody::OpenSession
+            | MetaBody::RenewSession(_)
+            | MetaBody::CloseSession(_)
+            | MetaBody::Map { .. }
+            | MetaBody::WaitForLock(_)
+            | MetaBody::Accessed(_)
+            | MetaBody::AwaitRecall(_)
+            | MetaBody::Shard(_)
+            | MetaBody::Admin(
+                AdminOp::Members
+                    | AdminOp::Metaservers
+                    | AdminOp::Settings
+                    | AdminOp::TransferLeader(_)
+                    | AdminOp::Fsck(_)
+                    | AdminOp::InDoubt
+            )
+    )
+}
