@@ -11,7 +11,7 @@ use quarry_common::codec;
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{
     ChunkId, ClusterId, DiskId, Epoch, FileOffset, InodeId, KeyNumber, LockOwner, PgId, PoolId,
-    ServerId, SessionId, Slot, Version,
+    ServerId, SessionId, ShardId, Slot, Version,
 };
 use quarry_common::limits::BLOCK_LEN;
 use quarry_common::locks::LockKind;
@@ -22,6 +22,7 @@ use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
 };
+use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::wire::meta::{MetaAnswer, MetaRequest, Push, PushReply, not_leader};
 use quarry_dataserver::DataserverConfig;
 use quarry_metaserver::kv::Family;
@@ -35,7 +36,8 @@ use quarry_metaserver::state::recovery;
 use quarry_metaserver::state::schedules::ScheduleRecord;
 use quarry_metaserver::state::undelete::RemovedRecord;
 use quarry_metaserver::state::{accounts, certificates, data_records, gateway, join, rotation};
-use quarry_metaserver::{ClusterSeed, MetaserverConfig};
+use quarry_metaserver::state::{commit, copies, prepared};
+use quarry_metaserver::{ClusterSeed, MetaserverConfig, gather, intershard, transaction};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::BTreeSet;
@@ -93,6 +95,10 @@ pub fn all() -> Result<Vec<Decoder>> {
         message::<ReadReply>("ReadReply"),
         tickets(),
         heads(),
+        // From other shards.
+        message::<intershard::Request>("intershard::Request"),
+        message::<transaction::Response>("transaction::Response"),
+        message::<gather::Reply>("gather::Reply"),
         // From the log.
         message::<Entry>("Entry"),
         message::<Command>("Command"),
@@ -143,6 +149,14 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<retirement::PlansRecord>("PlansRecord"),
         record::<retirement::RemovedDiskRecord>("RemovedDiskRecord"),
         record::<quarry_metaserver::state::scrub::ScrubRecord>("ScrubRecord"),
+        record::<ShardTable>("ShardTable"),
+        record::<copies::Stamp>("Stamp"),
+        record::<copies::Page>("copies::Page"),
+        record::<commit::TxnRecord>("TxnRecord"),
+        record::<commit::HorizonRecord>("HorizonRecord"),
+        record::<prepared::PreparedRecord>("PreparedRecord"),
+        record::<prepared::LockSetRecord>("LockSetRecord"),
+        record::<prepared::SummaryRecord>("SummaryRecord"),
         state_keys(),
     ];
     table.extend(files()?);
@@ -397,6 +411,11 @@ fn state_keys() -> Decoder {
         SystemKey::Scrub,
         SystemKey::CountCorrections,
         SystemKey::UnencryptedReads,
+        SystemKey::Shard,
+        SystemKey::Prepared(ShardId(3), 0x106),
+        SystemKey::PreparedSummary,
+        SystemKey::InodeLock(inode),
+        SystemKey::SessionLock(id),
     ];
     let system = system.map(|part| (format!("{part:?}"), keys::system(part)));
     let pinned = read_back.iter().chain(&system);
@@ -435,6 +454,7 @@ fn state_keys() -> Decoder {
                 keys::parse_expiry(bytes).is_ok(),
                 keys::parse_released(bytes).is_ok(),
                 keys::parse_period(bytes).is_ok(),
+                keys::parse_prepared(bytes).is_ok(),
             ]
             .contains(&true)
         }),

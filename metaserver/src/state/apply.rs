@@ -143,6 +143,7 @@ impl Apply for Machine {
         txn.load_level()?;
         let mut last = Version(txn.number(SystemKey::LastVersion)?);
         txn.version_lead = super::time::version_lead(base, last, entry.time_us)?;
+        txn.entry_time = Version(entry.time_us).time();
         if txn.level() > FeatureLevel::V1 {
             txn.delegations = self.delegations().get(base, last)?;
         }

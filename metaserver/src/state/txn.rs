@@ -79,6 +79,8 @@ pub struct Txn<'a> {
     time: Nanos,
     /// By how many microseconds times are behind versions: see [`super::time`].
     pub(super) version_lead: u64,
+    /// The leader's time when it wrote the entry. Unlike [`Txn::time`], it advances while versions are ahead of it.
+    pub(super) entry_time: Nanos,
     level: FeatureLevel,
     pub(super) shard_state: ShardState,
     /// Whether the present command has met an inode or shadow that needs another shard.
@@ -161,6 +163,7 @@ impl<'a> Txn<'a> {
             version: Version(0),
             time: Nanos(0),
             version_lead: 0,
+            entry_time: Nanos(0),
             level: FeatureLevel::V1,
             shard_state: ShardState::default(),
             crosses_border: Cell::new(false),

@@ -119,7 +119,7 @@ const SOURCES: [&str; 6] = [
 ];
 
 /// Types that serde never hears the name of, since they are written as the number they hold.
-const NUMBERS: [&str; 2] = ["Flags", "MovePace"];
+const NUMBERS: [&str; 3] = ["Flags", "MovePace", "ShardSet"];
 
 fn rust_files(at: &Path, found: &mut Vec<PathBuf>) -> Result<()> {
     if at.is_file() {

@@ -1,6 +1,8 @@
 //! Checks random histories, with restarts, against full copies of the tree. Every snapshot must read as the tree did
 //! when it was taken, every kept record must be visible in some snapshot, and nothing may remain at the end.
 
+mod shards;
+
 use super::{HistoryRecord, SnapshotRecord};
 use crate::kv::{Family, Memory};
 use crate::raft::entry::Entry;
@@ -33,11 +35,27 @@ struct Seen {
 /// A tree by paths.
 type Tree = BTreeMap<Vec<u8>, Seen>;
 
-fn read(world: &World, read: Read) -> ReadReply {
-    world.read(&root(), read).unwrap()
+/// One shard or several.
+trait Source {
+    fn answer(&self, read: Read) -> ReadReply;
 }
 
-fn look(world: &World, view: View, inode: InodeId) -> Seen {
+impl Source for World {
+    fn answer(&self, read: Read) -> ReadReply {
+        self.read(&root(), read).unwrap()
+    }
+}
+
+fn read(world: &impl Source, read: Read) -> ReadReply {
+    world.answer(read)
+}
+
+/// The number of random histories.
+fn seeds(default: u64) -> u64 {
+    std::env::var("QUARRY_SEEDS").map_or(default, |seeds| seeds.parse().unwrap())
+}
+
+fn look(world: &impl Source, view: View, inode: InodeId) -> Seen {
     let inodes = vec![inode];
     let ReadReply::Attrs(mut attrs) = read(world, Read::Stat { view, inodes }) else {
         panic!("no attributes")
@@ -101,7 +119,7 @@ fn look(world: &World, view: View, inode: InodeId) -> Seen {
 }
 
 /// All that is below a directory, and itself. Listed in small pages.
-fn walk(world: &World, view: View, dir: InodeId) -> Tree {
+fn walk(world: &impl Source, view: View, dir: InodeId) -> Tree {
     let mut tree = Tree::new();
     let mut waiting = vec![(Vec::new(), dir)];
     while let Some((path, inode)) = waiting.pop() {
@@ -135,6 +153,45 @@ fn walk(world: &World, view: View, dir: InodeId) -> Tree {
         }
     }
     tree
+}
+
+/// Requires that `touched` names every inode and every name that differs between two trees.
+fn assert_differences_are_named(before: &Tree, after: &Tree, touched: &BTreeSet<Touched>) {
+    let by_inode = |tree: &Tree| -> BTreeMap<InodeId, Seen> {
+        let all = tree.values().map(|seen| (seen.attr.inode, seen.clone()));
+        all.collect()
+    };
+    let (was, is) = (by_inode(before), by_inode(after));
+    for (inode, seen) in &was {
+        let same = is.get(inode).is_none_or(|now| now == seen);
+        assert!(
+            same || touched.contains(&Touched::Inode(*inode)),
+            "{inode} differs"
+        );
+    }
+    let names = |tree: &Tree, other: &BTreeMap<InodeId, Seen>| {
+        let mut names = BTreeMap::new();
+        for (path, seen) in tree {
+            let Some(slash) = path.iter().rposition(|byte| *byte == b'/') else {
+                continue;
+            };
+            let parent = tree[&path[..slash]].attr.inode;
+            if other.contains_key(&parent) {
+                let name = path[slash + 1..].to_vec();
+                names.insert((parent, name), seen.attr.inode);
+            }
+        }
+        names
+    };
+    let (was, is) = (names(before, &is), names(after, &was));
+    for (parent, name) in was.keys().chain(is.keys()) {
+        let place = (*parent, name.clone());
+        let same = was.get(&place) == is.get(&place);
+        assert!(
+            same || touched.contains(&Touched::Name(*parent, name.clone())),
+            "{parent}/{name:?} differs"
+        );
+    }
 }
 
 /// A state and copies of the trees of which its snapshots were taken.
@@ -319,41 +376,7 @@ impl Compared {
             let present = is_there.then(|| (None, walk(&self.world, View::Live, *dir)));
             for (newer, after) in newer.chain(present) {
                 let touched = self.touched(*dir, *older, newer);
-                let by_inode = |tree: &Tree| -> BTreeMap<InodeId, Seen> {
-                    let all = tree.values().map(|seen| (seen.attr.inode, seen.clone()));
-                    all.collect()
-                };
-                let (was, is) = (by_inode(before), by_inode(&after));
-                for (inode, seen) in &was {
-                    let same = is.get(inode).is_none_or(|now| now == seen);
-                    assert!(
-                        same || touched.contains(&Touched::Inode(*inode)),
-                        "{inode} differs between {older} and {newer:?}"
-                    );
-                }
-                let names = |tree: &Tree, other: &BTreeMap<InodeId, Seen>| {
-                    let mut names = BTreeMap::new();
-                    for (path, seen) in tree {
-                        let Some(slash) = path.iter().rposition(|byte| *byte == b'/') else {
-                            continue;
-                        };
-                        let parent = tree[&path[..slash]].attr.inode;
-                        if other.contains_key(&parent) {
-                            let name = path[slash + 1..].to_vec();
-                            names.insert((parent, name), seen.attr.inode);
-                        }
-                    }
-                    names
-                };
-                let (was, is) = (names(before, &is), names(&after, &was));
-                for (parent, name) in was.keys().chain(is.keys()) {
-                    let place = (*parent, name.clone());
-                    let same = was.get(&place) == is.get(&place);
-                    assert!(
-                        same || touched.contains(&Touched::Name(*parent, name.clone())),
-                        "{parent}/{name:?} differs between {older} and {newer:?}"
-                    );
-                }
+                assert_differences_are_named(before, &after, &touched);
             }
         }
     }
@@ -413,10 +436,7 @@ impl Compared {
 
 #[test]
 fn every_snapshot_reads_as_the_tree_that_it_was_taken_of_and_in_the_end_nothing_is_left() {
-    let seeds: u64 = match std::env::var("QUARRY_SEEDS") {
-        Ok(seeds) => seeds.parse().unwrap(),
-        Err(_) => 40,
-    };
+    let seeds = seeds(40);
     let mut taken = 0;
     for seed in 0..seeds {
         let mut author = Author::with_snapshots(seed);
