@@ -37,16 +37,13 @@ impl Facts {
                     let (parent, name) = keys::parse_dentry(key)?;
                     let dentry = value.map(DentryRecord::from_bytes).transpose()?;
                     let inode = dentry.map(|dentry| dentry.inode);
-                    // A directory that the run has created is not in any shard yet.
-                    if inode.is_some() || reads.inodes.contains_key(&parent) {
-                        checked.extend(inode.into_iter().chain([parent]));
-                        let name = name.to_vec();
-                        facts.expect(Expectation::Dentry {
-                            parent,
-                            name,
-                            inode,
-                        });
-                    }
+                    checked.extend(inode.into_iter().chain([parent]));
+                    let name = name.to_vec();
+                    facts.expect(Expectation::Dentry {
+                        parent,
+                        name,
+                        inode,
+                    });
                 }
                 Family::Removed => {
                     let removed = value.map(RemovedRecord::from_bytes).transpose()?;
@@ -72,6 +69,15 @@ impl Facts {
             }
         }
         Ok(facts)
+    }
+
+    /// Adds the directories on the walks to the root. A transaction's steps check those, but a failure has no steps.
+    pub(super) fn add_ancestors(&mut self, reads: &Reads) {
+        for (inode, record) in &reads.inodes {
+            if record.is_directory() {
+                self.add(inode.shard(), Fact::inode(*inode, record));
+            }
+        }
     }
 
     /// Adds the versions and counts on which the success of a run depends.

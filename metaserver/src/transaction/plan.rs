@@ -150,6 +150,7 @@ async fn conclude(host: &dyn Host, job: Job<'_>, user: String, run: DryRun) -> R
         Err(OpError::Broken(error)) => return Err(Error::new(Code::Changed, error.text)),
     };
     // The failure is real only if all that led to it was true at one moment.
+    facts.add_ancestors(&run.reads);
     let mut requests = Vec::new();
     for (shard, facts) in facts.0 {
         requests.push((shard, Request::Verify(facts)));

@@ -25,7 +25,7 @@ pub(super) struct Reads {
     pub wants: Wants,
     /// The inodes that it found.
     pub inodes: BTreeMap<InodeId, InodeRecord>,
-    /// The names, removed names and extended attributes that it looked up.
+    /// The names, removed names and extended attributes that it looked up, except in inodes that it created.
     pub records: BTreeMap<(Family, Vec<u8>), Option<Bytes>>,
     /// The shards in which it allocated inode ids.
     pub allocating: BTreeSet<ShardId>,
@@ -202,7 +202,9 @@ impl KvRead for View<'_> {
         let value = self.find(family, key)?;
         match (family, &value) {
             (Family::Inodes, Some(value)) => self.note_inode(keys::parse_inode(key)?, value)?,
-            (Family::Dentries | Family::Removed | Family::Xattrs, _) => {
+            (Family::Dentries | Family::Removed | Family::Xattrs, _)
+                if !matches!(self.owner(family, key), Owner::Nobody) =>
+            {
                 let key = (family, key.to_vec());
                 self.reads().records.insert(key, value.clone());
             }
