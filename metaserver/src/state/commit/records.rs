@@ -22,6 +22,8 @@ const TRANSACTIONS: &[u8] = b"commit/txn/";
 /// The most records that one command visits beyond a horizon. Applying it takes a few milliseconds.
 const VISITED_MAX: usize = 8_192;
 
+type Records = Vec<(TxnId, TxnRecord)>;
+
 /// A transaction in one participant, from its first step until it is forgotten.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct TxnRecord {
@@ -140,7 +142,7 @@ fn records_of(
     coordinator: ShardId,
     horizon: &Horizon,
     limit: usize,
-) -> Result<(Vec<(TxnId, TxnRecord)>, Option<u64>)> {
+) -> Result<(Records, Option<u64>)> {
     let id_of = |number| TxnId {
         coordinator,
         number,
