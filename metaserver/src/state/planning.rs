@@ -21,7 +21,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// What a dry run is given, and what it finds.
+/// The inputs and findings of a dry run.
 #[derive(Debug, Default)]
 pub(crate) struct Recorder {
     /// Set by the state once it has reported a record as absent only because it has not been fetched yet.
@@ -44,7 +44,7 @@ impl Txn<'_> {
         self.planning.is_some()
     }
 
-    /// Calls `run` as a dry run, and returns what was recorded.
+    /// Calls `run` as a dry run, and returns the recorder.
     pub(crate) fn plan<T>(
         &mut self,
         recorder: Recorder,

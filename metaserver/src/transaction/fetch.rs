@@ -28,7 +28,7 @@ const REPLY_LEN_MAX: usize = 512 << 10;
 /// The limit on the bytes that one plan fetches.
 const COPIES_LEN_MAX: usize = 32 << 20;
 
-/// What a record costs beyond its key and value.
+/// The bytes that a record takes besides its key and value.
 const RECORD_OVERHEAD: usize = 16;
 
 /// Something that a dry run lacks.

@@ -13,7 +13,7 @@ use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Contents, Expectation, Op, Staged, Step};
 use std::collections::BTreeSet;
 
-/// What to fetch before the first dry run. This includes the holders of unnamed inodes, which the run cannot ask for.
+/// The wants before the first dry run. They include the holders of unnamed inodes, which the run cannot ask for.
 pub(super) fn hints(state: &dyn KvRead, shard: ShardId, user: &str, op: &Op) -> Result<Wants> {
     let mut hints = Hints {
         state,

@@ -23,7 +23,7 @@ const RETRY_FOR: Duration = Duration::from_secs(2);
 /// The limit on the transactions that a leader plans or commits at once. Each holds its plan in memory.
 const TRANSACTIONS_MAX: usize = 256;
 
-/// What a leader keeps between transactions. Losing it only skips some inode ids.
+/// A leader's memory between transactions. Losing it only skips some inode ids.
 #[derive(Debug)]
 pub struct Planner {
     ids: Pool,

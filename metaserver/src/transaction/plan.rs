@@ -28,7 +28,7 @@ const RUNS_MAX: usize = 512;
 /// Up to this many operations are planned on the thread of the runtime.
 const LIGHT_OPS_MAX: usize = 16;
 
-/// What a transaction is to do.
+/// The purpose of a transaction.
 #[derive(Clone, Copy)]
 pub(super) enum Job<'a> {
     /// A client's request.

@@ -61,7 +61,7 @@ fn update(planned: &mut Attr, state: &dyn KvRead) -> Result<()> {
     let Some(record) = load::<InodeRecord>(state, Family::Inodes, &keys::inode(inode))? else {
         return Ok(());
     };
-    // The client must not take the version of somebody's later write for that of its own contents.
+    // The client must not take the version of a later write for that of its own contents.
     let is_same = [planned.data_version, record.created].contains(&record.data_version);
     if is_same || record.is_directory() {
         *planned = attr(state, inode, &record)?;

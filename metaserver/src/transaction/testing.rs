@@ -270,7 +270,7 @@ impl Cluster {
         }
     }
 
-    /// Makes a directory that everybody may change.
+    /// Makes a directory with mode 777.
     pub fn mkdir(&self, parent: InodeId, name: &str, shard: u32) -> InodeId {
         let op = Op::MkdirInShard {
             parent,

@@ -18,10 +18,10 @@ use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// What a dry run has read.
+/// The reads of a dry run.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// What it lacked.
+    /// The records that it lacked.
     pub wants: Wants,
     /// The inodes that it found.
     pub inodes: BTreeMap<InodeId, InodeRecord>,
