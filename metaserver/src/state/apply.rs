@@ -273,7 +273,7 @@ fn run_other(txn: &mut Txn<'_>, action: Action) -> Result<(Bytes, Option<Applied
         txn.settle_usage()?;
     }
     let is_purge = matches!(action, Action::Purge { .. });
-    // A restore must not wait. It ends only the sessions that no transaction uses, and snapshots show nothing of theirs.
+    // A restore must not wait. It ends only sessions that no transaction uses, and snapshots show nothing of theirs.
     let ignores_locks = matches!(action, Action::Recovery(_) | Action::Copies(_));
     let apply = |txn: &mut Txn<'_>| {
         let answer = txn.unless_crossing(|txn| whole(txn, |txn| act(txn, action)))?;

@@ -10,7 +10,7 @@ use quarry_common::Result;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{Caller, Op};
 
-/// What became of an attempt to run an operation.
+/// The result of an attempt to run an operation.
 enum Attempt {
     /// It was applied or refused.
     Answered(Answer),
@@ -34,7 +34,7 @@ pub(super) fn mutate(
         journal.set_request(session, number, caller.uid);
     }
     if let Op::TakeSnapshot { .. } | Op::RemoveTree { .. } = op {
-        // They note what is below a directory.
+        // They store the usage of a directory.
         txn.settle_usage()?;
     }
     let answer = match &confirmed {

@@ -1,4 +1,4 @@
-//! What the plan of a transaction has read and relies on. Prepare checks it again, and thereby locks it.
+//! The facts that the plan of a transaction relies on. Prepare checks them again, and thereby locks them.
 //!
 //! A fact covers only what can change the outcome. If it covered whole records, a transaction would never get past a
 //! directory in which others keep creating files.

@@ -57,7 +57,7 @@ pub enum Mode {
     Write(Change),
 }
 
-/// What a write changes, so that reads of everything else need not wait.
+/// The keys that a write changes, so that reads of everything else need not wait.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Change {
     /// It writes a file, or it creates, moves or removes a directory or changes its policy.
@@ -98,9 +98,9 @@ impl Change {
 /// One lock of a prepared transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lock {
-    /// What is locked.
+    /// The locked resource.
     pub resource: Resource,
-    /// How.
+    /// The mode of the lock.
     pub mode: Mode,
 }
 
@@ -136,7 +136,7 @@ impl LockSetRecord {
     }
 }
 
-/// `system`: what is prepared in the shard as a whole. A shard that has never voted has none.
+/// `system`: the summary of all prepared transactions. A shard that has never voted has none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SummaryRecord {
     /// The number of prepared transactions.

@@ -41,7 +41,7 @@ use serde::{Deserialize, Serialize};
 /// The limit on an encoded [`Part`], which must fit into one message and one log entry.
 pub const PART_LEN_MAX: usize = 2 << 20;
 
-/// What a transaction checks and changes in one shard.
+/// The checks and changes of a transaction in one shard.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Part {
     /// The client's request, the same in every part. `None` for the cluster's own transactions.
@@ -50,7 +50,7 @@ pub struct Part {
     pub user: String,
     /// As whom the steps run.
     pub caller: Caller,
-    /// What the plan relies on.
+    /// The assumptions of the plan.
     pub facts: Vec<Fact>,
     /// The changes.
     pub steps: Vec<Step>,
@@ -147,8 +147,8 @@ pub fn locked() -> Error {
     Error::new(Code::Overloaded, text)
 }
 
-/// The error for a request whose own transaction has no outcome yet. Unlike [`locked`], it does not tell the client that
-/// the request was not applied.
+/// The error for a request whose own transaction has no outcome yet. Unlike [`locked`], it does not tell the client
+/// that the request was not applied.
 pub fn pending() -> Error {
     let text = "the transaction across shards for this request has not finished: see 'quarry txn \
                 list' if it persists";

@@ -13,8 +13,8 @@ use quarry_common::wire::meta::{Read, ReadReply, Shown, View, shown_by_read};
 use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Calls `answer`, which answers `read` from `state`. Returns `None` if the reply or the error depends on something that
-/// is changing: the caller then waits, and tries again with a newer view.
+/// Calls `answer`, which answers `read` from `state`. Returns `None` if the reply or the error depends on something
+/// that is changing: the caller then waits, and tries again with a newer view.
 pub fn read(
     state: &dyn KvRead,
     read: &Read,

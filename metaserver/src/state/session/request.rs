@@ -1,4 +1,4 @@
-//! A client's numbered request: whether it still has to run, and what is remembered of its result.
+//! A client's numbered request: its admission, and the caching of its answer.
 
 use super::reply_cache::{Admission, admit, record, record_refusal};
 use super::unknown;

@@ -1,5 +1,5 @@
-//! What a [`Txn`] needs in a cluster of several shards: its shard, the reads that locks are derived from, and versions
-//! that another shard has chosen.
+//! The support of a [`Txn`] for several shards: its shard, the reads that locks are derived from, and versions that
+//! another shard has chosen.
 
 use super::{Txn, TxnMark, load};
 use crate::kv::{Family, KvRead, Mark, Overlay};
