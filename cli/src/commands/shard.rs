@@ -170,7 +170,7 @@ fn print_status(context: &Context, shards: &[ShardStatus]) -> Result<()> {
     outcome
 }
 
-/// What keeps a member from electing the next leader, if anything.
+/// The reason why a member cannot elect the next leader, if there is one.
 fn trouble(member: &MetaserverStatus) -> Option<&'static str> {
     match &member.standing {
         None => Some("not responding"),

@@ -25,13 +25,16 @@ pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpo
 /// A shard's service, and its view of the other end of a connection.
 type Destination = (Arc<Service>, Arc<Peer>);
 
+/// The other end of a connection, and the service whose state it refers to.
+type PeerOfService = (Weak<Service>, Arc<Peer>);
+
 /// Finds the shard for what arrives on one connection.
 struct Router {
     first: Arc<Service>,
     raft: Arc<Raft>,
     peer: Arc<Peer>,
     /// Each other shard has its own invalidation stream and copy of the account, which end with its service.
-    others: Mutex<BTreeMap<ShardId, (Weak<Service>, Arc<Peer>)>>,
+    others: Mutex<BTreeMap<ShardId, PeerOfService>>,
 }
 
 impl Router {

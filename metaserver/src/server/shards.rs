@@ -31,7 +31,7 @@ const RETRY_AFTER: Duration = Duration::from_secs(10);
 /// How long requests in progress may keep a stopped replica's database open.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the replicas share.
+/// The parts of a metaserver that its replicas share.
 pub(super) struct Hosting {
     pub(super) setup: Setup,
     pub(super) endpoint: Endpoint,

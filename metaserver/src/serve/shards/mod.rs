@@ -23,7 +23,7 @@ use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 
-/// What a service knows about its own shard and the others.
+/// A service's own shard, and its state for reaching the others.
 #[derive(Default)]
 pub(super) struct ShardState {
     id: ShardId,

@@ -37,7 +37,7 @@ impl Service {
         };
     }
 
-    /// Lists a replica that is starting. Whoever asks for it is told the current value of `reason`.
+    /// Lists a replica that is starting. Requests for it are refused with the current value of `reason`.
     pub(crate) fn add_waiting_replica(&self, shard: ShardId, reason: watch::Receiver<String>) {
         self.set_replica(shard, Some(Replica::Waiting(reason)));
     }

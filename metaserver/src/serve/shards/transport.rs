@@ -30,7 +30,7 @@ const PING_TIMEOUT: Duration = Duration::from_millis(300);
 /// The pause between rounds of pings, and before a call is sent again.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// What this service knows about the other shards' leaders.
+/// The last known leader of each shard.
 #[derive(Default)]
 pub(super) struct Routes(Mutex<BTreeMap<ShardId, Arc<Route>>>);
 
