@@ -326,7 +326,7 @@ fn check(model: Commit) {
     checker.assert_properties();
 }
 
-/// The shortest history in which a flawed protocol violates a property.
+/// A history in which a flawed protocol violates a property.
 fn counterexample(protocol: Protocol, flaw: Flaw, property: &'static str) -> Vec<Action> {
     let model = Commit {
         flaw: Some(flaw),
@@ -370,7 +370,7 @@ fn the_checker_finds_that_a_forgotten_commit_is_aborted() {
 fn the_checker_finds_that_duplicates_apply_twice_without_a_horizon() {
     let actions = counterexample(Protocol::TwoPhase, Flaw::NoHorizon, APPLIED_ONCE);
     let is_prepare = |action: &&Action| matches!(action, Action::Prepare(..));
-    assert_eq!(actions.iter().filter(is_prepare).count(), 4);
+    assert!(actions.iter().filter(is_prepare).count() > 3);
 }
 
 mod long {
