@@ -162,10 +162,10 @@ impl States {
         );
         let name = vec![random.random_range(b'a'..=b'd')];
         let paths: Vec<&Vec<u8>> = tree.keys().skip(1).collect();
-        // Every name has one letter.
         let (from, from_name) = match paths.choose(random) {
             Some(path) => {
-                let (above, last) = path.split_at(path.len() - 2);
+                let slash = path.iter().rposition(|byte| *byte == b'/').unwrap();
+                let (above, last) = path.split_at(slash);
                 (tree[above].attr.inode, last[1..].to_vec())
             }
             None => (parent, name.clone()),
@@ -436,7 +436,10 @@ impl<'a> Cluster<'a> {
             self.clean_up(5);
             self.check();
         }
-        self.clean_up(10_000);
+        let waits = |node: &Node| crate::state::history::waits(&*node.view()).unwrap();
+        while self.nodes.iter().any(waits) {
+            self.clean_up(100);
+        }
         let states = self.states();
         for family in [
             Family::Snapshots,
