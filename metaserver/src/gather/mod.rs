@@ -1,7 +1,7 @@
 //! Answers the reads that depend on other shards.
 //!
 //! A read first waits until no prepared transaction changes what it would show. If other shards shadow its directory,
-//! the leader then asks each for its [part](crate::state::read::part) and merges the answers. A shard that is silent
+//! the leader then asks each for its [part] and merges the answers. A shard that is silent
 //! fails the read, because a partial answer would look complete.
 
 mod borders;
