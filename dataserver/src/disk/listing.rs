@@ -1,11 +1,11 @@
 //! Lists a disk's chunks: one, all, or those of a placement group.
 
-use super::name::{ChunkName, orders_of};
+use super::name::{ChunkName, FRAGMENT_INDEXES, fragment_pool, is_storable, orders_of};
 use super::{ChunkInfo, ChunkKind, ChunkState, Disk};
 use quarry_common::Result;
 use quarry_common::ids::{ChunkId, PgId, PoolId};
-use quarry_common::map::pg_of;
-use std::collections::BTreeMap;
+use quarry_common::map::{ClusterMap, pg_of};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A page of a listing.
@@ -131,6 +131,42 @@ impl Disk {
     /// Those of the index.
     pub fn groups(&self, pool: PoolId, pg_count: u32) -> Result<Vec<PgId>> {
         self.0.shared.index.groups(pool, pg_count)
+    }
+
+    /// The indexes under which the disk has fragments of a pool, in any state, ascending. Blocks.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub fn fragment_indexes(&self, pool: PoolId) -> Result<Vec<u8>> {
+        let shared = &self.0.shared;
+        // Open chunks before the index: a fragment that is sealed meanwhile is found in one of them.
+        let open = shared.open_chunks.all().into_iter().map(|(name, _)| name);
+        let mut indexes: BTreeSet<u8> = open
+            .chain(shared.quarantine.names())
+            .filter(|name| name.cluster_pool() == pool)
+            .filter_map(ChunkName::fragment_index)
+            .collect();
+        for index in (0..FRAGMENT_INDEXES).filter(|index| is_storable(pool, *index)) {
+            if !self.groups(fragment_pool(pool, index), 1)?.is_empty() {
+                indexes.insert(index);
+            }
+        }
+        Ok(indexes.into_iter().collect())
+    }
+
+    /// The pool numbers under which the disk stores a pool: its own, and the [`fragment_pool`] of each index. Blocks,
+    /// unless the map shows that the pool is replicated.
+    ///
+    /// # Errors
+    /// Those of the index.
+    pub(crate) fn stored_pools(&self, map: &ClusterMap, pool: PoolId) -> Result<Vec<PoolId>> {
+        let mut pools = vec![pool];
+        let known = map.topology.pools.get(&pool);
+        if known.is_none_or(|known| known.redundancy.scheme().is_some()) {
+            let indexes = self.fragment_indexes(pool)?.into_iter();
+            pools.extend(indexes.map(|index| fragment_pool(pool, index)));
+        }
+        Ok(pools)
     }
 
     /// Every chunk that was set aside; not those that are missing.

@@ -5,7 +5,7 @@
 //! identity    cluster id, disk id and format           identity
 //! open        the numbers of the last two starts       identity
 //! lock        held by the running dataserver           identity
-//! chunks/XX/  one file per large chunk                 chunk_format, layout, chunk_file, writer, replica
+//! chunks/XX/  one file per large chunk or fragment     chunk_format, layout, chunk_file, writer, replica
 //! segments/   many small chunks per file               segment_format, segment, small_writes, small_reads, compaction
 //! index/      chunk locations; can be rebuilt          index, entry, recovery, listing
 //! aside/      quarantine markers of bad copies         quarantine, verification
@@ -62,7 +62,7 @@ pub use identity::{DiskIdentity, SERVER_DIRECTORY, State, nameless, replacing};
 pub use index::Counts;
 pub(crate) use integrity::{Batch, DeviceReader, Findings};
 pub use layout::Run;
-pub use name::ChunkName;
+pub use name::{ChunkName, fragment_pool, is_storable};
 pub(crate) use new_directory::check_mounted;
 pub use new_directory::check_new_directory;
 pub use reading::{ChunkData, ChunkLayout};

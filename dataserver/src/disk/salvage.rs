@@ -130,7 +130,7 @@ impl Disk {
         let data = match remains {
             Remains::File(path) => {
                 return replica::blocking(move || {
-                    undelete_file(&disk.0.shared, name, &path, len, crc)
+                    undelete_file(&disk.0.shared, name, &path, len, Some(crc))
                 })
                 .await;
             }
@@ -149,6 +149,18 @@ impl Disk {
         writer.append(vec![data], &[crc]).await?;
         writer.seal(len, crc).await.map(|()| true)
     }
+
+    /// Restores a deleted fragment of `len` bytes if it matches its own checksums, and returns whether it did.
+    ///
+    /// # Errors
+    /// As [`Disk::undelete`].
+    pub(crate) async fn undelete_fragment(&self, deleted: DeletedChunk, len: u32) -> Result<bool> {
+        let (disk, DeletedChunk { name, remains }) = (self.clone(), deleted);
+        let Remains::File(path) = remains else {
+            return Ok(false);
+        };
+        replica::blocking(move || undelete_file(&disk.0.shared, name, &path, len, None)).await
+    }
 }
 
 fn undelete_file(
@@ -156,7 +168,7 @@ fn undelete_file(
     name: ChunkName,
     path: &Path,
     len: u32,
-    crc: Crc,
+    crc: Option<Crc>,
 ) -> Result<bool> {
     shared.health.check()?;
     let entry = match verified(shared, name, path, len, crc) {
@@ -177,19 +189,24 @@ fn undelete_file(
     replica::take_place(shared, name, path, entry).map(|()| true)
 }
 
-/// The index entry of the file at `path`, if all of it reads back and it begins with the expected bytes.
+/// The index entry of the file at `path`, if all of it reads back and it begins with the expected bytes. Without
+/// a `crc` it must have exactly the expected length.
 fn verified(
     shared: &Shared,
     name: ChunkName,
     path: &Path,
     len: u32,
-    crc: Crc,
+    crc: Option<Crc>,
 ) -> Result<Option<Entry>> {
     let (FileState::Sealed(entry) | FileState::Part(entry)) = examine(path, shared.owner(name))?
     else {
         return Ok(None);
     };
-    if entry.len() < len || reading::prefix_crc(path, name, &entry, len)? != crc {
+    let is_expected = match crc {
+        Some(crc) => entry.len() >= len && reading::prefix_crc(path, name, &entry, len)? == crc,
+        None => entry.len() == len,
+    };
+    if !is_expected {
         return Ok(None);
     }
     reading::verify(path, name, &entry).map(|()| Some(entry))

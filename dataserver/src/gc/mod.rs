@@ -8,7 +8,7 @@ pub mod pending_delete;
 mod schedule;
 
 use self::schedule::{Group, Schedule, Step};
-use crate::disk::{ChunkState, Disk};
+use crate::disk::{ChunkName, ChunkState, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
@@ -17,7 +17,7 @@ use quarry_common::map::pg_of;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -171,15 +171,18 @@ impl Collector {
         Ok(())
     }
 
-    /// The groups of which the disk has chunks; `None` before the first map.
+    /// The groups of which the disk has chunks, by stored pool; `None` before the first map.
     async fn groups(&self) -> Result<Option<Vec<Group>>> {
         let map = self.node.membership.map();
         if map.epoch == Epoch::ZERO {
             return Ok(None);
         }
-        let pools = map.topology.pools.iter();
-        let pools: Vec<_> = pools.map(|(id, pool)| (*id, pool.pg_count)).collect();
         blocking(&self.disk, move |disk| {
+            let mut pools = Vec::new();
+            for (id, pool) in &map.topology.pools {
+                let stored = disk.stored_pools(&map, *id)?.into_iter();
+                pools.extend(stored.map(|stored| (stored, pool.pg_count)));
+            }
             let mut all = Vec::new();
             for (pool, pg_count) in pools {
                 // Of a bad copy there may be nothing but its mark.
@@ -212,7 +215,7 @@ impl Collector {
             .chunks
             .iter()
             .filter(|(_, info)| complete(info.state))
-            .map(|(chunk, _)| (pool, *chunk))
+            .map(|&(chunk, _)| (ChunkName { pool, chunk }.cluster_pool(), chunk))
             .collect();
         if !chunks.is_empty() {
             let disk = self.id;
@@ -222,17 +225,25 @@ impl Collector {
         Ok(page.next)
     }
 
-    /// Moves chunks to the trash; those that are not here any more. One that is being written or replaced stays
+    /// Moves chunks and all their fragments to the trash; those that are not here any more. One that is being written or replaced stays
     /// for another time, and so does one that can not be moved.
     async fn delete(&mut self, chunks: Chunks) -> Result<Chunks> {
         let id = self.id;
         // Before it is deleted here: else repair might fetch it once more from who still has it.
         self.node.doomed.note(&chunks);
+        let map = self.node.membership.map();
         let deleting = blocking(&self.disk, move |disk| {
+            let mut stored_pools = BTreeMap::new();
+            for pool in BTreeSet::from_iter(chunks.iter().map(|(pool, _)| *pool)) {
+                stored_pools.insert(pool, disk.stored_pools(&map, pool)?);
+            }
             let (mut gone, mut failed) = (Chunks::new(), None);
             let mut deleted = 0;
             for (pool, chunk) in chunks {
-                match disk.delete(pool, chunk, || true) {
+                let delete = |was_here: bool, stored: &PoolId| -> Result<bool> {
+                    Ok(disk.delete(*stored, chunk, || true)? || was_here)
+                };
+                match stored_pools[&pool].iter().try_fold(false, delete) {
                     Ok(was_here) => deleted += u64::from(was_here),
                     Err(error) if error.code == Code::Busy => continue,
                     Err(error) => {

@@ -71,6 +71,8 @@ pub struct Node {
     pub doomed: PendingDeletes,
     /// Chunks that are to be looked at.
     pub suspects: VerifyQueue,
+    /// The disks from which fragments are fetched last.
+    pub(crate) suspect_disks: crate::fragment::SuspectDisks,
     /// The replicas that wait for repair.
     pub backlog: Backlog,
     /// The scrubbers' orders and reports.
@@ -117,6 +119,7 @@ impl Node {
             tally: RepairStats::default(),
             doomed: PendingDeletes::default(),
             suspects: VerifyQueue::default(),
+            suspect_disks: Default::default(),
             backlog: Backlog::default(),
             scrub: ScrubLink::default(),
             turns,

@@ -49,7 +49,7 @@ impl Admitted {
 ///
 /// # Errors
 /// `BadCapability`; `NoLease`; `OldMap` for an epoch that has passed; `NotMember`; `TooFewDisks`;
-/// `DiskFailed`; `Overloaded` if no newer map came in time; `Malformed` for an impossible length.
+/// `DiskFailed`; `Overloaded` if no newer map came in time; `Malformed` for an impossible length or an erasure pool.
 pub async fn admit(
     node: &Node,
     caller: Caller,
@@ -92,7 +92,14 @@ pub(super) fn writable_row(
     epoch: Epoch,
     capacity: u32,
 ) -> Result<&Row> {
-    let chunk_len_max = map.pool(pool)?.chunk_len_max;
+    let found = map.pool(pool)?;
+    if found.redundancy.scheme().is_some() {
+        return Err(Error::malformed(format!(
+            "pool {} is an erasure pool and takes no writes: data is written to a replicated pool and converted later",
+            found.name
+        )));
+    }
+    let chunk_len_max = found.chunk_len_max;
     if capacity > chunk_len_max {
         return Err(Error::malformed(format!(
             "the announced chunk size of {capacity} bytes exceeds the limit of pool {pool}, {chunk_len_max} bytes"

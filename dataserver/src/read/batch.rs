@@ -28,7 +28,7 @@ pub async fn read(
     let (mut slots, mut wanted) = (Vec::new(), Vec::new());
     for (slot, one) in chunks.iter().enumerate() {
         let (pool, chunk) = (one.pool, one.chunk);
-        if Readable::admit(node, caller, id, (pool, chunk), &one.capability).is_ok() {
+        if Readable::admit(node, caller, id, (pool, chunk), None, &one.capability).is_ok() {
             slots.push(slot);
             wanted.push((ChunkName { pool, chunk }, one.len));
         }

@@ -63,10 +63,11 @@ pub async fn ticket(
     name: (PoolId, ChunkId),
     capability: &Capability,
 ) -> Result<DataReply> {
-    let readable = Readable::admit(node, caller, disk, name, capability)?;
+    let readable = Readable::admit(node, caller, disk, name, None, capability)?;
     // The reads that follow bypass this process.
     node.pace.note_client();
-    let Some(files) = &node.files else {
+    // A client would take the cells in a fragment's file for the bytes of the chunk.
+    let Some(files) = node.files.as_ref().filter(|_| readable.coded.is_none()) else {
         return Ok(DataReply::FileTicket(None));
     };
     let look = move |disk: &Disk| disk.layout(name.0, name.1);

@@ -1,6 +1,9 @@
 //! The read path: any member or holder serves its copy, with the stored checksums.
+//!
+//! In an erasure pool, a request that names a fragment is served like a replica. Any other gets the original chunk.
 
 pub(crate) mod batch;
+mod coded;
 pub mod files;
 mod sendfile;
 mod sink;
@@ -8,12 +11,16 @@ pub mod stream;
 pub mod tcp;
 mod tickets;
 
+use self::coded::CodedRead;
 use crate::disk::{ChunkData, ChunkInfo, ChunkState, Disk};
+use crate::fragment::{self, GroupSource};
 use crate::node::caller::Caller;
 use crate::node::{Node, unix_seconds};
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ServerId};
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::token::{Access, Capability, CertificateHash};
+use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget};
 use quarry_common::wire::data::{
     DataReply, ReadChunk, ReplicaInfo, ReplicaState, SMALL_READ_LEN_MAX,
 };
@@ -32,18 +39,28 @@ enum Relation {
     Unknown,
 }
 
-fn relation(map: &ClusterMap, pool: PoolId, chunk: ChunkId, disk: DiskId) -> Relation {
+/// A disk's role for a chunk, or for one fragment of it. Only the member at a fragment's position must have it.
+fn relation(
+    map: &ClusterMap,
+    (pool, chunk): (PoolId, ChunkId),
+    fragment: Option<FragmentIndex>,
+    disk: DiskId,
+) -> Relation {
     let Ok((_, row)) = map.locate(pool, chunk) else {
         return Relation::Unknown;
     };
     let member = row
         .members
         .iter()
-        .flatten()
-        .find(|member| member.disk == disk);
-    match member.map(|member| member.state) {
-        Some(MemberState::Complete) => Relation::Complete,
-        Some(MemberState::Filling) => Relation::Partial,
+        .enumerate()
+        .find_map(|(position, member)| {
+            let member = member.filter(|member| member.disk == disk)?;
+            let is_in_place = fragment.is_none_or(|index| index.position() == position);
+            Some((member.state, is_in_place))
+        });
+    match member {
+        Some((MemberState::Complete, true)) => Relation::Complete,
+        Some(_) => Relation::Partial,
         None if row.holders.iter().any(|holder| holder.disk == disk) => Relation::Partial,
         None => Relation::None,
     }
@@ -68,12 +85,15 @@ fn check_place(map: &ClusterMap, pool: PoolId, chunk: ChunkId, server: ServerId)
     ))
 }
 
-/// A chunk that may be read.
+/// A chunk or a fragment that may be read.
 struct Readable<'a> {
     node: &'a Node,
     disk: &'a Disk,
+    /// The pool in its name on the disk.
     pool: PoolId,
     chunk: ChunkId,
+    /// Set if the original bytes of an erasure-coded chunk are wanted, which no single disk has.
+    coded: Option<Box<CodedRead<'a>>>,
     relation: Relation,
     /// Whether another dataserver copies it.
     is_repair: bool,
@@ -85,12 +105,13 @@ impl Readable<'_> {
     ///
     /// # Errors
     /// `BadCapability`; `NotMember` if the disk is not here, or is neither member nor holder and a client asks, or the dataserver
-    /// that asks has neither.
+    /// that asks has neither; `Malformed` for a fragment that the pool does not have.
     fn admit<'a>(
         node: &'a Node,
         caller: Caller,
         disk: DiskId,
         (pool, chunk): (PoolId, ChunkId),
+        fragment: Option<FragmentIndex>,
         capability: &Capability,
     ) -> Result<Readable<'a>> {
         let map = node.membership.map();
@@ -107,7 +128,7 @@ impl Readable<'_> {
             Caller::Client(client) | Caller::Metaserver(client) => check(&client)?,
         }
         let found = node.disks.get(disk)?;
-        let relation = relation(&map, pool, chunk, disk);
+        let relation = relation(&map, (pool, chunk), fragment, disk);
         let is_repair = matches!(caller, Caller::Dataserver(..));
         if relation == Relation::None && !is_repair {
             return Err(Error::new(
@@ -118,25 +139,53 @@ impl Readable<'_> {
                 ),
             ));
         }
+        let pools = &map.topology.pools;
+        let is_coded = pools
+            .get(&pool)
+            .is_some_and(|pool| pool.redundancy.scheme().is_some());
+        let (pool, coded) = match fragment {
+            Some(index) => (fragment::name_of(&map, (pool, chunk), index)?.pool, None),
+            None if is_coded => {
+                let source = GroupSource::new(node, map, pool, chunk)?;
+                (pool, Some(Box::new(CodedRead::new(source))))
+            }
+            None => (pool, None),
+        };
         Ok(Readable {
             node,
             disk: found,
             pool,
             chunk,
+            coded,
             relation,
             is_repair,
         })
     }
 
-    /// Whole blocks around a range, of a bad copy as well, which may be the last one: whoever reads checks each block.
+    /// Whole blocks around a range.
     ///
     /// # Errors
-    /// `NotYet` where a filling member or a holder lacks the chunk; `Overloaded` if the disk hangs; else those of
-    /// the disk.
+    /// Those of [`Readable::read_stored`] or [`CodedRead::read`].
     async fn read(&self, offset: u32, len: u32) -> Result<ChunkData> {
         if !self.is_repair {
             self.node.pace.note_client();
         }
+        let Some(coded) = &self.coded else {
+            return self.read_stored(offset, len).await;
+        };
+        let (pool, chunk) = (self.pool, self.chunk);
+        let context = |error: Error| error.context(format_args!("chunk {chunk} of pool {pool}"));
+        let data = coded.read(offset, len).await.map_err(context)?;
+        self.count(data.data.len());
+        Ok(data)
+    }
+
+    /// Whole blocks from this disk, of a bad copy as well, which may be the last one: whoever reads checks each block.
+    ///
+    /// # Errors
+    /// `NotYet` where a filling member or a holder lacks the chunk; `Overloaded` if the disk hangs; else those of
+    /// the disk.
+    async fn read_stored(&self, offset: u32, len: u32) -> Result<ChunkData> {
         let (pool, chunk) = (self.pool, self.chunk);
         let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
         let error = match self.node.turns.take(self.disk, read).await {
@@ -181,9 +230,66 @@ impl Readable<'_> {
 
     /// Its bytes up to `end` should be here, and can not be read.
     fn suspect(&self, end: u32) {
+        // A coded read reports the fragments that fail it, and the whole chunk is on no disk.
+        if self.coded.is_some() {
+            return;
+        }
         let disk = self.disk.identity().disk;
         let suspects = &self.node.suspects;
         suspects.put_wanted(disk, self.pool, self.chunk, end);
+    }
+
+    /// The length, CRC and state of the chunk or fragment.
+    async fn stat(&self) -> Result<DataReply> {
+        if let Some(coded) = &self.coded {
+            return coded.stat().await.map(DataReply::Chunk);
+        }
+        let (pool, chunk) = (self.pool, self.chunk);
+        let stat = move |disk: &Disk| disk.stat(pool, chunk);
+        let found = self.node.turns.take(self.disk, stat).await?;
+        Ok(DataReply::Chunk(found.map(replica_info)))
+    }
+}
+
+/// Reads whole blocks of a fragment for this dataserver itself, with the errors that a peer would get.
+pub(crate) async fn own_fragment(
+    node: &Node,
+    map: &ClusterMap,
+    disk: &Disk,
+    target: &FragmentTarget,
+    offset: u32,
+    len: u32,
+) -> Result<ChunkData> {
+    let name = (target.pool, target.chunk);
+    let readable = Readable {
+        node,
+        disk,
+        pool: fragment::name_of(map, name, target.index)?.pool,
+        chunk: target.chunk,
+        coded: None,
+        relation: relation(map, name, Some(target.index), target.disk),
+        is_repair: true,
+    };
+    readable.read_stored(offset, len).await
+}
+
+/// Answers a [`quarry_common::wire::data::DataRequest::Fragment`].
+pub(crate) async fn answer_fragment(
+    node: &Node,
+    caller: Caller,
+    request: FragmentRequest,
+) -> Result<DataReply> {
+    let admit = |target: FragmentTarget| {
+        let (name, index) = ((target.pool, target.chunk), Some(target.index));
+        Readable::admit(node, caller, target.disk, name, index, &target.capability)
+    };
+    match request {
+        FragmentRequest::Read(wanted, index) => read_small(node, caller, wanted, Some(index)).await,
+        FragmentRequest::Stat(target) => admit(target)?.stat().await,
+        FragmentRequest::Verify(target) => {
+            admit(target)?.suspect(0);
+            Ok(DataReply::Pong)
+        }
     }
 }
 
@@ -193,6 +299,15 @@ impl Readable<'_> {
 /// `Malformed` for nothing or more than [`SMALL_READ_LEN_MAX`]; `BadCapability`, `NotMember`, `NotYet`,
 /// `ChunkMissing`, `ChecksumMismatch`.
 pub async fn small(node: &Node, caller: Caller, wanted: ReadChunk) -> Result<DataReply> {
+    read_small(node, caller, wanted, None).await
+}
+
+async fn read_small(
+    node: &Node,
+    caller: Caller,
+    wanted: ReadChunk,
+    fragment: Option<FragmentIndex>,
+) -> Result<DataReply> {
     if wanted.len == 0 || wanted.len > SMALL_READ_LEN_MAX {
         return Err(Error::malformed(format!(
             "invalid read length {}: expected 1 to {SMALL_READ_LEN_MAX} bytes",
@@ -200,7 +315,14 @@ pub async fn small(node: &Node, caller: Caller, wanted: ReadChunk) -> Result<Dat
         )));
     }
     let name = (wanted.pool, wanted.chunk);
-    let readable = Readable::admit(node, caller, wanted.disk, name, &wanted.capability)?;
+    let readable = Readable::admit(
+        node,
+        caller,
+        wanted.disk,
+        name,
+        fragment,
+        &wanted.capability,
+    )?;
     let found = readable.read(wanted.offset, wanted.len).await?;
     Ok(DataReply::Data {
         start: found.offset,
@@ -221,10 +343,8 @@ pub async fn stat(
     name: (PoolId, ChunkId),
     capability: &Capability,
 ) -> Result<DataReply> {
-    let readable = Readable::admit(node, caller, disk, name, capability)?;
-    let look = move |disk: &Disk| disk.stat(name.0, name.1);
-    let found = node.turns.take(readable.disk, look).await?;
-    Ok(DataReply::Chunk(found.map(replica_info)))
+    let readable = Readable::admit(node, caller, disk, name, None, capability)?;
+    readable.stat().await
 }
 
 /// Answers a [`quarry_common::wire::data::DataRequest::Verify`]: the disk looks soon.
@@ -238,8 +358,7 @@ pub fn verify(
     name: (PoolId, ChunkId),
     capability: &Capability,
 ) -> Result<DataReply> {
-    Readable::admit(node, caller, disk, name, capability)?;
-    node.suspects.put(disk, name.0, name.1);
+    Readable::admit(node, caller, disk, name, None, capability)?.suspect(0);
     Ok(DataReply::Pong)
 }
 

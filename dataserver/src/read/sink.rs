@@ -27,6 +27,7 @@ impl Frame {
         len: u32,
         in_place: bool,
     ) -> Result<Frame> {
+        let in_place = in_place && readable.coded.is_none();
         if in_place && let Some(frame) = FileFrame::load(readable, offset, len).await? {
             return Ok(Frame::File(frame));
         }

@@ -8,15 +8,26 @@ use crate::node::caller::Caller;
 use quarry_common::checksum::Crc;
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::BulkWriter;
+use quarry_common::wire::data::fragment::ReadHeader;
 use quarry_common::wire::data::{ReadChunk, ReadReply};
 use quarry_common::{Code, Error, Result, trace};
 use tokio::sync::SemaphorePermit;
 
 /// Serves one QUIC stream on which a chunk is read, after its header.
-pub async fn serve(node: &Node, caller: Caller, wanted: ReadChunk, mut writer: BulkWriter) {
-    let answered = answer(node, caller, &wanted, Sink::Quic(&mut writer)).await;
+pub async fn serve(node: &Node, caller: Caller, wanted: ReadChunk, writer: BulkWriter) {
+    serve_header(node, caller, wanted.into(), writer).await;
+}
+
+/// Like [`serve`], for a header that may name a fragment.
+pub(crate) async fn serve_header(
+    node: &Node,
+    caller: Caller,
+    header: ReadHeader,
+    mut writer: BulkWriter,
+) {
+    let answered = answer(node, caller, &header, Sink::Quic(&mut writer)).await;
     if let Err(error) = answered.and_then(|()| writer.finish()) {
-        tracing::debug!("a read of chunk {} ended early: {error}", wanted.chunk);
+        tracing::debug!("a read of chunk {} ended early: {error}", header.read.chunk);
         trace::fail(error.code);
         // A normal close would look like a complete read.
         writer.reset(false);
@@ -27,14 +38,15 @@ pub async fn serve(node: &Node, caller: Caller, wanted: ReadChunk, mut writer: B
 pub(super) async fn answer(
     node: &Node,
     caller: Caller,
-    wanted: &ReadChunk,
+    header: &ReadHeader,
     mut sink: Sink<'_>,
 ) -> Result<()> {
+    let wanted = &header.read;
     trace::describe_read_stream(wanted);
     let in_place = sink.takes_files();
     let begun = async {
         let permits = (slot(node, caller)?, node.queues.read_stream(caller).await?);
-        Ok::<_, Error>((permits, begin(node, caller, wanted, in_place).await?))
+        Ok::<_, Error>((permits, begin(node, caller, header, in_place).await?))
     };
     let (_permits, (readable, mut now, end)) = match begun.await {
         Ok(begun) => begun,
@@ -81,9 +93,10 @@ fn block_start(offset: u32) -> u32 {
 async fn begin<'a>(
     node: &'a Node,
     caller: Caller,
-    wanted: &ReadChunk,
+    header: &ReadHeader,
     in_place: bool,
 ) -> Result<(Readable<'a>, Frame, u32)> {
+    let (wanted, fragment) = (&header.read, header.fragment);
     let end = wanted.offset.checked_add(wanted.len);
     let Some(wanted_end) = end.filter(|_| wanted.len > 0) else {
         return Err(Error::malformed(format!(
@@ -92,7 +105,14 @@ async fn begin<'a>(
         )));
     };
     let name = (wanted.pool, wanted.chunk);
-    let readable = Readable::admit(node, caller, wanted.disk, name, &wanted.capability)?;
+    let readable = Readable::admit(
+        node,
+        caller,
+        wanted.disk,
+        name,
+        fragment,
+        &wanted.capability,
+    )?;
     let start = block_start(wanted.offset);
     let first_len = (wanted_end - start).min(FRAME_LEN_MAX as u32);
     let first = Frame::load(&readable, start, first_len, in_place).await?;

@@ -33,8 +33,9 @@ pub(super) async fn run(
     }
     // Before the slow part, so that clients can read the chunks that have moved here.
     for (pool, found) in &map.topology.pools {
-        let (own, pool, pg_count) = (disk.clone(), *pool, found.pg_count);
-        let groups = blocking(move || own.groups(pool, pg_count)).await?;
+        let (own, own_map, pool, pg_count) =
+            (disk.clone(), Arc::clone(&map), *pool, found.pg_count);
+        let groups = blocking(move || groups_on(&own, &own_map, pool, pg_count)).await?;
         report(&metaservers, &map, &disk, pool, groups).await?;
     }
     let mut recovered = Recovered::default();
@@ -68,6 +69,15 @@ pub(super) async fn run(
         call(&metaservers, searched).await?;
     }
     Ok(())
+}
+
+/// The placement groups of which a disk has replicas or fragments. Blocks.
+fn groups_on(disk: &Disk, map: &ClusterMap, pool: PoolId, pg_count: u32) -> Result<Vec<PgId>> {
+    let mut groups = BTreeSet::new();
+    for stored in disk.stored_pools(map, pool)? {
+        groups.extend(disk.groups(stored, pg_count)?);
+    }
+    Ok(groups.into_iter().collect())
 }
 
 #[derive(Default)]
@@ -142,7 +152,7 @@ async fn undelete_referenced(
 ) -> Result<()> {
     let names = deleted
         .iter()
-        .map(|deleted| (deleted.name.pool, deleted.name.chunk));
+        .map(|deleted| (deleted.name.cluster_pool(), deleted.name.chunk));
     let RecoveryReply::Referenced(committed) =
         call(metaservers, RecoveryOp::Referenced(names.collect())).await?
     else {
@@ -156,11 +166,19 @@ async fn undelete_referenced(
     loop {
         for (deleted, committed) in wanted.by_ref().take(UNDELETES_MAX - running.len()) {
             let (disk, name) = (disk.clone(), deleted.name);
+            let pool = map.pool(name.cluster_pool());
+            let scheme = pool.ok().and_then(|pool| pool.redundancy.scheme());
             running.spawn(async move {
-                (
-                    name,
-                    disk.undelete(deleted, committed.len, committed.crc).await,
-                )
+                let (len, crc) = (committed.len, committed.crc);
+                let outcome = match (scheme, name.fragment_index()) {
+                    (None, None) => disk.undelete(deleted, len, crc).await,
+                    (Some(scheme), Some(_)) => {
+                        disk.undelete_fragment(deleted, scheme.fragment_len(len))
+                            .await
+                    }
+                    _ => Ok(false),
+                };
+                (name, outcome)
             });
         }
         let Some(done) = running.join_next().await else {
@@ -170,8 +188,9 @@ async fn undelete_referenced(
             done.map_err(|error| Error::bug(format!("a disk task failed: {error}")))?;
         match outcome {
             Ok(true) => {
-                let pg = pg_of(name.chunk, map.pool(name.pool)?.pg_count);
-                recovered.groups.entry(name.pool).or_default().insert(pg);
+                let pool = name.cluster_pool();
+                let pg = pg_of(name.chunk, map.pool(pool)?.pg_count);
+                recovered.groups.entry(pool).or_default().insert(pg);
                 recovered.chunks += 1;
             }
             Ok(false) => {}

@@ -1,5 +1,6 @@
 //! Dispatches each stream of a connection to its handler.
 
+use crate::fragment;
 use crate::merge;
 use crate::node::Node;
 use crate::node::caller::Caller;
@@ -17,8 +18,9 @@ use quarry_common::net::{
 };
 use quarry_common::token::receipt::Durable;
 use quarry_common::wire::data::batch::{Batch, BatchReply};
+use quarry_common::wire::data::fragment::{ReadHeader, WriteFragment};
 use quarry_common::wire::data::{
-    DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadChunk, ReadReply, WriteChunk, WriteReply,
+    DATA_MESSAGE_LEN_MAX, DataReply, DataRequest, ReadReply, WriteChunk, WriteReply,
 };
 use quarry_common::{Error, Result, codec, trace};
 use std::sync::Arc;
@@ -71,6 +73,13 @@ pub async fn connection(node: Arc<Node>, connection: Connection, tasks: TaskTrac
                 let connection = connection.clone();
                 tasks.spawn(streams.scope(trace::scope(async move {
                     read_chunk(&node, caller, send, recv).await;
+                    node.metrics.requests.record(&trace::finish(&connection));
+                })));
+            }
+            StreamType::WriteFragment => {
+                let connection = connection.clone();
+                tasks.spawn(streams.scope(trace::scope(async move {
+                    write_fragment(&node, caller, send, recv).await;
                     node.metrics.requests.record(&trace::finish(&connection));
                 })));
             }
@@ -190,6 +199,10 @@ async fn answer(
             capability,
         } => read::verify(node, caller, disk, (pool, chunk), &capability),
         DataRequest::Merge(wanted) => merge::answer(node, caller, wanted).await,
+        DataRequest::Fragment(request) => read::answer_fragment(node, caller, request).await,
+        DataRequest::Convert(wanted) => {
+            Box::pin(crate::convert::answer(node, caller, wanted)).await
+        }
     }
 }
 
@@ -198,7 +211,11 @@ async fn answer(
 /// # Errors
 /// `Malformed` for nonsense, an early end, or one that does not come in time.
 async fn header<T: serde::de::DeserializeOwned>(reader: &mut BulkReader) -> Result<T> {
-    let reading = reader.read_message("a stream header");
+    codec::decode("a stream header", &encoded_header(reader).await?)
+}
+
+async fn encoded_header(reader: &mut BulkReader) -> Result<Bytes> {
+    let reading = reader.read_encoded_message();
     let late = |_| Err(Error::malformed("timed out waiting for a stream header"));
     let header = tokio::time::timeout(HEADER_WAIT, reading).await;
     let nothing = || Error::malformed("a stream ended before its header");
@@ -217,10 +234,27 @@ async fn write_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvSt
     }
 }
 
+async fn write_fragment(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
+    let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
+    let received = match header::<WriteFragment>(&mut reader).await {
+        Ok(header) => fragment::receive(node, caller, &header, &mut reader).await,
+        Err(error) => Err(error),
+    };
+    match received {
+        Ok(ack) => reply(&mut writer, &ack).await,
+        Err(error) => {
+            trace::fail(error.code);
+            let failure = WriteReply::Failed { disk: None, error };
+            refuse(&mut reader, &mut writer, &failure).await;
+        }
+    }
+}
+
 async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStream) {
     let (mut reader, mut writer) = (BulkReader::new(recv), BulkWriter::new(send));
-    match header::<ReadChunk>(&mut reader).await {
-        Ok(header) => read::stream::serve(node, caller, header, writer).await,
+    let encoded = encoded_header(&mut reader).await;
+    match encoded.and_then(|bytes| ReadHeader::decode(&bytes)) {
+        Ok(header) => read::stream::serve_header(node, caller, header, writer).await,
         Err(error) => {
             trace::fail(error.code);
             refuse(&mut reader, &mut writer, &ReadReply::Failed(error)).await;
@@ -229,13 +263,22 @@ async fn read_chunk(node: &Node, caller: Caller, send: SendStream, recv: RecvStr
 }
 
 /// Tells the peer what was wrong and ends its stream; nothing else is harmed.
-async fn refuse<T: serde::Serialize>(reader: &mut BulkReader, writer: &mut BulkWriter, reply: &T) {
-    let told = async {
-        writer.write_message(reply).await?;
+async fn refuse<T: serde::Serialize>(
+    reader: &mut BulkReader,
+    writer: &mut BulkWriter,
+    failure: &T,
+) {
+    reply(writer, failure).await;
+    reader.stop(true);
+}
+
+/// Sends the only message of a stream.
+async fn reply<T: serde::Serialize>(writer: &mut BulkWriter, message: &T) {
+    let sent = async {
+        writer.write_message(message).await?;
         writer.finish()
     };
-    if let Err(error) = told.await {
-        tracing::debug!("cannot tell a peer why its stream was refused: {error}");
+    if let Err(error) = sent.await {
+        tracing::debug!("cannot reply on a stream: {error}");
     }
-    reader.stop(true);
 }

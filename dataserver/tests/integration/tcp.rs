@@ -52,7 +52,7 @@ async fn connect(client: &Client) -> TcpReceiver {
 
 /// Reads a range and verifies every block.
 async fn read(connection: &mut TcpReceiver, wanted: ReadChunk) -> Result<Vec<u8>> {
-    let (start, end) = match connection.request(&wanted).await? {
+    let (start, end) = match connection.request(&wanted.clone().into()).await? {
         ReadReply::Data { start, end, .. } => (start, end),
         ReadReply::Failed(error) => return Err(error),
     };

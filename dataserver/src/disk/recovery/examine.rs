@@ -5,6 +5,7 @@ use crate::disk::chunk_format::{FOOTER_LEN_MAX, FlushRecord, Footer, Header, Own
 use crate::disk::entry::Entry;
 use crate::disk::health::{io_error, is_bad_sector};
 use crate::disk::layout::{self, SECTOR_LEN};
+use crate::disk::name::ChunkName;
 use quarry_common::checksum::{self, Crc};
 use quarry_common::limits::{BLOCK_LEN, FLUSHES_MAX};
 use quarry_common::{Code, Result};
@@ -69,9 +70,11 @@ fn flush_records(
 pub fn examine(path: &Path, owner: Owner) -> Result<FileState> {
     let failed = |error| io_error("read", path, error);
     let of_another = |owner: Owner| {
+        let (pool, chunk) = (owner.pool, owner.chunk);
+        let name = ChunkName { pool, chunk };
         Ok(FileState::Damaged(format!(
-            "the file belongs to chunk {} of pool {} on disk {} of cluster {}",
-            owner.chunk, owner.pool, owner.disk, owner.cluster
+            "the file belongs to {name} on disk {} of cluster {}",
+            owner.disk, owner.cluster
         )))
     };
     let file = File::open(path).map_err(failed)?;
