@@ -217,7 +217,7 @@ async fn is_copy((was, old): (&Client, &Attr), (is, new): (&Client, &Attr)) -> R
     }
     let same = async {
         let contents = match new.kind {
-            FileKind::File => places(was, old).await? == places(is, new).await?,
+            FileKind::File => share_contents((was, old), (is, new)).await?,
             FileKind::Symlink => {
                 was.read_link_inode(old.inode).await? == is.read_link_inode(new.inode).await?
             }
@@ -231,6 +231,24 @@ async fn is_copy((was, old): (&Client, &Attr), (is, new): (&Client, &Attr)) -> R
         Err(error) if is_gone(&error) => Ok(false),
         same => same,
     }
+}
+
+/// Whether two files have their bytes in the same places. A conversion between the two reads moves the shared bytes of
+/// both, so a difference counts only if the old file's places have not changed meanwhile.
+async fn share_contents((was, old): (&Client, &Attr), (is, new): (&Client, &Attr)) -> Result<bool> {
+    const ATTEMPTS: usize = 4;
+    let mut before = places(was, old).await?;
+    for _ in 0..ATTEMPTS {
+        if places(is, new).await? == before {
+            return Ok(true);
+        }
+        let after = places(was, old).await?;
+        if after == before {
+            break;
+        }
+        before = after;
+    }
+    Ok(false)
 }
 
 /// Where the bytes of a file are: the same for copies that share them.

@@ -14,16 +14,16 @@ use crate::state::txn::load;
 use crate::state::{map_state, shards};
 use quarry_common::ids::{ChunkId, Epoch, PgId, PoolId, ShardId};
 use quarry_common::map::ClusterMap;
-use quarry_common::wire::meta::CommittedChunk;
+use quarry_common::wire::meta::CodedChunk;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
 
-/// The limit on the chunks returned and the records scanned for one page, which takes a few milliseconds.
+/// The limit on the records scanned for one page, which takes a few milliseconds. Each fragment counts as a record.
 const GROUP_PAGE: usize = 8_192;
 
 /// The referenced chunks of one page in the order of the state, and the chunk at which the next page begins.
-pub type GroupPage = (Vec<CommittedChunk>, Option<ChunkId>);
+pub type GroupPage = (Vec<CodedChunk>, Option<ChunkId>);
 
 /// Where a listing over all shards stands.
 ///
@@ -130,6 +130,16 @@ pub async fn list_own_chunks(
     blocking(|| group_chunks(&*view, query.pool, group, query.from))
 }
 
+/// The entry of a chunk in a listing, unless its members need not have it: it is unreferenced or was converted.
+pub fn listed(chunk: ChunkId, record: &ChunkRecord) -> Option<CodedChunk> {
+    record.is_stored().then(|| CodedChunk {
+        chunk,
+        len: record.len,
+        crc: record.crc,
+        fragment_crcs: record.fragment_crcs().to_vec(),
+    })
+}
+
 /// One page of the chunks that one state refers to in a group, from `from` on.
 ///
 /// # Errors
@@ -156,20 +166,13 @@ pub fn group_chunks(
         end.as_deref(),
         |key, value| {
             let (_, chunk) = keys::parse_chunk(key)?;
-            if seen == GROUP_PAGE {
+            if seen >= GROUP_PAGE {
                 next = Some(chunk);
                 return Ok(ControlFlow::Break(()));
             }
-            seen += 1;
-            let ChunkRecord {
-                references,
-                len,
-                crc,
-                ..
-            } = ChunkRecord::from_bytes(value)?;
-            if references > 0 {
-                chunks.push(CommittedChunk { chunk, len, crc });
-            }
+            let record = ChunkRecord::from_bytes(value)?;
+            seen += 1 + record.fragment_crcs().len();
+            chunks.extend(listed(chunk, &record));
             Ok(ControlFlow::Continue(()))
         },
     )?;

@@ -8,7 +8,9 @@ mod copier;
 mod listing;
 
 pub use copier::Copier;
-pub use listing::{GroupPage, GroupQuery, ShardCursor, group_chunks, list_group, list_own_chunks};
+pub use listing::{
+    GroupPage, GroupQuery, ShardCursor, group_chunks, list_group, list_own_chunks, listed,
+};
 
 use crate::intershard::{self, Host};
 use crate::state::copies::Stamp;
@@ -64,6 +66,8 @@ pub enum Request {
     FirstExpiry,
     /// From shard 0: disks are full, so purge up to this many bytes of deleted files. Reply: the bytes purged, as `u64`.
     MakeRoom(u64),
+    /// A question about redundancy policies or conversion, which names its reply.
+    Conversion(crate::state::policies::Query),
 }
 
 /// Sends a request to the leader of a shard.

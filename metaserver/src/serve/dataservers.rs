@@ -236,11 +236,10 @@ impl Service {
         pool: PoolId,
         pg: PgId,
         from: Option<ChunkId>,
-    ) -> Result<MetaReply> {
+    ) -> Result<plane::GroupPage> {
         peer.dataserver()?;
         let map = self.map();
         let page = plane::list_group(self, &map, (pool, pg), from).await;
-        let (chunks, next) = page.map_err(if_silent(Code::Busy))?;
-        Ok(MetaReply::GroupChunks { chunks, next })
+        page.map_err(if_silent(Code::Busy))
     }
 }

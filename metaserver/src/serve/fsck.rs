@@ -5,7 +5,7 @@ use super::Service;
 use super::caller::Peer;
 use crate::gather;
 use crate::kv::{Family, KvRead};
-use crate::plane::group_chunks;
+use crate::plane::{group_chunks, listed};
 use crate::raft::blocking;
 use crate::state::command::Action;
 use crate::state::fsck::{self, Findings, Limits, Recount};
@@ -15,7 +15,7 @@ use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::token::{Access, Capability};
 use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::CommittedChunk;
+use quarry_common::wire::meta::CodedChunk;
 use quarry_common::wire::meta::fsck::{ChunkPage, FsckOp, FsckReply, LOOKUP_LEN_MAX, WrongCounts};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -200,7 +200,7 @@ impl Service {
         &self,
         peer: &Peer,
         pool: PoolId,
-        chunks: Vec<CommittedChunk>,
+        chunks: Vec<CodedChunk>,
         next: Option<ChunkId>,
     ) -> Result<FsckReply> {
         let capability = Capability::issue(
@@ -211,8 +211,11 @@ impl Service {
             ChunkId(0)..=ChunkId(u64::MAX),
             self.capability_expiry(),
         );
+        let committed = chunks.iter().map(CodedChunk::committed).collect();
+        let crcs = chunks.into_iter().map(|chunk| chunk.fragment_crcs);
         Ok(FsckReply::Chunks(ChunkPage {
-            chunks,
+            chunks: committed,
+            fragment_crcs: crcs.filter(|crcs| !crcs.is_empty()).collect(),
             next,
             capability,
             epoch: self.map().epoch,
@@ -221,7 +224,7 @@ impl Service {
 }
 
 /// Those of `chunks` that are referenced.
-fn referenced(state: &dyn KvRead, pool: PoolId, chunks: &[ChunkId]) -> Result<Vec<CommittedChunk>> {
+fn referenced(state: &dyn KvRead, pool: PoolId, chunks: &[ChunkId]) -> Result<Vec<CodedChunk>> {
     if chunks.len() > LOOKUP_LEN_MAX {
         let text = format!("a lookup takes at most {LOOKUP_LEN_MAX} chunks");
         return Err(Error::new(Code::Invalid, text));
@@ -229,9 +232,7 @@ fn referenced(state: &dyn KvRead, pool: PoolId, chunks: &[ChunkId]) -> Result<Ve
     let mut found = Vec::new();
     for &chunk in chunks {
         let record: Option<ChunkRecord> = load(state, Family::Chunks, &keys::chunk(pool, chunk))?;
-        if let Some(ChunkRecord { len, crc, .. }) = record.filter(|record| record.references > 0) {
-            found.push(CommittedChunk { chunk, len, crc });
-        }
+        found.extend(record.and_then(|record| listed(chunk, &record)));
     }
     Ok(found)
 }

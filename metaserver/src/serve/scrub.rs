@@ -4,6 +4,7 @@
 use super::Service;
 use super::caller::Peer;
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
+use crate::plane::listed;
 use crate::raft::blocking;
 use crate::state::command::Action;
 use crate::state::records::{ChunkRecord, Record};
@@ -17,7 +18,7 @@ use quarry_common::wire::data::inspect::Inspect;
 use quarry_common::wire::meta::scrub::{
     DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
 };
-use quarry_common::wire::meta::{CommittedChunk, Liveness};
+use quarry_common::wire::meta::{CodedChunk, Liveness};
 use quarry_common::{Result, codec};
 use std::collections::BTreeMap;
 use std::ops::{ControlFlow, RangeInclusive};
@@ -80,6 +81,12 @@ impl Service {
                 peer.dataserver()?;
                 let view = self.kv.view();
                 let (chunks, next) = blocking(|| referenced(&*view, pool, first..=last))?;
+                let map = self.map();
+                let found = map.topology.pools.get(&pool);
+                if found.is_some_and(|pool| pool.redundancy.scheme().is_some()) {
+                    return Ok(ScrubReply::Coded { chunks, next });
+                }
+                let chunks = chunks.iter().map(CodedChunk::committed).collect();
                 Ok(ScrubReply::Referenced { chunks, next })
             }
         }
@@ -175,7 +182,7 @@ fn referenced(
     state: &dyn KvRead,
     pool: PoolId,
     orders: RangeInclusive<u64>,
-) -> Result<(Vec<CommittedChunk>, Option<u64>)> {
+) -> Result<(Vec<CodedChunk>, Option<u64>)> {
     let prefix = pool.0.to_be_bytes();
     let start = [&prefix[..], &orders.start().to_be_bytes()[..]].concat();
     let end = after_prefix(&[&prefix[..], &orders.end().to_be_bytes()[..]].concat());
@@ -196,10 +203,7 @@ fn referenced(
             }
             seen += 1;
             let record = ChunkRecord::from_bytes(value)?;
-            if record.references > 0 {
-                let (len, crc) = (record.len, record.crc);
-                chunks.push(CommittedChunk { chunk, len, crc });
-            }
+            chunks.extend(listed(chunk, &record));
             Ok(ControlFlow::Continue(()))
         },
     )?;

@@ -1,9 +1,10 @@
 //! Reference counts of chunks. They must be exact, because garbage collection relies on them.
 
+use super::conversion;
 use super::data_records::Present;
 use super::keys::{self, SystemKey};
 use super::op_error::{OpError, OpResult};
-use super::records::ChunkRecord;
+use super::records::{ChunkRecord, Storage};
 use super::refusal::Refusal;
 use super::txn::Txn;
 use crate::kv::Family;
@@ -28,6 +29,7 @@ pub fn commit(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId, len: u32, crc: Cr
             len,
             crc,
             referenced: 0,
+            storage: Storage::Replicas,
         },
         Some(known) if known.len == len && known.crc != crc => {
             let committed = known.crc;
@@ -74,16 +76,51 @@ pub fn refer(
         .referenced
         .checked_add_signed(bytes)
         .ok_or_else(|| damaged("has fewer bytes than were removed"))?;
+    // A forwarded chunk may be listed for its replicas, whatever its count is.
+    let is_forwarded = record.forwarded_to().is_some();
     match (before, record.references) {
-        (0, after) if after > 0 => unlist(txn, pool, chunk)?,
-        (before, 0) if before > 0 => {
-            count_listed(txn, 1)?;
-            let key = keys::system(SystemKey::Unreferenced(pool, chunk));
-            txn.put(Family::System, key, &Present);
+        (0, 1..) if !is_forwarded => unlist(txn, pool, chunk)?,
+        (1.., 0) => {
+            if is_forwarded {
+                unlist(txn, pool, chunk)?;
+            }
+            list(txn, pool, chunk)?;
         }
         _ => {}
     }
     txn.put(Family::Chunks, keys::chunk(pool, chunk), &record);
+    Ok(())
+}
+
+/// Forwards a referenced chunk to `target`, and returns its former target. Without one it has replicas of its own,
+/// which are listed for garbage collection.
+pub(super) fn forward(
+    txn: &mut Txn<'_>,
+    (pool, chunk): (PoolId, ChunkId),
+    target: (PoolId, ChunkId),
+) -> OpResult<Option<(PoolId, ChunkId)>> {
+    let missing = || {
+        let text = format!("cannot forward chunk {chunk} of pool {pool}: it has no record");
+        OpError::Broken(Error::bug(text))
+    };
+    let mut record = find(txn, pool, chunk)?.ok_or_else(missing)?;
+    let former = record.forwarded_to();
+    record.storage = Storage::Forwarded {
+        pool: target.0,
+        chunk: target.1,
+    };
+    txn.put(Family::Chunks, keys::chunk(pool, chunk), &record);
+    if former.is_none() {
+        list(txn, pool, chunk)?;
+    }
+    Ok(former)
+}
+
+/// Adds a chunk that is not listed yet to the candidates for garbage collection.
+fn list(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
+    count_listed(txn, 1)?;
+    let key = keys::system(SystemKey::Unreferenced(pool, chunk));
+    txn.put(Family::System, key, &Present);
     Ok(())
 }
 
@@ -98,16 +135,21 @@ pub fn unlist(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     Ok(())
 }
 
-/// Forgets a chunk that nothing refers to and no disk has.
+/// Forgets a chunk that no disk has. A forwarding record stays while extents refer to it, and releases its target when
+/// it goes.
 ///
 /// # Errors
-/// `Bug` if something refers to it: it is left as it is.
+/// `Bug` if something needs its replicas: it is left as it is.
 pub fn forget(txn: &mut Txn<'_>, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
     match find(txn, pool, chunk)? {
         None => {}
         Some(record) if record.references == 0 => {
             txn.delete(Family::Chunks, keys::chunk(pool, chunk));
+            if let Some(target) = record.forwarded_to() {
+                conversion::release(txn, target)?;
+            }
         }
+        Some(record) if !record.is_stored() => {}
         Some(_) => {
             let text = format!(
                 "cannot drop the record of chunk {chunk} of pool {pool}: it is still referenced"
@@ -151,11 +193,18 @@ pub(crate) fn miscounts(state: &dyn crate::kv::KvRead) -> Vec<String> {
             count(&HistoryRecord::from_bytes(value).unwrap().value.unwrap());
         }
     });
+    let mut forwarded = std::collections::BTreeSet::new();
     each(state, Family::Chunks, |key, value| {
         let record = ChunkRecord::from_bytes(value).unwrap();
-        let counts = (record.references, record.referenced);
-        kept.insert(keys::parse_chunk(key).unwrap(), counts);
+        let chunk = keys::parse_chunk(key).unwrap();
+        kept.insert(chunk, (record.references, record.referenced));
+        if let Some(target) = record.forwarded_to() {
+            forwarded.insert(chunk);
+            let counts = counted.entry(target).or_default();
+            *counts = (counts.0 + 1, counts.1 + u64::from(record.len));
+        }
     });
+    wrong.extend(conversion::testing::faults(state));
     for (chunk, kept) in &kept {
         let counted = counted.remove(chunk).unwrap_or_default();
         if counted != *kept {
@@ -173,7 +222,7 @@ pub(crate) fn miscounts(state: &dyn crate::kv::KvRead) -> Vec<String> {
         keys::parse_unreferenced(key)
     });
     let listed = listed.unwrap();
-    for (pool, chunk) in &listed {
+    for (pool, chunk) in listed.iter().filter(|chunk| !forwarded.contains(*chunk)) {
         let doomed = state.get(Family::Doomed, &keys::doomed(*pool, *chunk));
         if kept.get(&(*pool, *chunk)) != Some(&(0, 0)) || doomed.unwrap().is_some() {
             wrong.push(format!("{chunk} is listed as unreferenced and is not"));

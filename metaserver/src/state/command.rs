@@ -218,6 +218,17 @@ pub enum Action {
     Copies(super::copies::Change),
     /// Changes the shard table. → `Nothing`
     Shards(super::shards::Change),
+    /// Creates an erasure pool, unless it exists. → `Nothing`
+    CreatePool(super::map_state::pools::Create),
+    /// Switches a chunk from replicas to fragments, or back. → `Nothing`
+    Convert {
+        /// The leader's own session, from whose range the new chunk is.
+        session: SessionId,
+        /// The old chunk and the new one.
+        conversion: super::conversion::Conversion,
+    },
+    /// Changes the redundancy policies, or stores the progress of conversion. → `Nothing`
+    Policies(super::policies::Change),
 }
 
 impl Action {
@@ -232,7 +243,8 @@ impl Action {
                 FeatureLevel::V2
             }
             Action::Shards(_) | Action::Split(_) => FeatureLevel::V2,
-            Action::Retire(_) => FeatureLevel::V2,
+            Action::Convert { .. } | Action::Policies(_) => FeatureLevel::V2,
+            Action::Retire(_) | Action::CreatePool(_) => FeatureLevel::V2,
             Action::Balance(_) => FeatureLevel::V2,
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Scrub(_) => FeatureLevel::V2,

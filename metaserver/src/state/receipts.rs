@@ -10,11 +10,13 @@ use super::refusal::Refusal;
 use super::session;
 use super::txn::{Actor, Txn};
 use crate::kv::{Family, KvRead};
-use quarry_common::ids::{DiskId, KeyNumber, ServerId};
+use quarry_common::ids::{ChunkId, DiskId, KeyNumber, PoolId, ServerId, SessionId};
 use quarry_common::map::{Topology, pg_of};
+use quarry_common::token::fragment::FragmentReceipt;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Key, Receipt};
 use quarry_common::{Code, Error, Result};
+use std::collections::BTreeSet;
 
 /// Takes over that a chunk is durable, at the commit of `actor`.
 ///
@@ -41,13 +43,14 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     let Some(in_pool) = topology.pools.get(&pool) else {
         return Err(Refusal::ChunkOfUnknownPool { pool, chunk }.into());
     };
-    session::check_own(txn, actor.session, pool, chunk)?;
-    if txn
-        .get_bytes(Family::Doomed, &keys::doomed(pool, chunk))?
-        .is_some()
-    {
-        return Err(Refusal::ChunkPendingDeletion { pool, chunk }.into());
+    if in_pool.redundancy.scheme().is_some() {
+        let text = format!(
+            "cannot commit replicas of chunk {chunk}: pool '{}' is erasure-coded",
+            in_pool.name
+        );
+        return Err(Error::new(Code::BadReceipt, text).into());
     }
+    check_id(txn, actor.session, pool, chunk)?;
     if len == 0 || len > in_pool.chunk_len_max {
         return Err(Refusal::InvalidChunkLen { pool, chunk }.into());
     }
@@ -88,6 +91,70 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
     chunks::commit(txn, pool, chunk, len, crc)
 }
 
+/// Verifies that every member of a group has its fragment of a chunk with `len` original bytes.
+///
+/// Only a receipt of the group's current epoch counts. The members cannot confirm an older one, because a newcomer has
+/// no way to get its fragment before the chunk is committed.
+///
+/// # Errors
+/// `BadReceipt` as for [`accept`], and for a pool or a length that does not fit. `OldReceipt`: the members have changed.
+/// `TooFewDisks`: the fragments are not all on different hosts. `SessionLost`.
+pub fn check_fragments(
+    txn: &mut Txn<'_>,
+    session: SessionId,
+    receipt: &FragmentReceipt,
+    len: u32,
+) -> OpResult<()> {
+    let (pool, chunk) = (receipt.pool, receipt.chunk);
+    let refuse = |code: Code, why: String| {
+        let text = format!("cannot commit the fragments of chunk {chunk} of pool {pool}: {why}");
+        Err(OpError::Refused(Error::new(code, text)))
+    };
+    let topology = map_state::topology(txn)?;
+    let found = topology.pools.get(&pool);
+    let found = found.and_then(|it| Some((it.redundancy.scheme()?, it.pg_count)));
+    let Some((scheme, pg_count)) = found else {
+        return refuse(Code::BadReceipt, "there is no such erasure pool".into());
+    };
+    check_id(txn, session, pool, chunk)?;
+    let (actual, expected) = (receipt.fragment_len, scheme.fragment_len(len));
+    if actual != expected {
+        let why = format!("they have {actual} bytes each, expected {expected}");
+        return refuse(Code::BadReceipt, why);
+    }
+    let row = map_state::row(txn, pool, pg_of(chunk, pg_count))?;
+    if receipt.epoch != row.epoch {
+        let (old, new) = (receipt.epoch, row.epoch);
+        let why = format!("they were written at epoch {old}, but their group is at epoch {new}");
+        return refuse(Code::OldReceipt, why);
+    }
+    let members: Vec<DiskId> = row.chain().collect();
+    let server_of = |disk: &DiskId| Some(topology.disks.get(disk)?.server);
+    let host_of = |disk: &DiskId| Some(&topology.servers.get(&server_of(disk)?)?.host);
+    let hosts = members.iter().filter_map(host_of).collect::<BTreeSet<_>>();
+    if hosts.len() != scheme.fragments() {
+        let (needed, hosts) = (scheme.fragments(), hosts.len());
+        let why = format!("{scheme} needs {needed} hosts, but their group is on {hosts}");
+        return refuse(Code::TooFewDisks, why);
+    }
+    let mut keys = Vec::with_capacity(members.len());
+    for (disk, fragment) in members.iter().zip(&receipt.fragments) {
+        let key = find_key(txn.state(), server_of(disk), Some(fragment.mac.key));
+        keys.push((*disk, key.map_err(OpError::Broken)?));
+    }
+    let verified = receipt.verify(&members, |disk, number| key_among(&keys, disk, number));
+    verified.map_err(|fault| Refusal::InvalidReceipt { pool, chunk, fault }.into())
+}
+
+/// Refuses a chunk that is not the session's to commit, or that is pending deletion.
+fn check_id(txn: &Txn<'_>, session: SessionId, pool: PoolId, chunk: ChunkId) -> OpResult<()> {
+    session::check_own(txn, session, pool, chunk)?;
+    match txn.get_bytes(Family::Doomed, &keys::doomed(pool, chunk))? {
+        Some(_) => Err(Refusal::ChunkPendingDeletion { pool, chunk }.into()),
+        None => Ok(()),
+    }
+}
+
 /// Checks that a receipt has the word of each of `disks`. The outer error is that of the state.
 pub fn check_signatures(
     state: &dyn KvRead,
@@ -105,13 +172,15 @@ pub fn check_signatures(
         };
         keys.push((disk, find_key(state, server, word.map(|word| word.key))?));
     }
-    let key_of = |disk: DiskId, number: KeyNumber| {
-        let (_, key) = keys.iter().find(|(member, _)| *member == disk)?;
-        key.clone().filter(|key| key.number == number)
-    };
+    let key_of = |disk, number| key_among(&keys, disk, number);
     let (pool, chunk) = (receipt.pool, receipt.chunk);
     let verified = receipt.verify(disks.iter().copied(), key_of);
     Ok(verified.map_err(|fault| Refusal::InvalidReceipt { pool, chunk, fault }.into()))
+}
+
+fn key_among(keys: &[(DiskId, Option<Key>)], disk: DiskId, number: KeyNumber) -> Option<Key> {
+    let (_, key) = keys.iter().find(|(member, _)| *member == disk)?;
+    key.clone().filter(|key| key.number == number)
 }
 
 fn find_key(
@@ -135,7 +204,7 @@ mod tests {
     use crate::state::records::Record;
     use crate::state::testing::{World, on_both, root};
     use quarry_common::checksum::Crc;
-    use quarry_common::ids::{ChunkId, Epoch, InodeId, PgId, PoolId, Version};
+    use quarry_common::ids::{Epoch, InodeId, PgId, Version};
     use quarry_common::token::MemberMac;
     use quarry_common::wire::meta::Op;
 

@@ -4,7 +4,6 @@
 //! trailing bytes are preserved when an inode is rewritten.
 
 use super::border::{ShardSet, is_kept};
-use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, Gid, InodeId, PoolId, Uid, Version};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
@@ -12,12 +11,14 @@ use quarry_common::wire::meta::{Attr, FileKind};
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
+mod chunk;
 #[cfg(test)]
 mod golden;
 mod previous;
 #[cfg(test)]
 mod released;
 
+pub use chunk::{ChunkRecord, Storage};
 pub use previous::Previous;
 
 /// A value of the state.
@@ -429,23 +430,6 @@ pub struct AtimeRecord {
 
 impl Record for AtimeRecord {
     const WHAT: &'static str = "an access time";
-}
-
-/// `chunks`: a chunk that is or was referenced by extents.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChunkRecord {
-    /// Extents that refer to it.
-    pub references: u64,
-    /// Committed bytes.
-    pub len: u32,
-    /// Their CRC.
-    pub crc: Crc,
-    /// Bytes that extents refer to, each as often as they do.
-    pub referenced: u64,
-}
-
-impl Record for ChunkRecord {
-    const WHAT: &'static str = "a chunk record";
 }
 
 /// `usage`: what is below a directory.

@@ -3,6 +3,7 @@
 //! The client drives every job, and each request does a bounded amount of work on the leader.
 
 use super::CommittedChunk;
+use crate::checksum::Crc;
 use crate::ids::{ChunkId, Epoch, InodeId, PgId, PoolId};
 use crate::token::Capability;
 use serde::{Deserialize, Serialize};
@@ -86,6 +87,8 @@ pub struct ChunkPage {
     pub capability: Capability,
     /// The epoch of the leader's map after the chunks were read.
     pub epoch: Epoch,
+    /// In an erasure pool, the CRCs of the fragments of each of `chunks`, by index. Empty in a replicated pool.
+    pub fragment_crcs: Vec<Vec<Crc>>,
 }
 
 /// The chunks whose files are searched for. Each has a rank, whose meaning is up to the caller.

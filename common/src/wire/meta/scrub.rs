@@ -1,6 +1,6 @@
 //! Requests about scrubbing, from admins and dataservers.
 
-use super::{CommittedChunk, Liveness};
+use super::{CodedChunk, CommittedChunk, Liveness};
 use crate::error::{Code, Error, Result};
 use crate::ids::{DiskId, PoolId, ServerId, Version};
 use crate::time::Nanos;
@@ -34,7 +34,7 @@ pub enum ScrubOp {
     /// From a dataserver: the state of its disks. → `Orders`
     Report(Vec<ScrubReport>),
     /// From a dataserver: lists the referenced chunks in a range of orders. A chunk's order is its hash with the bits
-    /// reversed, which a split of the placement groups does not change. → `Referenced`
+    /// reversed, which a split of the placement groups does not change. → `Referenced`, or `Coded` for an erasure pool
     Referenced {
         /// The pool.
         pool: PoolId,
@@ -67,6 +67,13 @@ pub enum ScrubReply {
     Referenced {
         /// The chunks, by order.
         chunks: Vec<CommittedChunk>,
+        /// The `first` of the next page, if there is one.
+        next: Option<u64>,
+    },
+    /// A page of the referenced chunks of an erasure pool.
+    Coded {
+        /// The chunks, by order.
+        chunks: Vec<CodedChunk>,
         /// The `first` of the next page, if there is one.
         next: Option<u64>,
     },

@@ -60,8 +60,11 @@ impl Service {
             return Err(Error::new(Code::NoLease, text));
         }
         // A member that compared its chunks now would miss the holders that are still to come, and count chunks as lost.
-        if matches!(body, MetaBody::GroupChunks { .. }) && self.is_searching(&self.last_restore()?)
-        {
+        let is_listing = matches!(
+            body,
+            MetaBody::GroupChunks { .. } | MetaBody::GroupCodedChunks { .. }
+        );
+        if is_listing && self.is_searching(&self.last_restore()?) {
             let text = "the disks are still being searched after a restore of the metadata";
             return Err(Error::new(Code::Busy, text));
         }
@@ -153,7 +156,7 @@ impl Service {
             for &(pool, chunk) in chunks {
                 let record: Option<ChunkRecord> =
                     load(&*view, Family::Chunks, &keys::chunk(pool, chunk))?;
-                if let Some(ChunkRecord { len, crc, .. }) = record.filter(|r| r.references > 0) {
+                if let Some(ChunkRecord { len, crc, .. }) = record.filter(ChunkRecord::is_stored) {
                     referenced.push((pool, CommittedChunk { chunk, len, crc }));
                 }
             }

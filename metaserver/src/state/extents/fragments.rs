@@ -12,6 +12,7 @@ use super::edit::{Edit, OVERWRITTEN_MAX};
 use super::span::{Span, WINDOW_LEN, window_start};
 use super::{is_dead, list::stored, span_of};
 use crate::kv::{Family, KvRead};
+use crate::state::conversion::Resolver;
 use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::OpResult;
 use crate::state::records::{ExtentRecord, ExtentSource, InodeRecord, NumberRecord};
@@ -66,7 +67,7 @@ pub struct Job {
     pub until: Version,
     /// Ranges of the file, each of which becomes one extent.
     pub runs: Vec<Span>,
-    /// Their bytes, one after the other.
+    /// Their bytes, one after the other. A part of a converted chunk names the chunk that stores it now.
     pub parts: Vec<MergePart>,
 }
 
@@ -111,6 +112,14 @@ pub fn find(
             Due::Now(runs) => found.job = job(&window, runs, until),
             Due::Later => found.later = true,
             Due::Never => {}
+        }
+    }
+    if let Some(job) = &mut found.job {
+        let resolver = Resolver::new(state)?;
+        for part in &mut job.parts {
+            if let MergePart::Chunk { pool, chunk, .. } = part {
+                (*pool, *chunk) = resolver.stored((*pool, *chunk))?;
+            }
         }
     }
     Ok(found)

@@ -103,18 +103,24 @@ fn chunk(
     ) else {
         return Ok(false);
     };
+    if references == 0 && record.references > 0 && record.is_target() {
+        // Its source's record may be what is lost, and then files still need these bytes.
+        return Ok(false);
+    }
+    // The replicas of a forwarded chunk are garbage whatever its count is.
+    let is_needed = references > 0 && record.forwarded_to().is_none();
     let unreferenced = keys::system(SystemKey::Unreferenced(pool, id));
     let is_listed = txn.get_bytes(Family::System, &unreferenced)?.is_some();
     if references == 0 && record.references > 0 && !is_listed {
         // Garbage collection takes it from here, with its own conditions and its grace period.
         txn.put(Family::System, unreferenced, &Present);
         number(txn, SystemKey::UnreferencedChunks, 1)?;
-    } else if references > 0 && is_listed {
+    } else if is_needed && is_listed {
         txn.delete(Family::System, unreferenced);
         number(txn, SystemKey::UnreferencedChunks, -1)?;
     }
     let pending = keys::doomed(pool, id);
-    if references > 0 && txn.get_bytes(Family::Doomed, &pending)?.is_some() {
+    if is_needed && txn.get_bytes(Family::Doomed, &pending)?.is_some() {
         // The deletion rests on the wrong count. Cancelling it saves every replica that no disk has deleted yet.
         txn.delete(Family::Doomed, pending);
         number(txn, SystemKey::DoomedChunks, -1)?;

@@ -4,6 +4,7 @@
 use super::after;
 use super::paths::Paths;
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
+use crate::state::conversion::Resolver;
 use crate::state::history::HistoryRecord;
 use crate::state::keys;
 use crate::state::records::{ExtentRecord, ExtentSource, Record};
@@ -22,7 +23,8 @@ const ENTRY_LEN: usize = 64;
 const CURRENT: u8 = 0;
 const HISTORY: u8 = 1;
 
-/// A page of the files that use the selected chunks, and the cursor of the next page.
+/// A page of the files that use the selected chunks, and the cursor of the next page. A converted file uses the chunks
+/// that store its bytes now.
 ///
 /// # Errors
 /// `Invalid` for a selection or a cursor that is not valid; those of the state.
@@ -42,6 +44,7 @@ pub fn files_using(
     };
     let mut page = Page {
         ranks: Ranks::of(selection)?,
+        resolver: Resolver::new(state)?,
         paths: Paths::new(state),
         files: Vec::new(),
         len: 0,
@@ -92,26 +95,23 @@ impl<'a> Ranks<'a> {
         }
     }
 
-    /// The chunk of an extent and its rank, if it is selected.
-    fn find(&self, extent: &ExtentRecord) -> Option<((PoolId, ChunkId), u8)> {
-        let ExtentSource::Chunk { pool, chunk, .. } = extent.source else {
-            return None;
-        };
-        let rank = match self {
-            Ranks::Chunks(ranks) => *ranks.get(&(pool, chunk))?,
+    /// The rank of a chunk, if it is selected.
+    fn find(&self, (pool, chunk): (PoolId, ChunkId)) -> Option<u8> {
+        match self {
+            Ranks::Chunks(ranks) => ranks.get(&(pool, chunk)).copied(),
             Ranks::Groups(pools) => {
                 let mut pools = pools.iter();
                 let (_, ranks) = pools.find(|(id, ranks)| *id == pool && !ranks.is_empty())?;
                 let pg = pg_of(chunk, ranks.len() as u32);
-                Some(ranks[pg.0 as usize]).filter(|rank| *rank > 0)?
+                Some(ranks[pg.0 as usize]).filter(|rank| *rank > 0)
             }
-        };
-        Some(((pool, chunk), rank))
+        }
     }
 }
 
 struct Page<'a> {
     ranks: Ranks<'a>,
+    resolver: Resolver<'a>,
     paths: Paths<'a>,
     files: Vec<FileUse>,
     len: usize,
@@ -143,7 +143,11 @@ impl<'a> Page<'a> {
         extent: &ExtentRecord,
         name: impl FnOnce(&mut Paths<'a>) -> Result<Option<(Kept, Vec<u8>)>>,
     ) -> Result<()> {
-        let Some((chunk, rank)) = self.ranks.find(extent) else {
+        let ExtentSource::Chunk { pool, chunk, .. } = extent.source else {
+            return Ok(());
+        };
+        let chunk = self.resolver.stored((pool, chunk))?;
+        let Some(rank) = self.ranks.find(chunk) else {
             return Ok(());
         };
         if let Some(last) = self.files.last_mut()

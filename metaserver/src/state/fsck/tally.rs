@@ -227,6 +227,11 @@ fn chunk(_: &dyn KvRead, key: &[u8], value: &[u8], sink: Sink<'_>) -> Result<()>
     let (references, bytes) = (record.references.into(), record.referenced.into());
     sink(subject, Count::References, Side::Recorded, references);
     sink(subject, Count::ReferencedBytes, Side::Recorded, bytes);
+    if let Some((pool, chunk)) = record.forwarded_to() {
+        let (target, len) = (Subject::Chunk(pool, chunk), record.len.into());
+        sink(target, Count::References, Side::Counted, 1);
+        sink(target, Count::ReferencedBytes, Side::Counted, len);
+    }
     Ok(())
 }
 

@@ -4,6 +4,9 @@
 //! Both conditions are checked when the command is applied, and once both hold they hold forever. Only the session that
 //! owns the chunk's id range could reference it again. But either that session has ended, or the chunk is below its
 //! mark, which only rises. So a decision to delete a chunk is final.
+//!
+//! The replicas of a converted chunk count as unreferenced. Its forwarding record outlives them, and is collected in a
+//! second round when its last extent goes.
 
 mod query;
 mod queue;
@@ -18,6 +21,7 @@ pub(crate) use queue::DeleteQueue;
 
 use super::chunks;
 use super::command::Reply;
+use super::conversion;
 use super::data_records::DoomedRecord;
 use super::keys::{self, SystemKey};
 use super::map_state;
@@ -35,7 +39,7 @@ use std::collections::BTreeSet;
 /// The status of a chunk for garbage collection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChunkStatus {
-    /// Something refers to it.
+    /// Something refers to it, and its bytes are not stored in another chunk.
     Referenced,
     /// A live session may still commit it.
     Open,
@@ -68,8 +72,14 @@ pub fn chunk_status(
         return Ok(ChunkStatus::Doomed);
     }
     let record: Option<ChunkRecord> = load(state, Family::Chunks, &keys::chunk(pool, chunk))?;
-    if record.is_some_and(|record| record.references > 0) {
-        return Ok(ChunkStatus::Referenced);
+    if let Some(record) = record.filter(|record| record.references > 0) {
+        let is_replaced = match record.forwarded_to() {
+            Some(target) => conversion::is_stored_in(state, &record, target)?,
+            None => false,
+        };
+        if !is_replaced {
+            return Ok(ChunkStatus::Referenced);
+        }
     }
     Ok(match open.may_commit(pool, chunk)? {
         true => ChunkStatus::Open,

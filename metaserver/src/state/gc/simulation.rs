@@ -1,6 +1,8 @@
 //! Random histories on the real state machine, with disks modelled as sets of chunks. A referenced chunk is never
 //! marked for deletion, a marked chunk is never referenced, and in the end the disks hold only referenced chunks.
 
+mod conversion;
+
 use super::*;
 use crate::state::chunks::miscounts;
 use crate::state::command::Action;
@@ -41,6 +43,7 @@ struct Simulation {
     dead: BTreeSet<ChunkId>,
     names: u32,
     splits: u32,
+    model: conversion::Model,
 }
 
 const DISKS: u32 = 5;
@@ -66,13 +69,35 @@ impl Simulation {
             dead: BTreeSet::new(),
             names: 0,
             splits: 0,
+            model: conversion::Model::default(),
         }
     }
 
+    fn with_pools(&self, chunks: &[ChunkId]) -> Vec<(PoolId, ChunkId)> {
+        let with_pool = |chunk: &ChunkId| (self.model.pool_of(*chunk), *chunk);
+        chunks.iter().map(with_pool).collect()
+    }
+
+    fn doom(&mut self, chunks: &[ChunkId]) {
+        let chunks = self.with_pools(chunks);
+        self.world.act(Action::Doom(chunks)).unwrap();
+    }
+
+    fn gone(&mut self, disk: Option<DiskId>, chunks: &[ChunkId]) {
+        let chunks = self.with_pools(chunks);
+        self.world.act(Action::Gone { disk, chunks }).unwrap();
+    }
+
+    fn unreferenced(&self) -> Vec<ChunkId> {
+        let page = unreferenced(&*self.world.kv, None).unwrap();
+        page.chunks.iter().map(|(_, chunk)| *chunk).collect()
+    }
+
+    /// The chunks that the disks must keep.
     fn referenced(&self) -> BTreeSet<ChunkId> {
         let mut found = BTreeSet::new();
         each(&*self.world.kv, Family::Chunks, |key, value| {
-            if ChunkRecord::from_bytes(value).unwrap().references > 0 {
+            if ChunkRecord::from_bytes(value).unwrap().is_stored() {
                 found.insert(keys::parse_chunk(key).unwrap().1);
             }
         });
@@ -153,7 +178,13 @@ impl Simulation {
         let name = format!("f{}", self.names);
         // The file is there in any case.
         let inode = self.world.put(InodeId::ROOT, &name, b"").inode;
-        let done = self.world.op(&root(), commit(inode, 0, 5, receipt));
+        let (chunk, len) = (receipt.chunk, receipt.len);
+        let done = self
+            .world
+            .op(&root(), commit(inode, 0, len.into(), receipt));
+        if done.is_ok() {
+            self.model.handle_committed(inode, chunk, len);
+        }
         self.files.push((name, inode));
         done.is_ok()
     }
@@ -194,6 +225,7 @@ impl Simulation {
         self.with_client(|this, _| {
             this.world.unlink(&root(), InodeId::ROOT, &name).unwrap();
             this.orphans.push(inode);
+            this.model.handle_removed(inode);
         });
     }
 
@@ -242,10 +274,7 @@ impl Simulation {
     fn read_candidates(&mut self) {
         let chunks = match self.random.random_range(0..3) {
             0 => (0..200).map(ChunkId).collect(),
-            1 => {
-                let page = unreferenced(&*self.world.kv, None).unwrap();
-                page.chunks.iter().map(|(_, chunk)| *chunk).collect()
-            }
+            1 => self.unreferenced(),
             _ => {
                 let disk = DiskId(self.random.random_range(1..=DISKS));
                 self.disks[&disk].iter().copied().collect()
@@ -258,7 +287,7 @@ impl Simulation {
         if !self.read_before.is_empty() {
             let at = self.random.random_range(0..self.read_before.len());
             let chunks = self.read_before.swap_remove(at);
-            self.world.doom(&chunks);
+            self.doom(&chunks);
         }
     }
 
@@ -279,11 +308,11 @@ impl Simulation {
     /// What a disk has that it is no member of the group of, it deletes as soon as it is doomed.
     fn ask(&mut self, disk: DiskId) {
         let chunks: Vec<ChunkId> = self.disks[&disk].iter().copied().collect();
-        self.world.doom(&chunks);
-        let map = self.world.map();
-        for chunk in chunks {
-            let (_, row) = map.locate(POOL, chunk).unwrap();
-            if self.world.chunk_status(chunk) == ChunkStatus::Doomed && !has_part(row, disk) {
+        self.doom(&chunks);
+        let (map, doomed) = (self.world.map(), self.doomed());
+        for (pool, chunk) in self.with_pools(&chunks) {
+            let (_, row) = map.locate(pool, chunk).unwrap();
+            if doomed.contains(&chunk) && !has_part(row, disk) {
                 self.disks.get_mut(&disk).unwrap().remove(&chunk);
             }
         }
@@ -297,17 +326,20 @@ impl Simulation {
                 // And will come once more.
                 false => self.words[at].clone(),
             };
-            self.world.gone(Some(disk), &chunks);
+            self.gone(Some(disk), &chunks);
         }
     }
 
-    /// A group's members change; the newcomer fetches what another disk has, whatever it is.
     fn move_group(&mut self) {
+        let pg_count = self.world.map().topology.pools[&POOL].pg_count;
+        let pg = PgId(self.random.random_range(0..pg_count));
+        self.move_group_of(POOL, pg);
+    }
+
+    /// A group's members change; the newcomer fetches what another disk has, whatever it is.
+    fn move_group_of(&mut self, pool: PoolId, pg: PgId) {
         let map = self.world.map();
-        let pg = self
-            .random
-            .random_range(0..map.topology.pools[&POOL].pg_count);
-        let row = &map.rows[&POOL][pg as usize];
+        let row = &map.rows[&pool][pg.0 as usize];
         let before: Vec<Option<DiskId>> = row.members.iter().map(|m| m.map(|m| m.disk)).collect();
         let others = (1..=DISKS)
             .map(DiskId)
@@ -317,22 +349,22 @@ impl Simulation {
         let at = self.random.random_range(0..members.len());
         let newcomer = *others.choose(&mut self.random).unwrap();
         members[at] = match self.random.random_range(0..6) {
-            0 if members.iter().flatten().count() > 2 => None,
+            0 if pool == POOL && members.iter().flatten().count() > 2 => None,
             _ => Some(newcomer),
         };
         let place = Action::Place {
             epoch: map.epoch,
-            pool: POOL,
-            rows: vec![(PgId(pg), members)],
+            pool,
+            rows: vec![(pg, members)],
         };
         self.world.act(place).unwrap();
-        let pg_count = map.topology.pools[&POOL].pg_count;
+        let pg_count = map.topology.pools[&pool].pg_count;
         let of_group: Vec<ChunkId> = self
             .disks
             .values()
             .flatten()
             .copied()
-            .filter(|chunk| pg_of(*chunk, pg_count) == PgId(pg))
+            .filter(|chunk| self.model.pool_of(*chunk) == pool && pg_of(*chunk, pg_count) == pg)
             .collect();
         self.disks.get_mut(&newcomer).unwrap().extend(of_group);
     }
@@ -340,7 +372,7 @@ impl Simulation {
     fn forget(&mut self) {
         let page = forgettable(&*self.world.kv, &self.world.map(), None).unwrap();
         let chunks: Vec<ChunkId> = page.chunks.iter().map(|(_, chunk)| *chunk).collect();
-        self.world.gone(None, &chunks);
+        self.gone(None, &chunks);
     }
 
     fn step(&mut self) {
@@ -369,38 +401,47 @@ impl Simulation {
         self.check(&format!("step {step}"));
     }
 
+    fn collection_round(&mut self) {
+        let chunks = self.unreferenced();
+        self.doom(&chunks);
+        self.dead.extend(self.doomed());
+        for disk in (1..=DISKS).map(DiskId) {
+            self.ask(disk);
+            self.delete(disk);
+        }
+        while !self.words.is_empty() {
+            self.deliver();
+        }
+        self.forget();
+    }
+
     /// Faults end and clients end; then everything that can happen does.
     fn settle(&mut self) {
         while !self.clients.is_empty() {
             self.end();
         }
         self.purge();
+        while self.world.purge(Vec::new(), 1000).1 {}
         for round in 0.. {
-            let page = unreferenced(&*self.world.kv, None).unwrap();
-            let chunks: Vec<ChunkId> = page.chunks.iter().map(|(_, chunk)| *chunk).collect();
-            self.world.doom(&chunks);
-            for disk in (1..=DISKS).map(DiskId) {
-                self.ask(disk);
-                self.delete(disk);
-            }
-            while !self.words.is_empty() {
-                self.deliver();
-            }
-            self.forget();
+            self.collection_round();
             self.check("settling");
             let referenced = self.referenced();
             let rest: BTreeSet<ChunkId> = self.disks.values().flatten().copied().collect();
-            if rest.is_subset(&referenced) && self.doomed().is_empty() {
+            let is_idle = self.doomed().is_empty() && self.unreferenced().is_empty();
+            if is_idle && rest.is_subset(&referenced) {
                 break;
             }
             assert!(
-                round < 5,
+                round < 6,
                 "{rest:?} are kept, {referenced:?} are referred to"
             );
         }
         let mut known = BTreeSet::new();
-        each(&*self.world.kv, Family::Chunks, |key, _| {
-            known.insert(keys::parse_chunk(key).unwrap().1);
+        each(&*self.world.kv, Family::Chunks, |key, value| {
+            let record = ChunkRecord::from_bytes(value).unwrap();
+            if record.references == 0 || record.forwarded_to().is_none() {
+                known.insert(keys::parse_chunk(key).unwrap().1);
+            }
         });
         // A record that never had a reference and is on no disk any more is nobody's to ask about.
         let referenced = self.referenced();

@@ -14,6 +14,7 @@ use quarry_common::token::{Capability, OpenFileToken};
 use quarry_common::wire::meta::{Extent, ExtentPage, ExtentSource};
 use quarry_common::{Error, Result};
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 
 /// Extents in one page.
 pub const EXTENTS_PER_PAGE: usize = 4_096;
@@ -40,6 +41,8 @@ impl Reader<'_> {
     }
 
     /// Up to `limit` extents that touch `span`. The caller has checked the permission to read the file.
+    ///
+    /// An extent of a converted chunk names the chunk that stores the bytes now.
     pub(super) fn page(
         &self,
         inode: InodeId,
@@ -65,11 +68,14 @@ impl Reader<'_> {
                     offset,
                 } => {
                     let (record, capability) = match chunks.entry((pool, chunk)) {
-                        std::collections::btree_map::Entry::Occupied(known) => known.into_mut(),
-                        std::collections::btree_map::Entry::Vacant(new) => {
-                            new.insert((self.chunk(pool, chunk)?, capability(pool, chunk)))
+                        Entry::Occupied(known) => known.into_mut(),
+                        Entry::Vacant(new) => {
+                            let record = self.chunk(pool, chunk)?;
+                            let stored = record.forwarded_to().unwrap_or((pool, chunk));
+                            new.insert((record, capability(stored.0, stored.1)))
                         }
                     };
+                    let (pool, chunk) = record.forwarded_to().unwrap_or((pool, chunk));
                     ExtentSource::Chunk {
                         pool,
                         chunk,

@@ -4,6 +4,7 @@ use super::Reader;
 use super::path::Walk;
 use crate::kv::Family;
 use crate::state::access::AccessMask;
+use crate::state::conversion::Resolver;
 use crate::state::extents::span::Span;
 use crate::state::extents::{ScanBudget, visible};
 use crate::state::gateway::{calls, leases};
@@ -23,6 +24,18 @@ impl Reader<'_> {
             GatewayRead::Lease(inode) => {
                 self.inode(*inode)?;
                 GatewayAnswer::Lease(leases::of(self.state, *inode)?)
+            }
+            GatewayRead::LeaseForBlock { inode, default_len } => {
+                let (file, lease) = (self.inode(*inode)?, leases::of(self.state, *inode)?);
+                let is_holder = lease
+                    .as_ref()
+                    .is_some_and(|lease| lease.uid == self.caller.uid);
+                if is_holder && crate::state::quota::any(self.state)? {
+                    let layout = self.layout(*inode)?;
+                    let len = layout.map_or(*default_len, |layout| layout.block_size);
+                    self.check_block_fits(file.parent, len)?;
+                }
+                GatewayAnswer::Lease(lease)
             }
             GatewayRead::Applied(key) => {
                 GatewayAnswer::Applied(calls::is_applied(self.state, self.caller.uid, *key)?)
@@ -68,15 +81,17 @@ impl Reader<'_> {
             SAMPLED_EXTENTS_MAX,
             &mut budget,
         )??;
-        let chunks = extents.into_iter().filter_map(|(offset, extent)| {
+        let resolver = Resolver::new(self.state)?;
+        let mut chunks = Vec::with_capacity(extents.len());
+        for (offset, extent) in extents {
             let len = (offset + extent.len)
                 .min(span.end)
                 .saturating_sub(offset.max(span.start));
-            match extent.source {
-                ExtentSource::Chunk { pool, chunk, .. } => Some((pool, chunk, len)),
-                ExtentSource::Inline(_) => None,
+            if let ExtentSource::Chunk { pool, chunk, .. } = extent.source {
+                let (pool, chunk) = resolver.stored((pool, chunk))?;
+                chunks.push((pool, chunk, len));
             }
-        });
-        Ok(chunks.collect())
+        }
+        Ok(chunks)
     }
 }

@@ -2,6 +2,7 @@
 //! own bytes next to these.
 
 use super::*;
+use quarry_common::checksum::Crc;
 use std::fmt::Debug;
 
 /// The record has these bytes (hexadecimal, spaces between fields), and they read as it.
@@ -115,6 +116,7 @@ fn other_records_are_stored_as_ever() {
             len: 300,
             crc: Crc(0x0102_0304),
             referenced: 2,
+            storage: Storage::Replicas,
         },
         "01 01 fb2c01 fc04030201 02",
     );
@@ -180,5 +182,31 @@ fn any_bytes_are_read_or_refused_without_a_panic() {
         bytes[at] ^= 0xff;
         // Read as something else, or refused.
         let _either = InodeRecord::from_bytes(&bytes);
+    }
+}
+
+#[test]
+fn the_storage_of_a_converted_chunk_follows_its_fields() {
+    let stored_as = |storage| ChunkRecord {
+        references: 1,
+        len: 2,
+        crc: Crc(3),
+        referenced: 4,
+        storage,
+    };
+    let forwarded = Storage::Forwarded {
+        pool: PoolId(5),
+        chunk: ChunkId(6),
+    };
+    let fragments = Storage::Fragments {
+        len: 5,
+        crcs: vec![Crc(6), Crc(7)],
+    };
+    pinned(stored_as(forwarded), "01 01 02 03 04 01 05 06");
+    pinned(stored_as(fragments), "01 01 02 03 04 02 05 02 06 07");
+    pinned(stored_as(Storage::Restored), "01 01 02 03 04 03");
+    for unknown in [&[0][..], &[4], &[3, 0], &[1, 5]] {
+        let read = ChunkRecord::from_bytes(&[&[1, 1, 2, 3, 4][..], unknown].concat());
+        assert_eq!(read.unwrap_err().code, Code::TooNew, "{unknown:?}");
     }
 }
