@@ -97,8 +97,8 @@ pub fn accept(txn: &mut Txn<'_>, actor: &Actor<'_>, receipt: &Receipt) -> OpResu
 /// no way to get its fragment before the chunk is committed.
 ///
 /// # Errors
-/// `BadReceipt` as for [`accept`], and for a pool or a length that does not fit. `OldReceipt`: the members have changed.
-/// `TooFewDisks`: the fragments are not all on different hosts. `SessionLost`.
+/// `BadReceipt` as for [`accept`], and for a pool or a length that does not fit. `OldReceipt`: the members have
+/// changed. `TooFewDisks`: the fragments are not all on different hosts. `SessionLost`.
 pub fn check_fragments(
     txn: &mut Txn<'_>,
     session: SessionId,

@@ -34,7 +34,8 @@ pub enum ScrubOp {
     /// From a dataserver: the state of its disks. → `Orders`
     Report(Vec<ScrubReport>),
     /// From a dataserver: lists the referenced chunks in a range of orders. A chunk's order is its hash with the bits
-    /// reversed, which a split of the placement groups does not change. → `Referenced`, or `Coded` for an erasure pool
+    /// reversed, which a split of the placement groups does not change. → `Referenced`, or `Coded` for an erasure
+    /// pool
     Referenced {
         /// The pool.
         pool: PoolId,

@@ -111,7 +111,7 @@ impl World {
         durable.receipt(row.chain().map(sign).collect())
     }
 
-    /// What a worker proposes after it has copied the current bytes of `source` to `target`.
+    /// The conversion that a worker proposes after it has copied the current bytes of `source` to `target`.
     pub fn conversion(&self, source: ChunkId, target: (PoolId, ChunkId)) -> Conversion {
         let found = locate(&*self.kv, (POOL, source)).unwrap().unwrap();
         let to = match target.0 {
@@ -147,7 +147,7 @@ impl World {
     }
 }
 
-/// What is wrong with the forwarding records and the totals.
+/// Lists the inconsistencies in the forwarding records and the totals.
 pub(crate) fn faults(state: &dyn KvRead) -> Vec<String> {
     let mut records = BTreeMap::new();
     each(state, Family::Chunks, |key, value| {

@@ -20,7 +20,7 @@ const ROOT: InodeId = InodeId::ROOT;
 /// Contents, in which each byte is named by the chunk and the offset at which a client wrote it.
 type Contents = Vec<(ChunkId, u32)>;
 
-/// What the files and chunks must hold, and the leader's work in progress.
+/// The expected contents of files and chunks, and the leader's work in progress.
 #[derive(Default)]
 pub(super) struct Model {
     files: BTreeMap<InodeId, Contents>,
