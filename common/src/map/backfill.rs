@@ -2,6 +2,7 @@
 
 use super::placement::target;
 use super::{ClusterMap, EpochRange, MemberState, Row};
+use crate::erasure::FragmentIndex;
 use crate::ids::{DiskId, Epoch, PgId, PoolId};
 
 /// The end of an epoch range that is still open.
@@ -13,6 +14,8 @@ pub const NOW: Epoch = Epoch(u64::MAX);
 /// substitute for a disk that is merely down accepts new writes but does not backfill, because that disk usually
 /// returns within minutes and has missed little. If at most one complete member is left, the substitute backfills
 /// at once, because one more failure would lose data.
+///
+/// In an erasure pool every incomplete member backfills, because a disk gets a substitute only when a rebuild is due.
 pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> bool {
     let row = map.rows.get(&pool).and_then(|rows| rows.get(pg.0 as usize));
     let (Ok(in_pool), Some(row)) = (map.pool(pool), row) else {
@@ -23,8 +26,38 @@ pub fn may_backfill(map: &ClusterMap, pool: PoolId, pg: PgId, disk: DiskId) -> b
         members.filter(move |member| member.state == state)
     };
     state(MemberState::Filling).any(|member| member.disk == disk)
-        && (state(MemberState::Complete).count() <= 1
+        && (in_pool.redundancy.scheme().is_some()
+            || state(MemberState::Complete).count() <= 1
             || target(&map.topology, pool, in_pool, pg).contains(&Some(disk)))
+}
+
+/// The disk that had all fragments of a position in an erasure pool's row when its incomplete member joined.
+///
+/// One position changes per epoch, so this is the holder that left at that epoch. After a restore of the metadata it is
+/// the member itself.
+pub fn predecessor(row: &Row, position: usize) -> Option<DiskId> {
+    let member = row.members.get(position)?.as_ref();
+    let member = member.filter(|member| member.state == MemberState::Filling)?;
+    let until_then =
+        |range: &EpochRange| range.first == Epoch::ZERO && range.last.next() == member.since;
+    let holders = row.holders.iter();
+    let mut disks = holders
+        .filter(|holder| holder.covers.iter().any(until_then))
+        .map(|holder| holder.disk);
+    let own = disks.clone().find(|disk| *disk == member.disk);
+    own.or_else(|| disks.find(|disk| row.chain().all(|other| other != *disk)))
+}
+
+/// The disks that should have the fragments of a group in an erasure pool: each member in order, followed by its
+/// [`predecessor`] while it is incomplete.
+pub fn fragment_disks(row: &Row) -> Vec<(FragmentIndex, DiskId)> {
+    let mut disks = Vec::new();
+    for (index, member) in (0..=u8::MAX).map(FragmentIndex).zip(&row.members) {
+        let member = member.map(|member| member.disk);
+        let former = predecessor(row, index.position()).filter(|disk| Some(*disk) != member);
+        disks.extend(member.into_iter().chain(former).map(|disk| (index, disk)));
+    }
+    disks
 }
 
 /// The epochs for which a disk has every sealed chunk of a group: those in which it was a member and, once it
@@ -215,6 +248,37 @@ mod tests {
         assert!(!all_before(&covers(&row, b), Epoch(7)));
         let together = [covers(&row, b), covers(&row, c)].concat();
         assert!(all_before(&merged(together), Epoch(7)));
+    }
+
+    #[test]
+    fn the_holder_that_left_when_a_member_joined_has_its_fragments() {
+        use MemberState::{Complete, Filling};
+        let holder = |disk, first, last| Holder {
+            disk: DiskId(disk),
+            covers: vec![range(first, last)],
+        };
+        let row = Row {
+            epoch: Epoch(9),
+            changed_at: Epoch(9),
+            members: vec![
+                member(DiskId(1), Complete, 5),
+                member(DiskId(2), Filling, 7),
+                member(DiskId(3), Filling, 8),
+                member(DiskId(4), Filling, 9),
+            ],
+            // Disk 7 left before it was complete, and disk 4 joined again after a restore.
+            holders: vec![
+                holder(5, 0, 4),
+                holder(6, 0, 6),
+                holder(7, 3, 7),
+                holder(4, 0, 8),
+            ],
+        };
+        let predecessors = [0, 1, 2, 3, 4].map(|at| predecessor(&row, at).map(|disk| disk.0));
+        assert_eq!(predecessors, [None, Some(6), None, Some(4), None]);
+        let disks = fragment_disks(&row).into_iter();
+        let disks: Vec<_> = disks.map(|(index, disk)| (index.0, disk.0)).collect();
+        assert_eq!(disks, [(0, 1), (1, 2), (1, 6), (2, 3), (3, 4)]);
     }
 
     #[test]

@@ -94,7 +94,7 @@ fn draw(pool: PoolId, pg: PgId, disk: DiskId) -> u64 {
 /// The disks that the group's exception names are considered first, then all others in rendezvous order. Disks that are
 /// *in* are taken, no two of one host, and the last position from a second rack if all others are in one. If hosts run
 /// out, draining disks of further hosts follow, and then further disks of the same hosts (*crowded*). If disks run out,
-/// positions stay `None`.
+/// positions stay `None`. The groups of an erasure pool are never crowded, and the order of their target has no meaning.
 ///
 /// This hashes every disk, unless the exception fills all positions.
 pub fn target(topology: &Topology, id: PoolId, pool: &Pool, pg: PgId) -> Vec<Option<DiskId>> {
@@ -156,8 +156,10 @@ pub fn fill_positions(
         chosen.take(&order[ranked_from..], DiskState::In, spreads);
         // Without this a group could shrink, count as clean, and lose the replica on the draining disk.
         chosen.take(&order, DiskState::Draining, on_new_host);
-        chosen.take(&order, DiskState::In, is_new_disk);
-        chosen.take(&order, DiskState::Draining, is_new_disk);
+        if pool.redundancy.scheme().is_none() {
+            chosen.take(&order, DiskState::In, is_new_disk);
+            chosen.take(&order, DiskState::Draining, is_new_disk);
+        }
     }
     let members = chosen.members.iter().map(|member| Some(member.disk));
     let mut members: Vec<_> = members.collect();

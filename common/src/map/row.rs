@@ -10,7 +10,8 @@ pub struct Row {
     pub epoch: Epoch,
     /// The epoch at which anything in the row last changed; never older than `epoch`.
     pub changed_at: Epoch,
-    /// One position per replica, the first is the head; `None` where disks ran out.
+    /// One position per replica, the first is the head; `None` where disks ran out. In an erasure pool, position i
+    /// holds fragment i.
     pub members: Vec<Option<Member>>,
     /// Disks beside the members that cover epochs of this group.
     pub holders: Vec<Holder>,

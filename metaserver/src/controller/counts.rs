@@ -1,9 +1,10 @@
 //! Counts placement groups by state.
 
 use crate::state::map_state::place::is_clean;
+use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PgId, PoolId};
-use quarry_common::map::backfill::{covers, may_backfill};
-use quarry_common::map::{ClusterMap, EpochRange, MemberState, Pool, Row};
+use quarry_common::map::backfill::{covers, may_backfill, predecessor};
+use quarry_common::map::{ClusterMap, DiskState, EpochRange, MemberState, Pool, Redundancy, Row};
 use quarry_common::wire::meta::admin::PgCounts;
 use std::collections::{BTreeSet, HashMap};
 
@@ -36,6 +37,7 @@ pub(super) struct PlacementFlags {
     clean: bool,
     crowded: bool,
     rebuilding: bool,
+    degraded: bool,
 }
 
 impl PlacementFlags {
@@ -43,7 +45,14 @@ impl PlacementFlags {
         let row = row_of(map, id, pg);
         let host = |disk| Some(map.disk(disk).ok()?.1.host.as_str());
         let hosts: BTreeSet<&str> = row.chain().filter_map(host).collect();
+        // In an erasure pool, a disk that is out keeps its position while no other can take it.
+        let is_vacant = |disk: DiskId| {
+            let found = map.topology.disks.get(&disk);
+            pool.redundancy.scheme().is_some()
+                && found.is_some_and(|disk| disk.state == DiskState::Out)
+        };
         PlacementFlags {
+            degraded: row.present() < pool.redundancy.members() || row.chain().any(is_vacant),
             clean: is_clean(&map.topology, id, pool, pg, row),
             crowded: hosts.len() < row.chain().count(),
             rebuilding: row.chain().any(|disk| may_backfill(map, id, pg, disk)),
@@ -81,21 +90,54 @@ pub(super) fn tally(
         counts.clean += u32::from(flags.clean);
         counts.crowded += u32::from(flags.crowded);
         counts.rebuilding += u32::from(flags.rebuilding);
-        counts.degraded += u32::from(disks.len() < pool.redundancy.members());
+        counts.degraded += u32::from(flags.degraded);
         let mut members = row.members.iter().flatten();
         counts.filling += u32::from(members.any(|member| member.state == MemberState::Filling));
         // Every member of the chain must take a write, and there must be enough of them.
         let writable =
             disks.len() >= pool.redundancy.min_members() && disks.iter().all(|disk| up(*disk));
-        counts.unwritable += u32::from(!writable);
-        let copies = copies(row, &up).min(counts.copies.len() - 1);
+        // No client writes to an erasure pool, and conversion chooses groups that are whole.
+        counts.unwritable += u32::from(!writable && pool.redundancy.scheme().is_none());
+        let copies = copies(pool.redundancy, row, &up).min(counts.copies.len() - 1);
         counts.copies[copies] += 1;
     }
     counts
 }
 
+/// The fewest further disks whose loss makes a chunk of a group unreadable; 0 if one is unreadable now.
+pub(super) fn copies(redundancy: Redundancy, row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
+    match redundancy.scheme() {
+        Some(scheme) => fragment_copies(scheme, row, up),
+        None => replicas(row, up),
+    }
+}
+
+/// The positions whose fragments are on a disk that is up, less k - 1.
+///
+/// The predecessor of a backfilling member counts, so a move lowers nothing. But a group is readable only through k of
+/// its members.
+fn fragment_copies(scheme: Scheme, row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
+    let (mut on_members, mut on_holders) = (0, 0);
+    for (position, member) in row.members.iter().enumerate() {
+        let Some(member) = member else { continue };
+        let source = match member.state {
+            MemberState::Complete => Some(member.disk),
+            MemberState::Filling => predecessor(row, position),
+        };
+        match source.filter(|disk| up(*disk)) {
+            Some(disk) if disk == member.disk => on_members += 1,
+            Some(_) => on_holders += 1,
+            None => {}
+        }
+    }
+    match on_members >= scheme.data() {
+        true => on_members + on_holders + 1 - scheme.data(),
+        false => 0,
+    }
+}
+
 /// The fewest replicas that a chunk of a group has on disks that are up: the minimum over all epochs of the disks that cover it.
-pub(super) fn copies(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
+fn replicas(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
     let holders = row.holders.iter().map(|holder| holder.disk);
     let disks: BTreeSet<DiskId> = row
         .chain()
@@ -123,9 +165,7 @@ pub(super) fn copies(row: &Row, up: impl Fn(DiskId) -> bool) -> usize {
 pub(crate) mod tests {
     use super::*;
     use quarry_common::ids::{OpenNumber, ServerId};
-    use quarry_common::map::{
-        Disk, DiskState, FailureDomain, Holder, Member, Redundancy, Server, placement,
-    };
+    use quarry_common::map::{Disk, FailureDomain, Holder, Member, Server, placement};
     use std::collections::BTreeMap;
 
     /// A placed cluster of that many servers with a disk each, 16 groups, three replicas.
@@ -276,12 +316,12 @@ pub(crate) mod tests {
             holders: vec![holder(3, vec![range(0, 7)]), holder(4, vec![range(3, 5)])],
         };
         let all = |_: DiskId| true;
-        assert_eq!(copies(&row, all), 2);
-        assert_eq!(copies(&row, |disk| disk != DiskId(4)), 2);
-        assert_eq!(copies(&row, |disk| disk != DiskId(3)), 1, "of before 3");
-        assert_eq!(copies(&row, |disk| disk != DiskId(2)), 1, "of now");
-        assert_eq!(copies(&row, |disk| disk != DiskId(1)), 1);
-        assert_eq!(copies(&row, |disk| disk.0 % 2 == 0), 0);
-        assert_eq!(copies(&Row::default(), all), 0);
+        assert_eq!(replicas(&row, all), 2);
+        assert_eq!(replicas(&row, |disk| disk != DiskId(4)), 2);
+        assert_eq!(replicas(&row, |disk| disk != DiskId(3)), 1, "of before 3");
+        assert_eq!(replicas(&row, |disk| disk != DiskId(2)), 1, "of now");
+        assert_eq!(replicas(&row, |disk| disk != DiskId(1)), 1);
+        assert_eq!(replicas(&row, |disk| disk.0 % 2 == 0), 0);
+        assert_eq!(replicas(&Row::default(), all), 0);
     }
 }

@@ -1,5 +1,6 @@
 //! Plans changes to the members of placement groups.
 
+mod erasure;
 mod pace;
 
 use super::balance::Space;
@@ -44,7 +45,8 @@ impl Planner {
     ///
     /// A disk that is down is replaced at once, in its position, and takes the position back when it returns. A group
     /// that would have fewer than `min_members` keeps the members that it has. Groups with a new target move a few at a
-    /// time. A clean group that still has holders is listed with its present members.
+    /// time. A clean group that still has holders is listed with its present members. Erasure pools have
+    /// rules of their own, since their members are not interchangeable.
     pub fn plan(
         &mut self,
         map: &ClusterMap,
@@ -61,17 +63,59 @@ impl Planner {
                 let groups = (0..pool.pg_count).map(PgId);
                 groups.map(|pg| target(topology, *id, pool, pg)).collect()
             });
-            let (rows, delay) = self.plan_pool(map, (*id, pool), liveness);
-            self.delay = self.delay.or(delay);
+        }
+        // The pools share the disks, and therefore the pace.
+        let mut pace = Pace::new(topology, &self.space, liveness);
+        let placement = |pool, mut rows: Rows| {
+            rows.truncate(ROWS_PER_COMMAND);
+            let epoch = map.epoch;
+            (!rows.is_empty()).then_some(Placement { epoch, pool, rows })
+        };
+        let mut moves = Vec::new();
+        for (id, pool) in &topology.pools {
+            let groups = (0..).map(PgId).zip(&self.targets[id]);
+            let groups = groups.map(|(pg, target)| Group {
+                topology,
+                pool: (*id, pool),
+                pg,
+                row: row_of(map, *id, pg),
+                target,
+                liveness,
+            });
+            let mut rows = Vec::new();
+            for group in groups {
+                pace.count(&group);
+                match group.change() {
+                    Some(Change::Now(members)) => rows.push((group.pg, members)),
+                    Some(Change::Move(members)) => moves.push((group.is_drain(), group, members)),
+                    None => {}
+                }
+            }
             if !rows.is_empty() {
-                return Some(Placement {
-                    epoch: map.epoch,
-                    pool: *id,
-                    rows,
-                });
+                return placement(*id, rows);
             }
         }
-        None
+        // Moves are planned on a map that shows the rebuilds, which come first.
+        moves.sort_by_key(|(is_drain, ..)| !is_drain);
+        let (mut pool, mut rows) = (None, Vec::new());
+        for (is_drain, group, members) in moves {
+            let is_other_pool = pool.is_some_and(|pool| pool != group.pool.0);
+            if is_other_pool || (self.is_held && !is_drain) {
+                break;
+            }
+            let step = Group {
+                target: &members,
+                ..group
+            };
+            match pace.admit(&step, is_drain) {
+                Ok(()) => {
+                    pool = Some(group.pool.0);
+                    rows.push((group.pg, members));
+                }
+                Err(refusal) => self.delay = self.delay.or(refusal),
+            }
+        }
+        placement(pool?, rows)
     }
 
     /// Sets the space on the disks, and whether balancing moves are held back. Returns whether either has changed.
@@ -86,65 +130,20 @@ impl Planner {
     pub(crate) fn delay(&self) -> Option<Delay> {
         self.delay
     }
-
-    fn plan_pool(
-        &self,
-        map: &ClusterMap,
-        (id, pool): (PoolId, &Pool),
-        liveness: &dyn Fn(DiskId) -> DiskLiveness,
-    ) -> (Rows, Option<Delay>) {
-        let mut pace = Pace::new(&map.topology, &self.space, liveness);
-        let (mut rows, mut moves, mut delay) = (Vec::new(), Vec::new(), None);
-        for (pg, target) in (0..).map(PgId).zip(&self.targets[&id]) {
-            let group = Group {
-                topology: &map.topology,
-                pool: (id, pool),
-                pg,
-                row: row_of(map, id, pg),
-                target,
-                liveness,
-            };
-            pace.count(&group);
-            if group.is_placed() {
-                if !group.row.holders.is_empty() && are_whole(group.row, target) {
-                    rows.push((pg, group.members()));
-                }
-                continue;
-            }
-            let kept = group.kept();
-            let wanted = group.wanted(&kept);
-            if wanted != group.members() {
-                rows.push((pg, wanted));
-            } else if kept.iter().any(|disk| !group.is_target(*disk)) {
-                let is_drain = kept
-                    .iter()
-                    .any(|disk| group.has_state(*disk, DiskState::Draining));
-                moves.push((is_drain, group));
-            }
-        }
-        // Moves are planned on a map that shows the rebuilds, which come first.
-        if rows.is_empty() {
-            moves.sort_by_key(|(is_drain, _)| !is_drain);
-            for (is_drain, group) in moves {
-                if self.is_held && !is_drain {
-                    break;
-                }
-                match pace.admit(&group, is_drain) {
-                    Ok(()) => {
-                        rows.push((group.pg, positions(group.row, group.target, group.target)))
-                    }
-                    Err(refusal) => delay = delay.or(refusal),
-                }
-            }
-        }
-        rows.truncate(ROWS_PER_COMMAND);
-        (rows, delay)
-    }
 }
 
 type Rows = Vec<(PgId, Vec<Option<DiskId>>)>;
 
+/// The next change of a group, as its new members.
+enum Change {
+    /// It restores redundancy, or replaces a member that is still backfilling.
+    Now(Vec<Option<DiskId>>),
+    /// It replaces a complete member that serves, and is paced.
+    Move(Vec<Option<DiskId>>),
+}
+
 /// One group, with what decides its members.
+#[derive(Clone, Copy)]
 struct Group<'a> {
     topology: &'a Topology,
     pool: (PoolId, &'a Pool),
@@ -155,6 +154,30 @@ struct Group<'a> {
 }
 
 impl Group<'_> {
+    fn change(&self) -> Option<Change> {
+        if self.is_placed() {
+            let has_holders = !self.row.holders.is_empty() && are_whole(self.row, self.target);
+            return has_holders.then(|| Change::Now(self.members()));
+        }
+        let pool = self.pool.1;
+        if let Some(scheme) = pool.redundancy.scheme().filter(|_| pool.in_use) {
+            return self.erasure_change(scheme);
+        }
+        let kept = self.kept();
+        let wanted = self.wanted(&kept);
+        if wanted != self.members() {
+            return Some(Change::Now(wanted));
+        }
+        let must_move = kept.iter().any(|disk| !self.is_target(*disk));
+        must_move.then(|| Change::Move(positions(self.row, self.target, self.target)))
+    }
+
+    /// Whether a complete member that serves is draining.
+    fn is_drain(&self) -> bool {
+        let is_draining = |disk: &DiskId| self.has_state(*disk, DiskState::Draining);
+        self.kept().iter().any(is_draining)
+    }
+
     fn members(&self) -> Vec<Option<DiskId>> {
         self.row.members.iter().map(|m| m.map(|m| m.disk)).collect()
     }

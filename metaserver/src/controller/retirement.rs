@@ -33,6 +33,10 @@ impl Group<'_> {
         self.row.chain().chain(holders)
     }
 
+    fn copies(&self, up: impl Fn(DiskId) -> bool) -> usize {
+        copies(self.pool.redundancy, self.row, up)
+    }
+
     fn uses(&self, disks: &BTreeSet<DiskId>) -> bool {
         self.disks().any(|disk| disks.contains(&disk))
     }
@@ -138,7 +142,7 @@ impl<'a> Outlook<'a> {
     }
 
     fn check_readable(&self, groups: impl Iterator<Item = Group<'a>>) -> Result<()> {
-        let unreadable = groups.filter(|group| copies(group.row, |disk| self.is_up(disk)) == 0);
+        let unreadable = groups.filter(|group| group.copies(|disk| self.is_up(disk)) == 0);
         match unreadable.count() {
             0 => Ok(()),
             count => {
@@ -165,7 +169,7 @@ impl<'a> Outlook<'a> {
         let after = |disk: DiskId| before(disk) && !pausing.contains(&disk);
         let affected = self.groups().filter(|group| group.uses(pausing));
         let unreadable =
-            affected.filter(|group| copies(group.row, after) == 0 && copies(group.row, before) > 0);
+            affected.filter(|group| group.copies(after) == 0 && group.copies(before) > 0);
         let text = match unreadable.count() {
             0 if self.is_writable(after) || !self.is_writable(before) => return Ok(()),
             0 => "too few disks would remain to accept writes".to_owned(),
@@ -178,8 +182,9 @@ impl<'a> Outlook<'a> {
         let topology = &self.map.topology;
         let disks = topology.disks.iter();
         let usable = disks.filter(|(id, disk)| disk.state != DiskState::Out && up(**id));
-        let (usable, mut pools) = (usable.count(), topology.pools.values());
-        pools.all(|pool| usable >= pool.redundancy.min_members())
+        let (usable, pools) = (usable.count(), topology.pools.values());
+        let mut replicated = pools.filter(|pool| pool.redundancy.scheme().is_none());
+        replicated.all(|pool| usable >= pool.redundancy.min_members())
     }
 
     /// Computes the effect of losing `failing` now.
@@ -187,10 +192,10 @@ impl<'a> Outlook<'a> {
         let up = |disk: DiskId| self.is_up(disk) && !failing.contains(&disk);
         let mut groups: BTreeMap<PoolId, Vec<u8>> = BTreeMap::new();
         for group in self.groups() {
-            let left = group.uses(failing).then(|| copies(group.row, up));
+            let left = group.uses(failing).then(|| group.copies(up));
             groups.entry(group.id.0).or_default().push(match left {
                 Some(0) => Impact::UNAVAILABLE,
-                Some(left) if left < group.pool.redundancy.members() => Impact::DEGRADED,
+                Some(left) if left < group.pool.redundancy.copies() => Impact::DEGRADED,
                 Some(_) | None => 0,
             });
         }
@@ -236,15 +241,20 @@ pub(crate) fn check_hosts(
         ("disk", before.len(), after.len()),
     ];
     for pool in topology.pools.values() {
-        let replicas = pool.redundancy.members();
+        let members = pool.redundancy.members();
         for (what, before, after) in counts {
-            if after < replicas.min(before) {
+            // Replicas can share a host or leave a position empty, but fragments cannot.
+            let (needed, parts) = match pool.redundancy.scheme() {
+                Some(_) => (members, "fragments"),
+                None => (members.min(before), "replicas"),
+            };
+            if after < needed {
                 let remedy = match down {
                     Some(disk) => format!("start disk {disk}, which is down, or add a {what}"),
                     None => format!("add a {what} first"),
                 };
                 let text = format!(
-                    "only {after} {what}{} would remain for the {replicas} replicas of pool '{}': {remedy}",
+                    "only {after} {what}{} would remain for the {members} {parts} of pool '{}': {remedy}",
                     if after == 1 { "" } else { "s" },
                     pool.name
                 );

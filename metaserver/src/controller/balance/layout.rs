@@ -101,8 +101,11 @@ impl<'a> Layout<'a> {
         // After all that stays has been counted, so that the emptiest disks are known.
         for (pg, settled) in settled.iter().enumerate() {
             layout.fill(pg, Layout::spreads);
-            layout.extend(pg, settled, Layout::is_new);
-            layout.fill(pg, Layout::is_new);
+            // Fragments never share a host.
+            if pool.redundancy.scheme().is_none() {
+                layout.extend(pg, settled, Layout::is_new);
+                layout.fill(pg, Layout::is_new);
+            }
         }
         Some(layout)
     }

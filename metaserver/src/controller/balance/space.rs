@@ -80,7 +80,8 @@ impl Space {
     }
 }
 
-/// An upper estimate of the bytes in one replica of a group. The used space of a file system may include other data.
+/// An upper estimate of the bytes that one member holds of a group. The used space of a file system may include other
+/// data, and all of it may belong to the pool with the fewest members.
 fn group_len(map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> u64 {
     let pools = map.topology.pools.values();
     let chunk_len = pools.clone().map(|pool| pool.chunk_len_max).max();
@@ -90,5 +91,5 @@ fn group_len(map: &ClusterMap, reports: &[(DiskId, &DiskReport)]) -> u64 {
         let used = report.total.saturating_sub(report.free);
         used.min(report.chunks.saturating_mul(chunk_len))
     });
-    used.fold(0, u64::saturating_add) / replicas.sum::<u64>().max(1)
+    used.fold(0, u64::saturating_add) / replicas.min().unwrap_or(1).max(1)
 }

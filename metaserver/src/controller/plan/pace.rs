@@ -54,16 +54,21 @@ impl<'a> Pace<'a> {
         let filling = members.filter(|member| member.state == MemberState::Filling);
         let filling: Vec<DiskId> = filling.map(|member| member.disk).collect();
         let is_urgent = group.row.present() - filling.len() <= 1;
-        let backfills = |disk: &DiskId| is_urgent || group.is_target(*disk);
+        let redundancy = group.pool.1.redundancy;
+        let backfills = |disk: &DiskId| match redundancy.scheme() {
+            // A member of an erasure pool can keep its position while it is down.
+            Some(_) => (self.liveness)(*disk) != DiskLiveness::Down,
+            None => is_urgent || group.is_target(*disk),
+        };
         let receivers: Vec<DiskId> = filling.into_iter().filter(backfills).collect();
         if receivers.is_empty() {
             return;
         }
         // A rebuild that cannot proceed delays nothing: moves may be what makes space for it.
-        let copies = copies(group.row, |disk| {
+        let copies = copies(redundancy, group.row, |disk| {
             (self.liveness)(disk) != DiskLiveness::Down
         });
-        self.is_rebuilding |= (1..group.target.len()).contains(&copies)
+        self.is_rebuilding |= (1..redundancy.copies()).contains(&copies)
             && receivers.iter().any(|disk| !self.space.is_overfull(*disk));
         self.add(group, &receivers);
     }

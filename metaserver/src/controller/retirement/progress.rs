@@ -3,8 +3,7 @@
 //! A removal needs two reasons. No placement group names the disk, which the state machine checks again. And either
 //! the disk reports itself empty, having seen each of its chunks on all members, or no other disk misses a chunk.
 
-use super::Outlook;
-use crate::controller::counts::copies;
+use super::{Outlook, check_hosts};
 use crate::state::map_state::retirement::{Drain, Goal, PlansRecord, disks_of};
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::limits::HEARTBEAT_EVERY;
@@ -107,7 +106,11 @@ impl Outlook<'_> {
                 scaled(drain.load.bytes, share_of(pg_count), drain.load.share)
             };
             // Groups keep a dead disk while there is no other to take its place.
-            let is_stuck = !self.is_writable(|disk| self.is_up(disk));
+            let up = |disk| self.is_up(disk);
+            let mut groups = self.all_groups().filter(|group| group.uses(&leaving));
+            let is_stuck = !self.is_writable(up)
+                || (groups.any(|group| group.pool.redundancy.scheme().is_some())
+                    && check_hosts(&self.map.topology, &leaving, &up).is_err());
             let is_checked = is_heard && (goal < Goal::Abandon || self.is_up(disk) || is_stuck);
             let checked = is_checked.then(|| {
                 self.check_drain(&leaving, &mean_size)?;
@@ -137,8 +140,8 @@ impl Outlook<'_> {
     /// could not copy a chunk completes its backfill anyway, and counts the chunk as lost only after a search.
     fn check_repaired(&self, leaving: DiskId) -> Result<()> {
         let degraded = self.groups().filter(|group| {
-            copies(group.row, |disk| self.is_up(disk))
-                < group.pool.redundancy.members().min(group.row.present())
+            group.copies(|disk| self.is_up(disk))
+                < group.pool.redundancy.copies().min(group.row.present())
         });
         let mut others = self
             .disks

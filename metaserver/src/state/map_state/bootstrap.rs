@@ -50,14 +50,14 @@ pub fn bootstrap_at(txn: &mut Txn<'_>, begin: Bootstrap, at: FeatureLevel) -> Op
     level::raise(txn, at)
 }
 
-fn check_pool(id: PoolId, pool: &Pool) -> Result<()> {
+pub(super) fn check_pool(id: PoolId, pool: &Pool) -> Result<()> {
     let (members, min) = (pool.redundancy.members(), pool.redundancy.min_members());
     let wrong = if !pool.pg_count.is_power_of_two() || pool.pg_count > PG_COUNT_MAX {
         format!(
             "has {} placement groups: expected a power of two up to {PG_COUNT_MAX}",
             pool.pg_count
         )
-    } else if members == 0 || members > REPLICAS_MAX {
+    } else if !(1..=REPLICAS_MAX).contains(&pool.redundancy.copies()) {
         format!("has {members} replicas: expected 1 to {REPLICAS_MAX}")
     } else if min == 0 || min > members {
         format!("accepts writes with {min} of {members} members: expected 1 to {members}")

@@ -9,6 +9,7 @@ pub mod downs;
 mod homes;
 pub mod keys;
 pub mod place;
+pub mod pools;
 pub mod register;
 pub mod retirement;
 pub mod split;
@@ -221,10 +222,9 @@ pub fn place(
     let epoch = now.next();
     let mut changed = false;
     for (pg, members) in rows {
-        place::check(&topology, pool_id, pool, *pg, members)?;
         let before = row(txn, pool_id, *pg)?;
-        let mut after =
-            place::place(&before, members, pool.in_use, epoch).unwrap_or_else(|| before.clone());
+        place::check_change(&topology, (pool_id, pool), *pg, &before, members)?;
+        let mut after = place::place_in(pool, &before, members, epoch);
         place::forget_holders(&topology, pool_id, pool, *pg, &mut after, epoch);
         if after != before {
             put_row(txn, pool_id, *pg, after);

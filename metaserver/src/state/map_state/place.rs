@@ -51,6 +51,49 @@ pub fn check(
     Ok(())
 }
 
+/// Like [`check`], for a change of `row`. A member of an erasure pool may keep its position although it is out.
+///
+/// # Errors
+/// `Invalid`, with what is wrong with the members.
+pub(super) fn check_change(
+    topology: &Topology,
+    (id, pool): (PoolId, &Pool),
+    pg: PgId,
+    row: &Row,
+    members: &[Option<DiskId>],
+) -> Result<()> {
+    let mut checked = members.to_vec();
+    if pool.redundancy.scheme().is_some() {
+        for (disk, kept) in checked.iter_mut().zip(unchanged(row, members)) {
+            let is_unique = members.iter().filter(|other| **other == kept).count() == 1;
+            *disk = disk.filter(|_| kept.is_none() || !is_unique);
+        }
+    }
+    check(topology, id, pool, pg, &checked)
+}
+
+/// Those of `members` that have the same position in `row`.
+fn unchanged(row: &Row, members: &[Option<DiskId>]) -> Vec<Option<DiskId>> {
+    let before = |at: usize| Some(row.members.get(at)?.as_ref()?.disk);
+    let positions = members.iter().enumerate();
+    positions
+        .map(|(at, disk)| disk.filter(|disk| before(at) == Some(*disk)))
+        .collect()
+}
+
+/// The row of a group of `pool` after its members became `members` at `epoch`.
+///
+/// In an erasure pool a member that changes its position has the wrong fragments, so it leaves and joins anew.
+pub(super) fn place_in(pool: &Pool, row: &Row, members: &[Option<DiskId>], epoch: Epoch) -> Row {
+    let to = |row: &Row, members: &[Option<DiskId>]| {
+        place(row, members, pool.in_use, epoch).unwrap_or_else(|| row.clone())
+    };
+    match pool.redundancy.scheme() {
+        Some(_) => to(&to(row, &unchanged(row, members)), members),
+        None => to(row, members),
+    }
+}
+
 /// The row after its members became `members` at `epoch`; `None` if they are what they were.
 ///
 /// Before a pool is in use every member has everything there is. Afterwards a newcomer is filling,
@@ -191,6 +234,29 @@ mod tests {
         ids.iter()
             .map(|id| (*id != 0).then_some(DiskId(*id)))
             .collect()
+    }
+
+    #[test]
+    fn a_member_of_an_erasure_pool_that_changes_its_position_backfills_again() {
+        let create = super::super::pools::Create {
+            name: "cold".into(),
+            scheme: "2+2".parse().unwrap(),
+            pg_count: 1,
+        };
+        let mut pool = create.pool();
+        let row = place_in(&pool, &Row::default(), &disks(&[1, 2, 3, 4]), Epoch(5));
+        assert!(are_complete(&row));
+        pool.in_use = true;
+        assert_eq!(place_in(&pool, &row, &disks(&[1, 2, 3, 4]), Epoch(6)), row);
+        let swapped = place_in(&pool, &row, &disks(&[1, 2, 4, 3]), Epoch(6));
+        let members = swapped.members.iter().flatten();
+        let states: Vec<_> = members
+            .map(|member| (member.state, member.since.0))
+            .collect();
+        let (stayed, moved) = ((MemberState::Complete, 5), (MemberState::Filling, 6));
+        assert_eq!(states, [stayed, stayed, moved, moved]);
+        let holders: Vec<_> = swapped.holders.iter().map(|holder| holder.disk.0).collect();
+        assert_eq!(holders, [3, 4]);
     }
 
     #[test]

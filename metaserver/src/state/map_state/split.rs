@@ -21,6 +21,9 @@ pub const SPLIT_PG_COUNT_MAX: u32 = 1 << 16;
 /// The part of the topology that the targets of a pool's groups may take, in bytes. The rest holds thousands of disks.
 const TARGETS_LEN_MAX: usize = TOPOLOGY_LEN_MAX / 4 * 3;
 
+/// The same for each erasure pool. All of them fit beside a pool of three replicas that has the most groups.
+const ERASURE_TARGETS_LEN_MAX: usize = TOPOLOGY_LEN_MAX / 8;
+
 /// A command to double the groups of a pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Split {
@@ -34,7 +37,11 @@ pub struct Split {
 pub fn pg_count_max(pool: &Pool) -> u32 {
     // The group's number, the length of the list, and the disks.
     let target_len = 3 + 1 + 3 * pool.redundancy.members();
-    SPLIT_PG_COUNT_MAX.min(1 << (TARGETS_LEN_MAX / target_len).ilog2())
+    let len_max = match pool.redundancy.scheme() {
+        Some(_) => ERASURE_TARGETS_LEN_MAX,
+        None => TARGETS_LEN_MAX,
+    };
+    SPLIT_PG_COUNT_MAX.min(1 << (len_max / target_len).ilog2())
 }
 
 /// Checks that a pool may double its groups.

@@ -3,6 +3,7 @@
 //! It tracks which disks have the data of each group, independently of the map. Disks backfill and delete by the same
 //! rules as dataservers. Every command is checked against the host and rack rules, and every round against the data.
 
+mod erasure;
 mod scenarios;
 mod walks;
 

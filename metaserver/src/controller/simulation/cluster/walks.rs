@@ -19,10 +19,11 @@ impl Cluster {
     }
 
     fn is_in_a_row(&self, disk: DiskId) -> bool {
-        self.rows().iter().any(|row| row.sources().contains(&disk))
+        let mut rows = self.map.rows.values().flatten();
+        rows.any(|row| row.sources().contains(&disk))
     }
 
-    fn random_event(&mut self, racks: u32) {
+    pub(super) fn random_event(&mut self, racks: u32) {
         let spare = self
             .pick(DiskState::In)
             .filter(|disk| self.can_spare(*disk));
@@ -56,7 +57,7 @@ impl Cluster {
         }
     }
 
-    fn bring_one_back(&mut self) {
+    pub(super) fn bring_one_back(&mut self) {
         let back = self.down.pop_last();
         if let Some(disk) =
             back.filter(|disk| self.map.topology.disks[disk].state == DiskState::Out)
