@@ -101,6 +101,7 @@ pub use client::placement::Placement;
 pub use client::publish::{PublishOptions, is_upload_retryable};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
 pub use client::space::Space;
+pub use client::stored::StoredSize;
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
 pub use client::usage::Usage;
 pub use client::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
@@ -116,6 +117,7 @@ pub use meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
 pub use meta::quorum_probe::{Diagnosis, ProbeResult, QuorumProbe, Role};
+pub use quarry_common::wire::meta::quota::{LimitChange, Quota, QuotaChange, QuotaStatus};
 pub use quarry_common::wire::meta::{FileVersion, Removal};
 pub use snapshots::{Change, Difference, Replaced};
 pub use sync::{

@@ -119,6 +119,8 @@ export interface Pool {
   pool: number;
   name: string;
   in_use: boolean;
+  /** The scheme of an erasure pool, such as "6+3". There, k fragments count as one replica, and each further one as another. */
+  erasure: string | null;
   replicas: number;
   pg_count: number;
   clean: number;
@@ -225,7 +227,19 @@ export interface Extent {
   chunk: string | null;
   pool: number | null;
   pg: number | null;
-  replicas: { disk: number; server: number; host: string; rack: string; role: string; state: string }[];
+  erasure?: string | null;
+  replicas: Replica[];
+}
+
+export interface Replica {
+  disk: number;
+  server: number;
+  host: string;
+  rack: string;
+  role: string;
+  state: string;
+  /** The index of the disk's fragment, if the chunk is erasure-coded. */
+  fragment: number | null;
 }
 
 export interface Chunks {

@@ -11,6 +11,7 @@ pub mod compare;
 pub mod damage;
 pub mod decoders;
 pub mod drill;
+pub mod erasure;
 pub mod generator;
 pub mod hdfs;
 pub mod hosts;

@@ -26,6 +26,9 @@ pub struct Df {
     /// Show the number of files instead of space
     #[arg(short, long)]
     inodes: bool,
+    /// Count file data as this pool stores it, by name or number [default: the replicated pool]
+    #[arg(long, conflicts_with = "paths")]
+    pool: Option<String>,
     /// Print help
     #[arg(long, action = ArgAction::Help)]
     help: Option<bool>,
@@ -42,6 +45,11 @@ impl Df {
     pub async fn run(self, context: &Context) -> Result<()> {
         let paths = RemotePath::parse_all(&self.paths)?;
         let space = context.ask(async |client| {
+            if let Some(wanted) = &self.pool {
+                let status = client.status().await?;
+                let redundancy = super::pool::find(&status, wanted)?.redundancy;
+                return Ok(quarry_client::Space::at(&status, redundancy));
+            }
             for path in expand(client, &paths).await? {
                 client.stat(path.bytes()).await?;
             }

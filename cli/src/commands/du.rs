@@ -1,5 +1,7 @@
 //! `quarry du`: shows the space used by directories and their snapshots.
 
+mod stored;
+
 use super::for_each;
 use super::ls::JsonList;
 use crate::context::Context;
@@ -24,7 +26,7 @@ use std::path::PathBuf;
 /// of du(1): a size and a path for every subdirectory, unless -s or -d limits the depth.
 ///
 /// Sizes are logical file sizes. They come from counters, so the tree is not walked, except with --at for a
-/// subdirectory of the snapshotted directory.
+/// subdirectory of the snapshotted directory. --stored walks the tree, and shows the space on the disks.
 ///
 /// Deleted files that can still be undeleted are counted separately. Once they are purged, any of their data that a
 /// snapshot still references counts toward that snapshot; this takes up to a minute.
@@ -35,6 +37,10 @@ pub struct Du {
     /// can be undeleted
     #[arg(long, conflicts_with_all = ["at", "all", "max_depth", "total", "bytes", "kibibytes", "mebibytes"])]
     snapshots: bool,
+    /// Show the disk space of the files with all their replicas and fragments, and how much of their data is
+    /// erasure-coded. Data that files share counts for each
+    #[arg(long, conflicts_with_all = ["snapshots", "all", "max_depth", "total", "bytes", "kibibytes", "mebibytes", "apparent_size"])]
+    stored: bool,
     #[command(flatten)]
     unix: UnixFlags,
     #[command(flatten)]
@@ -121,6 +127,10 @@ impl Du {
                 let mut operands = BTreeMap::new();
                 let done = for_each(context, &paths, async |path| match self.snapshots {
                     true => snapshots(context, client, path, &mut list).await,
+                    false if self.stored => {
+                        let client = self.at.client(client, path).await?;
+                        Box::pin(stored::print(context, &client, path, &mut list)).await
+                    }
                     false => {
                         Box::pin(self.operand(context, client, path, &mut operands, &mut list))
                             .await

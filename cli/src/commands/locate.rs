@@ -6,6 +6,9 @@ use crate::parse::at::At;
 use crate::parse::path::{RemotePath, json_object};
 use anyhow::Result;
 use quarry_client::{Located, Place, ReplicaAt};
+use quarry_common::erasure::{FragmentIndex, Scheme};
+use quarry_common::ids::PoolId;
+use quarry_common::map::ClusterMap;
 use quarry_common::wire::data::ReplicaState;
 use serde_json::{Value, json};
 use std::ffi::OsString;
@@ -13,7 +16,8 @@ use std::ffi::OsString;
 /// Show where a file's data is stored
 ///
 /// Lists each extent with its chunk, placement group (PG) and replicas. Every
-/// member of the PG is queried for the state of its replica.
+/// member of the PG is queried for the state of its replica. An erasure-coded
+/// chunk is listed with its fragments.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub struct Locate {
@@ -32,19 +36,36 @@ impl Locate {
         let path = RemotePath::parse(&self.file)?;
         let locate = async |client: &quarry_client::Client| {
             let client = self.at.client(client, &path).await?;
-            Ok(client.locate(path.bytes()).await?)
+            Ok((client.locate(path.bytes()).await?, client.map()))
         };
-        let extents = context.with_client(locate).await?;
+        let (extents, map) = context.with_client(locate).await?;
         if context.json {
-            let extents: Value = extents.iter().map(extent_json).collect();
+            let extents: Value = extents.iter().map(|one| extent_json(one, &map)).collect();
             let fields = json!({ "extents": extents });
             return context.print_json(&json_object(&[("path", path.bytes())], fields));
         }
-        context.print(&format!("{}\n{}", path.shown(), text(&extents)))
+        context.print(&format!("{}\n{}", path.shown(), text(&extents, &map)))
     }
 }
 
-fn text(extents: &[Located]) -> String {
+fn scheme_of(map: &ClusterMap, pool: PoolId) -> Option<Scheme> {
+    map.pool(pool).ok()?.redundancy.scheme()
+}
+
+/// Pairs each disk of an erasure-coded chunk with its fragment. A holder has that of the member before it.
+fn with_fragments(
+    replicas: &[ReplicaAt],
+    scheme: Option<Scheme>,
+) -> impl Iterator<Item = (&ReplicaAt, Option<FragmentIndex>)> {
+    let mut members = 0_u8;
+    replicas.iter().map(move |replica| {
+        members = members.saturating_add(u8::from(replica.role != "holder"));
+        let index = FragmentIndex(members.saturating_sub(1));
+        (replica, scheme.map(|_| index))
+    })
+}
+
+fn text(extents: &[Located], map: &ClusterMap) -> String {
     let mut table = Table::new(
         &[
             "offset",
@@ -78,7 +99,20 @@ fn text(extents: &[Located]) -> String {
                     format!("{pool}.{pg}"),
                     pg_epoch.to_string(),
                 ]);
-                let mut lines = replicas.iter().map(replica_text);
+                let scheme = scheme_of(map, *pool);
+                let line = |(replica, index)| match scheme.zip(index) {
+                    Some((scheme, index)) => {
+                        let kind = if scheme.is_data(index) {
+                            "data"
+                        } else {
+                            "parity"
+                        };
+                        let replica = replica_text(replica);
+                        format!("fragment {index} of {scheme} ({kind}): {replica}")
+                    }
+                    None => replica_text(replica),
+                };
+                let mut lines = with_fragments(replicas, scheme).map(line);
                 row.push(
                     lines
                         .next()
@@ -149,7 +183,7 @@ fn state_word(state: ReplicaState) -> &'static str {
     }
 }
 
-fn extent_json(extent: &Located) -> Value {
+fn extent_json(extent: &Located, map: &ClusterMap) -> Value {
     let mut fields = match &extent.at {
         Place::Inline => json!({ "kind": "inline" }),
         Place::Hole => json!({ "kind": "hole" }),
@@ -169,7 +203,8 @@ fn extent_json(extent: &Located) -> Value {
             "chunk_len": chunk_len,
             "pg": pg,
             "pg_epoch": pg_epoch,
-            "replicas": replicas.iter().map(replica_json).collect::<Vec<_>>(),
+            "erasure": scheme_of(map, *pool).map(|scheme| scheme.to_string()),
+            "replicas": with_fragments(replicas, scheme_of(map, *pool)).map(replica_json).collect::<Vec<_>>(),
         }),
     };
     fields["offset"] = extent.offset.into();
@@ -177,7 +212,7 @@ fn extent_json(extent: &Located) -> Value {
     fields
 }
 
-fn replica_json(replica: &ReplicaAt) -> Value {
+fn replica_json((replica, fragment): (&ReplicaAt, Option<FragmentIndex>)) -> Value {
     let info = replica.info.as_ref().ok().copied().flatten();
     json!({
         "disk": replica.disk,
@@ -185,6 +220,7 @@ fn replica_json(replica: &ReplicaAt) -> Value {
         "address": replica.address,
         "host": replica.host,
         "role": replica.role,
+        "fragment": fragment,
         "state": state(replica),
         "len": info.map(|info| info.len),
         "crc": info.map(|info| info.crc.0),

@@ -17,6 +17,7 @@ pub mod cluster;
 pub mod completions;
 #[cfg(feature = "servers")]
 pub mod config;
+pub mod convert;
 pub mod counter;
 pub mod cp;
 pub mod dashboard;
@@ -51,7 +52,9 @@ pub mod mount;
 pub mod mv;
 pub mod pg;
 pub mod policy;
+pub mod pool;
 pub mod put;
+pub mod quota;
 pub mod read_encryption;
 pub mod readlink;
 pub mod recovery_status;

@@ -13,9 +13,9 @@ use serde_json::{Value, json};
 
 /// Show what the loss of disks, dataservers or racks would do
 ///
-/// Lists the files that would be degraded (fewer replicas) or unavailable (no replica that
-/// is up), and says whether the rebuild would fit. Everything named is lost at once, in
-/// addition to what is down now. Changes nothing.
+/// Lists the files that would be degraded (fewer replicas or fragments) or unavailable (no
+/// replica that is up, or too few fragments), and says whether the rebuild would fit.
+/// Everything named is lost at once, in addition to what is down now. Changes nothing.
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 #[command(group = clap::ArgGroup::new("lost").required(true).multiple(true).args(["disk", "server", "rack"]))]

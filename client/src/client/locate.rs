@@ -4,11 +4,15 @@ use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::data::peer_of;
 use crate::file::extents::Window;
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, ServerId};
+use quarry_common::map::backfill::fragment_disks;
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::token::Capability;
-use quarry_common::wire::data::{DataReply, DataRequest, ReplicaInfo};
+use quarry_common::wire::data::{
+    DataReply, DataRequest, FragmentRequest, FragmentTarget, ReplicaInfo,
+};
 use quarry_common::wire::meta::{Extent, ExtentSource, FileKind};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -48,7 +52,8 @@ pub enum Place {
         pg: PgId,
         /// The epoch of the placement group's membership.
         pg_epoch: Epoch,
-        /// The disks that hold a replica or are supposed to.
+        /// The disks that hold a replica or are supposed to. In an erasure pool they hold fragments, and are ordered by
+        /// fragment index: each member, followed by the holder from which it is copying, if any.
         replicas: Vec<ReplicaAt>,
     },
 }
@@ -84,7 +89,7 @@ impl Client {
             let text = format!("{}: not a regular file", shown(path));
             return Err(Error::new(Code::Invalid, text));
         }
-        let map = self.refresh_map().await?;
+        let mut map = self.refresh_map().await?;
         let mut found = Vec::new();
         let mut at = 0;
         while at < attr.size {
@@ -96,6 +101,12 @@ impl Client {
                     continue;
                 }
                 push_hole(&mut found, at, from);
+                // Conversion may have moved the chunk to a pool that is newer than the map.
+                if let ExtentSource::Chunk { pool, chunk, .. } = extent.source
+                    && map.locate(pool, chunk).is_err()
+                {
+                    map = self.refresh_map().await?;
+                }
                 let place = self.place(&map, extent, from).await?;
                 found.push(Located {
                     offset: from,
@@ -128,7 +139,15 @@ impl Client {
         };
         let (pg, row) = map.locate(*pool, *chunk)?;
         let mut requests = JoinSet::new();
-        for (order, disk) in row.sources().into_iter().enumerate() {
+        let disks: Vec<(Option<FragmentIndex>, DiskId)> = match map.pool(*pool)?.redundancy.scheme()
+        {
+            Some(_) => {
+                let disks = fragment_disks(row).into_iter();
+                disks.map(|(index, disk)| (Some(index), disk)).collect()
+            }
+            None => row.sources().into_iter().map(|disk| (None, disk)).collect(),
+        };
+        for (order, (index, disk)) in disks.into_iter().enumerate() {
             let member = row.members.iter().flatten().find(|m| m.disk == disk);
             let role = match member.map(|member| member.state) {
                 Some(MemberState::Complete) => "complete",
@@ -148,7 +167,7 @@ impl Client {
                 info: Ok(None),
             };
             let client = self.clone();
-            let request = stat_of(disk, *pool, *chunk, capability);
+            let request = stat_of(disk, (*pool, *chunk), index, capability.clone());
             requests.spawn(async move {
                 let transport = &client.context.shared.data.transport;
                 let reply = transport.data(&peer, &request, STAT_TIMEOUT).await;
@@ -176,12 +195,26 @@ impl Client {
     }
 }
 
-fn stat_of(disk: DiskId, pool: PoolId, chunk: ChunkId, capability: &Capability) -> DataRequest {
-    DataRequest::Stat {
-        disk,
-        pool,
-        chunk,
-        capability: capability.clone(),
+fn stat_of(
+    disk: DiskId,
+    (pool, chunk): (PoolId, ChunkId),
+    index: Option<FragmentIndex>,
+    capability: Capability,
+) -> DataRequest {
+    match index {
+        None => DataRequest::Stat {
+            disk,
+            pool,
+            chunk,
+            capability,
+        },
+        Some(index) => DataRequest::Fragment(FragmentRequest::Stat(FragmentTarget {
+            disk,
+            pool,
+            chunk,
+            index,
+            capability,
+        })),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::Client;
 use quarry_common::error::Result;
 use quarry_common::limits::CLIENT_FREE_PERCENT;
-use quarry_common::map::DiskState;
+use quarry_common::map::{DiskState, Redundancy};
 use quarry_common::wire::meta::{DiskStatus, Liveness, Status};
 use std::collections::BTreeMap;
 
@@ -46,8 +46,17 @@ impl Space {
     /// Computes the space from the disks in a status.
     pub fn of(status: &Status) -> Space {
         // New chunks go to the first pool, with one replica per member.
-        let copies = status.pools.first();
-        let copies = copies.map_or(1, |(_, pool, _)| pool.redundancy.members().max(1));
+        let single = Redundancy::Replicated {
+            replicas: 1,
+            min_members: 1,
+        };
+        let first = status.pools.first();
+        Space::at(status, first.map_or(single, |(_, pool, _)| pool.redundancy))
+    }
+
+    /// Computes the space in bytes of file data that is stored with this redundancy.
+    pub fn at(status: &Status, redundancy: Redundancy) -> Space {
+        let (copies, scheme) = (redundancy.members().max(1), redundancy.scheme());
         let (mut hosts, mut disks) = (BTreeMap::new(), Vec::new());
         for server in &status.servers {
             let serving = server
@@ -64,13 +73,15 @@ impl Space {
                 disks.push(bytes);
             }
         }
-        // With too few hosts, replicas share a host on different disks.
+        // With too few hosts, replicas share a host on different disks. Fragments never do.
         let places = match hosts.len() >= copies {
             true => hosts.into_values().collect(),
+            false if scheme.is_some() => Vec::new(),
             false => disks,
         };
         let (total, free): (Vec<u64>, Vec<u64>) = places.into_iter().unzip();
-        let (total, free) = (storable(total, copies), storable(free, copies));
+        let data = scheme.map_or(1, |scheme| scheme.data() as u64);
+        let [total, free] = [total, free].map(|all| storable(all, copies).saturating_mul(data));
         Space {
             total,
             free,

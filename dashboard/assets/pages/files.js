@@ -165,12 +165,13 @@ function snapshotsCard({ snapshots, more_snapshots }) {
 }
 
 /** @param {Extent} extent */
-function extentRow({ offset, len, kind, chunk, pool, pg, replicas }) {
-  const places = replicas.map(({ disk, host, rack, role, state }) => {
+function extentRow({ offset, len, kind, chunk, pool, pg, erasure, replicas }) {
+  const places = replicas.map(({ disk, host, rack, role, state, fragment }) => {
     const notes = [rack && `rack ${rack}`, state !== "up" && state, role !== "complete" && role].filter(Boolean);
     const tone = state === "up" && role !== "complete" ? "busy" : toneOf(state);
     const note = notes.length > 0 && el("span.muted", `(${notes.join(", ")})`);
-    return el("li", el(`span.dot.${tone}`), el("span", `disk ${disk} on ${host} `, note));
+    const part = erasure ? `fragment ${fragment} of ${erasure}: ` : "";
+    return el("li", el(`span.dot.${tone}`), el("span", `${part}disk ${disk} on ${host} `, note));
   });
   return [
     count(offset),

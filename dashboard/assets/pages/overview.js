@@ -86,9 +86,12 @@ function redundancyTile({ status, capacity }) {
   const pools = status?.pools ?? [];
   const used = pools.filter((pool) => pool.in_use);
   const groups = (used.length > 0 ? used : pools).flatMap((pool) =>
-    pool.groups_by_copies.map((value, copies) => ({ value, copies, wanted: pool.replicas })),
+    pool.groups_by_copies.map((value, copies) => ({ value, copies, wanted: pool.replicas, erasure: pool.erasure })),
   );
-  const present = groups.filter(({ value }) => value > 0).sort((a, b) => b.copies - a.copies);
+  // Groups that lack something come last, also if they have more left than the whole groups of another pool.
+  const present = groups
+    .filter(({ value }) => value > 0)
+    .sort((a, b) => Number(a.copies < a.wanted) - Number(b.copies < b.wanted) || b.copies - a.copies);
   const worst = present.at(-1);
   if (!worst || !capacity) return tile("Redundancy", NONE);
   const parts = present.map(({ value, copies, wanted }) => {
@@ -98,10 +101,13 @@ function redundancyTile({ status, capacity }) {
   });
   const all = present.reduce((sum, { value }) => sum + value, 0);
   const where = worst.value === all ? "all" : `${count(worst.value)} of`;
+  // The first k fragments count as one replica.
+  const more = worst.erasure ? parseInt(worst.erasure) - 1 : 0;
+  const up = worst.erasure && worst.copies === 0 ? `under ${more + 1}` : worst.copies + more;
   return tile(
     "Redundancy",
-    `${worst.copies} of ${worst.wanted}`,
-    "replicas up",
+    `${up} of ${worst.wanted + more}`,
+    worst.erasure ? "fragments up" : "replicas up",
     shares(parts),
     el("p.muted", `In ${where} ${counted(all, "placement group")}.`),
   );

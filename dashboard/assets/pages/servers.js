@@ -122,7 +122,8 @@ function poolCards(overview) {
   if (!overview.status) return [];
   const rows = overview.status.pools.map((pool) => [
     `${pool.pool} ${pool.name}`,
-    ...[pool.replicas, pool.pg_count, pool.clean, pool.filling, pool.degraded, pool.unwritable].map(count),
+    pool.erasure ? `erasure ${pool.erasure}` : count(pool.replicas),
+    ...[pool.pg_count, pool.clean, pool.filling, pool.degraded, pool.unwritable].map(count),
   ]);
   const states = ["Clean.number", "Backfilling.number", "Degraded.number.wide", "Unwritable.number.wide"];
   const pools = table(["Pool", "Replicas.number.wide", "PGs.number", ...states], rows);

@@ -5,7 +5,9 @@ use super::reply::unexpected;
 use crate::observer::Snapshot as Observed;
 use crate::unix_millis;
 use quarry_client::{Client, SNAPSHOT_FOLDER, escaped};
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{DiskId, FileOffset, InodeId};
+use quarry_common::map::backfill::fragment_disks;
 use quarry_common::map::{ClusterMap, MemberState, Row};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::Accounts;
@@ -227,10 +229,20 @@ fn extent(extent: &Extent, map: &ClusterMap, observed: &Observed) -> Result<Valu
         }));
     };
     let (pg, row) = map.locate(*pool, *chunk)?;
-    let disks = row.sources().into_iter();
-    let replicas: Vec<Value> = disks
-        .filter_map(|disk| replica(disk, row, map, observed))
-        .collect();
+    let scheme = map.pool(*pool)?.redundancy.scheme();
+    let describe = |disk, fragment| replica((disk, fragment), row, map, observed);
+    let replicas: Vec<Value> = match scheme {
+        Some(_) => {
+            let disks = fragment_disks(row).into_iter();
+            disks
+                .filter_map(|(index, disk)| describe(disk, Some(index)))
+                .collect()
+        }
+        None => {
+            let disks = row.sources().into_iter();
+            disks.filter_map(|disk| describe(disk, None)).collect()
+        }
+    };
     Ok(json!({
         "offset": offset,
         "len": len,
@@ -238,11 +250,17 @@ fn extent(extent: &Extent, map: &ClusterMap, observed: &Observed) -> Result<Valu
         "chunk": chunk.to_string(),
         "pool": pool,
         "pg": pg,
+        "erasure": scheme.map(|scheme| scheme.to_string()),
         "replicas": replicas,
     }))
 }
 
-fn replica(disk: DiskId, row: &Row, map: &ClusterMap, observed: &Observed) -> Option<Value> {
+fn replica(
+    (disk, fragment): (DiskId, Option<FragmentIndex>),
+    row: &Row,
+    map: &ClusterMap,
+    observed: &Observed,
+) -> Option<Value> {
     let (known, server) = map.disk(disk).ok()?;
     let member = row
         .members
@@ -260,6 +278,7 @@ fn replica(disk: DiskId, row: &Row, map: &ClusterMap, observed: &Observed) -> Op
         "host": server.host,
         "rack": server.rack,
         "role": role,
+        "fragment": fragment,
         "state": observed.disk_states.get(&disk).map_or("unknown", String::as_str),
     }))
 }

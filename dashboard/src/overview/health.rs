@@ -90,7 +90,7 @@ fn verdict(report: &Report, problems: usize, notices: usize) -> (Level, &'static
     } else if is_unreadable {
         (
             Level::Critical,
-            "Some data cannot be read, because all of its replicas are down.",
+            "Some data cannot be read, because all of its replicas, or too many of its fragments, are down.",
         )
     } else if is_unwritable {
         (

@@ -219,7 +219,7 @@ fn total(numbers: impl Iterator<Item = u64>) -> u64 {
 /// Whether some chunk has fewer replicas on disks that are up than its pool asks for.
 fn lacks_replicas(status: &Status) -> bool {
     status.pools.iter().any(|(_, pool, counts)| {
-        let mut fewer = counts.copies.iter().take(pool.redundancy.members());
+        let mut fewer = counts.copies.iter().take(pool.redundancy.copies());
         pool.in_use && fewer.any(|groups| *groups > 0)
     })
 }

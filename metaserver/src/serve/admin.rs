@@ -36,6 +36,9 @@ impl Service {
             AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
             AdminOp::Dashboard(op) => self.dashboard_op(peer, op).await.map(AdminReply::Dashboard),
             AdminOp::Shards(op) => self.shards_op(peer, op).await.map(AdminReply::Shards),
+            AdminOp::Convert(op) => Box::pin(self.convert_op(peer, op))
+                .await
+                .map(AdminReply::Convert),
             AdminOp::InDoubt => self.in_doubt().await.map(AdminReply::InDoubt),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
@@ -104,6 +107,7 @@ impl Service {
                 Ok(AdminReply::Done)
             }
             AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
+            AdminOp::CreatePool(new) => self.create_pool(peer, new).await.map(AdminReply::Pool),
             AdminOp::TransferLeader(id) => {
                 self.check_admin(peer)?;
                 self.consensus.transfer_leader(id).await?;

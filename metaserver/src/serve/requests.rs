@@ -13,6 +13,7 @@ use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::limits::{CAPABILITY_LIFE, MUTATION_LEN_MAX};
 use quarry_common::token::{Access, Capability};
 use quarry_common::trace::{self, Phase};
+use quarry_common::wire::Revision;
 use quarry_common::wire::meta::dashboard::DashboardOp;
 use quarry_common::wire::meta::recovery::RecoveryOp;
 use quarry_common::wire::meta::{
@@ -51,14 +52,16 @@ impl Service {
             Err(error) => Err(error),
         };
         // The version may be older than the reply's: it is read before the reply is sent, after it was made.
-        let (version, result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
+        let (version, mut result) = match lookup::number(&*self.kv, SystemKey::LastVersion) {
             // The client must not take it for a version of the shard that it asked.
             Ok(_) if is_for_other => (Version::default(), result),
             Ok(version) => (Version(version), result),
             Err(error) => (Version::default(), Err(error)),
         };
-        if let Err(error) = &result {
-            trace::fail(error.code);
+        match &mut result {
+            Ok(reply) if peer.connection.revision() == Revision::V1 => reply.hide_erasure_coding(),
+            Ok(_) => {}
+            Err(error) => trace::fail(error.code),
         }
         let answer = MetaAnswer {
             version,
@@ -124,7 +127,10 @@ impl Service {
                 self.check_plan(&op)?;
                 self.note_holder(peer, session, &op);
                 let is_first_grant = match op {
-                    Op::GrantRange { pool, .. } => Box::pin(self.admit_grant(pool)).await?,
+                    Op::GrantRange { pool, .. } => {
+                        self.check_replicated(pool)?;
+                        Box::pin(self.admit_grant(pool)).await?
+                    }
                     _ => false,
                 };
                 let locked = locks::changes(session, &op);
@@ -206,7 +212,13 @@ impl Service {
                 }
             }
             MetaBody::GroupChunks { pool, pg, from } => {
-                self.group_chunks(peer, pool, pg, from).await
+                let (chunks, next) = self.group_chunks(peer, pool, pg, from).await?;
+                let chunks = chunks.iter().map(|chunk| chunk.committed()).collect();
+                Ok(MetaReply::GroupChunks { chunks, next })
+            }
+            MetaBody::GroupCodedChunks { pool, pg, from } => {
+                let (chunks, next) = self.group_chunks(peer, pool, pg, from).await?;
+                Ok(MetaReply::GroupCodedChunks { chunks, next })
             }
         }
     }

@@ -52,7 +52,11 @@ impl Service {
     fn shortage(&self) -> u64 {
         let map = self.map();
         let pools = map.topology.pools.values();
-        let copies = pools.map(|pool| pool.redundancy.members()).max();
+        let copies = pools.map(|pool| match pool.redundancy.scheme() {
+            Some(scheme) => scheme.fragments().div_ceil(scheme.data()),
+            None => pool.redundancy.members(),
+        });
+        let copies = copies.max();
         self.health().shortage(&map) / copies.unwrap_or(1).max(1) as u64
     }
 

@@ -17,6 +17,7 @@ mod decoders;
 mod dev_processes;
 mod doctor;
 mod drills;
+mod erasure;
 mod failover;
 mod flipped_bits;
 mod fsck;

@@ -123,8 +123,9 @@ pub fn missing(status: &Status, dataservers: usize) -> Option<String> {
         (counts.unwritable > 0 || placed == 0)
             .then(|| format!("pool {id} '{}' accepts no writes yet", pool.name))
     };
-    match status.pools.is_empty() {
-        true => Some("no pool exists yet".into()),
-        false => status.pools.iter().find_map(unplaced),
+    // Clients write to the first pool.
+    match status.pools.first() {
+        None => Some("no pool exists yet".into()),
+        Some(first) => unplaced(first),
     }
 }

@@ -162,7 +162,10 @@ fn pools(pools: &[PoolSummary]) -> String {
         let mut row = vec![
             pool.pool.to_string(),
             pool.name.clone(),
-            format!("{} (min {})", pool.replicas, pool.min_members),
+            match pool.erasure {
+                Some(scheme) => format!("erasure {scheme}"),
+                None => format!("{} (min {})", pool.replicas, pool.min_members),
+            },
             pool.pg_count.to_string(),
             pool.clean.to_string(),
             pool.unclean.to_string(),
@@ -189,10 +192,17 @@ fn under_replicated(pool: &PoolSummary) -> Vec<String> {
             Some(chunks) => format!("about {}", counted(chunks[copies], "chunk", "chunks")),
             None => "chunks".to_owned(),
         };
+        let up = match pool
+            .erasure
+            .map(|scheme| (scheme.data(), scheme.fragments()))
+        {
+            None => format!("{copies} of {} replicas", pool.replicas),
+            Some((needed, all)) if copies == 0 => format!("fewer than {needed} of {all} fragments"),
+            Some((needed, all)) => format!("{} of {all} fragments", needed + copies - 1),
+        };
         found.push(format!(
-            "pool {}: {chunks} with {copies} of {} replicas up, in {}",
+            "pool {}: {chunks} with {up} up, in {}",
             pool.pool,
-            pool.replicas,
             counted(pool.groups_by_copies[copies].into(), "PG", "PGs"),
         ));
     }

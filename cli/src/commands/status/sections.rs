@@ -1,7 +1,7 @@
 //! The parts of the status that other commands contribute, each from a request of its own.
 
 use super::workers;
-use crate::commands::{balance, disk, read_encryption, recovery_status, scrub, shard};
+use crate::commands::{balance, disk, pool, read_encryption, recovery_status, scrub, shard};
 use quarry_client::Client;
 use quarry_common::ids::ServerId;
 use quarry_common::{Code, Result};
@@ -35,7 +35,7 @@ impl Section {
 
 /// Fetches all sections concurrently, in the order in which they are shown.
 pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
-    let (shards, recovery, drains, balance, scrub, workers, encryption) = tokio::join!(
+    let (shards, recovery, drains, balance, erasure, scrub, workers, encryption) = tokio::join!(
         fetch("the shards", Box::pin(shard::status_section(client))),
         fetch(
             "checkpoints",
@@ -43,6 +43,7 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
         ),
         fetch("the drains", Box::pin(disk::status_section(client))),
         fetch("balancing", Box::pin(balance::status_section(client))),
+        fetch("conversion", Box::pin(pool::status_section(client))),
         fetch("scrubbing", Box::pin(scrub::status_section(client))),
         fetch("the workers", Box::pin(workers::status_section(client))),
         fetch(
@@ -51,7 +52,7 @@ pub(super) async fn fetch_all(client: &Client) -> Vec<Section> {
         ),
     );
     vec![
-        shards, recovery, drains, balance, scrub, workers, encryption,
+        shards, recovery, drains, balance, erasure, scrub, workers, encryption,
     ]
 }
 

@@ -4,6 +4,7 @@
 use super::{ClusterReport, versions};
 use crate::commands::disk::{available, disks, is_replaced, used};
 use crate::output::format::{counted, grouped, human};
+use quarry_common::erasure::Scheme;
 use quarry_common::ids::{DiskId, Epoch, PoolId, ServerId};
 use quarry_common::limits::{CLIENT_FREE_PERCENT, FREED_AFTER};
 use quarry_common::map::{DiskState, Pool};
@@ -13,7 +14,7 @@ use quarry_common::wire::meta::servers::{ServerRole, Servers};
 use quarry_common::wire::meta::{
     DiskStatus, Liveness, MetaserverStatus, RaftProgress, ServerStatus, Status as Report,
 };
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 /// Disk usage, in per cent, from which a disk is reported as a problem.
@@ -118,6 +119,10 @@ pub struct Disk {
 pub struct PoolSummary {
     pub pool: PoolId,
     pub name: String,
+    /// The scheme of an erasure pool.
+    #[serde(serialize_with = "as_text")]
+    pub erasure: Option<Scheme>,
+    /// In an erasure pool, here and below, k fragments count as one replica and each further one as another.
     pub replicas: usize,
     pub min_members: usize,
     pub in_use: bool,
@@ -134,6 +139,11 @@ pub struct PoolSummary {
     pub groups_by_copies: Vec<u32>,
     /// The estimated number of chunks in those PGs, if any disk has reported.
     pub chunks_by_copies: Option<Vec<u64>>,
+}
+
+fn as_text<S: Serializer>(scheme: &Option<Scheme>, serializer: S) -> Result<S::Ok, S::Error> {
+    let text = scheme.map(|scheme| scheme.to_string());
+    text.serialize(serializer)
 }
 
 /// The progress of running and pending rebuilds.
@@ -304,7 +314,7 @@ fn state(serves: Liveness, is_out: bool) -> State {
 }
 
 fn pool_summary((id, pool, counts): &(PoolId, Pool, PgCounts), averages: &Averages) -> PoolSummary {
-    let replicas = pool.redundancy.members();
+    let replicas = pool.redundancy.copies();
     let groups = &counts.copies[..=replicas];
     let chunks = groups
         .iter()
@@ -312,6 +322,7 @@ fn pool_summary((id, pool, counts): &(PoolId, Pool, PgCounts), averages: &Averag
     PoolSummary {
         pool: *id,
         name: pool.name.clone(),
+        erasure: pool.redundancy.scheme(),
         replicas,
         min_members: pool.redundancy.min_members(),
         in_use: pool.in_use,
@@ -443,6 +454,12 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
                 grouped(all)
             )
         };
+        if let Some(scheme) = pool.redundancy.scheme() {
+            let problems = fragment_problems(scheme, counts).into_iter();
+            let problems = problems.filter(|(count, _)| pool.in_use && *count > 0);
+            found.extend(problems.map(|(count, what)| groups(count, &what)));
+            continue;
+        }
         if counts.unwritable > 0 {
             found.push(groups(
                 counts.unwritable,
@@ -480,6 +497,33 @@ fn problems(cluster: &ClusterReport) -> Vec<String> {
     found
 }
 
+/// The problems that groups of an erasure pool can have, each with the number of groups that have it.
+fn fragment_problems(scheme: Scheme, counts: &PgCounts) -> [(u32, String); 4] {
+    let (needed, all) = (scheme.data(), scheme.fragments());
+    let restart = "restart the servers that are down";
+    let fewer: u32 = counts.copies[2..=scheme.parity()].iter().sum();
+    [
+        (
+            counts.copies[0],
+            format!("cannot be read, with fewer than {needed} of {all} fragments up: {restart}"),
+        ),
+        (
+            counts.copies[1],
+            format!(
+                "have only the {needed} fragments up that a read needs: {restart}, and stop no others"
+            ),
+        ),
+        (
+            if fewer > counts.degraded { fewer } else { 0 },
+            format!("have fewer than {all} fragments up: {restart}, or wait for the rebuild"),
+        ),
+        (
+            counts.degraded,
+            format!("cannot be rebuilt, because {scheme} needs {all} hosts: start or add some"),
+        ),
+    ]
+}
+
 /// Counts the dataservers whose state this leader does not know yet.
 fn not_heard_yet(report: &Report) -> usize {
     let states = report.servers.iter().map(server_state);
@@ -500,7 +544,7 @@ fn notices(report: &Report) -> Vec<String> {
     }
     // A pool that is not in use has no chunks.
     let is_whole = report.pools.iter().all(|(_, pool, counts)| {
-        let fewer = &counts.copies[..pool.redundancy.members()];
+        let fewer = &counts.copies[..pool.redundancy.copies()];
         !pool.in_use || fewer.iter().all(|groups| *groups == 0)
     });
     let held = match is_whole {

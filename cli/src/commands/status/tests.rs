@@ -598,3 +598,31 @@ fn pending_deletes_are_counted_once() {
         "{shown}"
     );
 }
+
+#[test]
+fn an_erasure_pool_is_described_in_fragments() {
+    let with = |copies: usize| {
+        let mut cluster = healthy();
+        let (_, mut pool, mut counts) = cluster.report.pools[0].clone();
+        pool.redundancy = Redundancy::Erasure("12+4".parse().unwrap());
+        counts.copies = [0; 9];
+        counts.copies[copies] = 64;
+        cluster.report.pools.push((PoolId(2), pool, counts));
+        cluster
+    };
+    let summary = Summary::of(&with(5));
+    assert!(summary.healthy, "{:?}", summary.problems);
+    assert_eq!(json(&with(5)).unwrap()["pools"][1]["erasure"], "12+4");
+    for (copies, problem, line) in [
+        (4, "fewer than 16 fragments", "with 15 of 16 fragments up"),
+        (1, "stop no others", "with 12 of 16 fragments up"),
+        (0, "cannot be read", "with fewer than 12 of 16 fragments up"),
+    ] {
+        let problems = Summary::of(&with(copies)).problems;
+        assert!(
+            problems.len() == 1 && problems[0].contains(problem),
+            "{problems:?}"
+        );
+        assert!(text(&with(copies)).contains(line));
+    }
+}

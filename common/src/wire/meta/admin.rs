@@ -90,6 +90,10 @@ pub enum AdminOp {
     Shards(super::shards::ShardsOp),
     /// The transactions across shards that the receiving shard has not finished. Open to all users. → `InDoubt`
     InDoubt,
+    /// Creates an erasure pool, unless it exists. → `Pool`
+    CreatePool(super::pools::NewPool),
+    /// A request about redundancy policies and conversion. → `Convert`
+    Convert(super::convert::ConvertOp),
 }
 
 impl AdminOp {
@@ -110,7 +114,9 @@ impl AdminOp {
             | AdminOp::Gateway(_)
             | AdminOp::Workers(_)
             | AdminOp::Fsck(_)
+            | AdminOp::CreatePool(_)
             | AdminOp::ReadEncryption(_)
+            | AdminOp::Convert(_)
             | AdminOp::Dashboard(_)
             | AdminOp::Shards(_)
             | AdminOp::InDoubt
@@ -182,6 +188,10 @@ pub enum AdminReply {
     Shards(super::shards::ShardsReply),
     /// To `InDoubt`.
     InDoubt(Vec<super::txn::InDoubt>),
+    /// To `CreatePool`.
+    Pool(PoolId),
+    /// To `Convert`.
+    Convert(super::convert::ConvertReply),
 }
 
 /// The settings in effect. Each leader applies its own configuration.
@@ -400,7 +410,8 @@ pub struct PgCounts {
     pub filling: u32,
     /// A member is backfilling.
     pub rebuilding: u32,
-    /// Groups by the minimum number of replicas that their chunks have on disks that are up: 0, 1, …
+    /// Groups by the minimum number of replicas that their chunks have on disks that are up: 0, 1, … In an erasure
+    /// pool, k fragments count as one replica, and each further fragment as another.
     pub copies: [u32; REPLICAS_MAX + 1],
 }
 

@@ -6,6 +6,8 @@ pub mod attr;
 pub mod balance;
 pub mod border;
 pub mod certificate;
+mod coded;
+pub mod convert;
 pub mod dashboard;
 pub mod delegation;
 pub mod files;
@@ -18,7 +20,9 @@ mod leader;
 pub mod lock;
 pub mod object;
 pub mod op;
+pub mod pools;
 pub mod push;
+pub mod quota;
 pub mod read;
 pub mod read_encryption;
 pub mod recovery;
@@ -42,6 +46,7 @@ pub use admin::{
     ServerStatus, Settings, Status, User,
 };
 pub use attr::{Attr, FileKind, NewMode, SetAttr, SetTime};
+pub use coded::CodedChunk;
 pub use gateway::{
     CallKey, FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo, GatewayOp, GatewayRead,
     GatewayReply, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp, SAMPLED_EXTENTS_MAX, WriteLease,
@@ -178,6 +183,15 @@ pub enum MetaBody {
     AwaitRecall(delegation::RecallPoll),
     /// From a metaserver: a message from one shard to the leader of another. Only metaservers decode it. Reply: `Shard`.
     Shard(bytes::Bytes),
+    /// From a dataserver: like `GroupChunks`, with the CRCs of the fragments. Reply: `GroupCodedChunks`.
+    GroupCodedChunks {
+        /// The erasure pool.
+        pool: crate::ids::PoolId,
+        /// The group.
+        pg: crate::ids::PgId,
+        /// The first chunk of the page: the `next` of the previous one.
+        from: Option<crate::ids::ChunkId>,
+    },
 }
 
 impl MetaBody {
@@ -186,9 +200,11 @@ impl MetaBody {
         match self {
             MetaBody::Admin(op) => op.revision(),
             MetaBody::AwaitRecall(_) | MetaBody::Shard(_) => Revision::V2,
+            MetaBody::GroupCodedChunks { .. } => Revision::V2,
             MetaBody::Read(Read::Gateway { .. } | Read::Files { .. } | Read::Border { .. }) => {
                 Revision::V2
             }
+            MetaBody::Read(Read::Quotas { .. } | Read::AllQuotas { .. }) => Revision::V2,
             MetaBody::Mutate { op, .. } => op.revision(),
             _ => Revision::V1,
         }
@@ -296,6 +312,13 @@ pub enum MetaReply {
     Recalled(Vec<InodeId>),
     /// To `Shard`.
     Shard(bytes::Bytes),
+    /// To `GroupCodedChunks`: referenced chunks of the group, in the order of the state.
+    GroupCodedChunks {
+        /// One page.
+        chunks: Vec<CodedChunk>,
+        /// Where the next page begins, if there is one.
+        next: Option<crate::ids::ChunkId>,
+    },
 }
 
 #[cfg(test)]

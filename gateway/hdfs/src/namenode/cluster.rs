@@ -46,7 +46,7 @@ fn redundancy(status: &Status) -> GetFsReplicatedBlockStatsResponse {
         ..GetFsReplicatedBlockStatsResponse::default()
     };
     for (_, pool, groups) in &status.pools {
-        let incomplete = groups.copies.iter().take(pool.redundancy.members());
+        let incomplete = groups.copies.iter().take(pool.redundancy.copies());
         stats.low_redundancy += incomplete.skip(1).copied().map(u64::from).sum::<u64>();
         stats.missing_blocks += u64::from(groups.copies[0]);
     }

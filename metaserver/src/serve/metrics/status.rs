@@ -73,7 +73,7 @@ fn collect_disk(disk: &DiskStatus, out: &mut Series<'_>) {
 fn pg_states(pool: &Pool, counts: &PgCounts) -> [(&'static str, u32); 6] {
     // A pool that is not in use has no chunks that could lack a replica.
     let wanted = match pool.in_use {
-        true => pool.redundancy.members(),
+        true => pool.redundancy.copies(),
         false => 0,
     };
     let lacking = &counts.copies[..wanted.min(counts.copies.len())];

@@ -94,7 +94,8 @@ fn sample(state: &dyn KvRead, pool: PoolId, pg_count: u32, len: usize) -> Result
             return Ok(ControlFlow::Break(()));
         }
         seen += 1;
-        sizes[pg_of(chunk, pg_count).0 as usize] += u64::from(ChunkRecord::from_bytes(value)?.len);
+        let len = ChunkRecord::from_bytes(value)?.len_per_member();
+        sizes[pg_of(chunk, pg_count).0 as usize] += u64::from(len);
         Ok(ControlFlow::Continue(()))
     })?;
     if let Some(position) = stopped_at {
@@ -131,6 +132,7 @@ mod tests {
                 len: 1_000 * u32::from(pool.0),
                 crc: Crc(0),
                 referenced: 0,
+                storage: Default::default(),
             };
             let key = keys::chunk(pool, ChunkId(id));
             batch.put(Family::Chunks, key, record.to_bytes());

@@ -1,0 +1,3 @@
+//! Erasure coding: pools, conversion, reads and repair.
+
+mod pools;
