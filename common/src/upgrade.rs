@@ -11,7 +11,7 @@ use crate::wire::meta::servers::{ServerInfo, ServerRole, Servers};
 const NAMED_MAX: usize = 20;
 
 /// What each level enables, in words for operators.
-const FEATURES: [(FeatureLevel, &str); 14] = [
+const FEATURES: [(FeatureLevel, &str); 15] = [
     (FeatureLevel::V2, "groups and gateway identities"),
     (FeatureLevel::V2, "revocation of users and servers"),
     (FeatureLevel::V2, "join tokens"),
@@ -25,6 +25,7 @@ const FEATURES: [(FeatureLevel, &str); 14] = [
     (FeatureLevel::V2, "draining, balancing and splitting"),
     (FeatureLevel::V2, "checkpoints of the metadata"),
     (FeatureLevel::V2, "writeback mounts"),
+    (FeatureLevel::V2, "erasure coding and quotas"),
     (FeatureLevel::V2, "unencrypted reads on trusted networks"),
 ];
 

@@ -12,6 +12,7 @@ mod checkpoints;
 mod clocks;
 mod commands;
 mod commit_model;
+mod conversion;
 mod coordination;
 mod decoders;
 mod dev_processes;
