@@ -37,6 +37,9 @@ const READ_STREAMS_MAX: usize = 2 * BULK_STREAMS_MAX as usize;
 /// Limit on concurrent chunk reads by other dataservers.
 const REPAIR_STREAMS_MAX: usize = 64;
 
+/// Limit on concurrent conversions to erasure coding. Each holds up to 128 MiB.
+const CONVERSIONS_MAX: usize = 2;
+
 /// The timeout for the next member's small write: longer than a slow sync, shorter than the
 /// client's timeout.
 const SMALL_WRITE_WAIT: Duration = Duration::from_secs(10);
@@ -63,6 +66,8 @@ pub struct Node {
     pub repair_streams: Semaphore,
     /// One permit for each copy that the metaservers wait for.
     pub confirms: Semaphore,
+    /// One permit for each chunk that is being converted to erasure coding.
+    pub(crate) conversions: Semaphore,
     /// How fast repair may go.
     pub pace: RepairThrottle,
     /// What repair did and found.
@@ -110,6 +115,7 @@ impl Node {
             read_streams: Semaphore::new(READ_STREAMS_MAX),
             repair_streams: Semaphore::new(REPAIR_STREAMS_MAX),
             confirms: Semaphore::new(CONFIRMS_MAX),
+            conversions: Semaphore::new(CONVERSIONS_MAX),
             pace: RepairThrottle::default(),
             queues,
             moves: Default::default(),

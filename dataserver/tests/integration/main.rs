@@ -1,6 +1,7 @@
 //! Integration tests of the dataserver. They share one binary, so RocksDB is linked once.
 
 mod batches;
+mod fragments;
 mod gc;
 mod harness;
 mod lifecycle;

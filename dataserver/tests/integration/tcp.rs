@@ -7,8 +7,9 @@ use quarry_common::identity::Identity;
 use quarry_common::ids::{ChunkId, DiskId};
 use quarry_common::limits::TICKET_LIFE;
 use quarry_common::net::tcp::TcpReceiver;
+use quarry_common::wire::data::fragment::ReadHeader;
 use quarry_common::wire::data::tcp::{CONNECTIONS_PER_CLIENT_MAX, TcpTicket};
-use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, ReadReply, frame};
+use quarry_common::wire::data::{DataReply, DataRequest, ReadReply, frame};
 use quarry_common::{Code, Result};
 use quarry_dataserver::{Dataserver, DataserverConfig};
 use std::sync::Arc;
@@ -46,13 +47,15 @@ async fn redeem(client: &Client, ticket: &TcpTicket) -> Result<TcpReceiver> {
     TcpReceiver::connect(&identity(client), &quic, ticket, Arc::default()).await
 }
 
-async fn connect(client: &Client) -> TcpReceiver {
+pub async fn connect(client: &Client) -> TcpReceiver {
     redeem(client, &next_ticket(client).await).await.unwrap()
 }
 
 /// Reads a range and verifies every block.
-async fn read(connection: &mut TcpReceiver, wanted: ReadChunk) -> Result<Vec<u8>> {
-    let (start, end) = match connection.request(&wanted.clone().into()).await? {
+pub async fn read(connection: &mut TcpReceiver, wanted: impl Into<ReadHeader>) -> Result<Vec<u8>> {
+    let header: ReadHeader = wanted.into();
+    let wanted = &header.read;
+    let (start, end) = match connection.request(&header).await? {
         ReadReply::Data { start, end, .. } => (start, end),
         ReadReply::Failed(error) => return Err(error),
     };

@@ -4,6 +4,7 @@ mod batches;
 mod chunks;
 mod compaction;
 mod delete;
+mod fragments;
 mod integrity;
 mod long;
 mod model;

@@ -1,6 +1,7 @@
 //! Tests that run release 0.1.0 next to this one.
 
 mod clients;
+mod erasure;
 mod refusals;
 mod rolling;
 mod split;
@@ -18,22 +19,31 @@ const SERVERS: [&str; 3] = ["metaserver-1", "dataserver-1", "dataserver-2"];
 /// A small cluster that release 0.1.0 has created and runs.
 struct Released {
     cluster: Processes<'static>,
+    servers: Vec<String>,
     disk: LoopDisk,
     _scratch: tempfile::TempDir,
 }
 
 impl Released {
+    /// Starts the [`SERVERS`].
     fn start() -> Result<Released> {
+        Released::start_with(SERVERS.len() - 1)
+    }
+
+    fn start_with(dataservers: usize) -> Result<Released> {
+        let mut servers = vec![SERVERS[0].to_owned()];
+        servers.extend((1..=dataservers).map(|number| format!("dataserver-{number}")));
         let scratch = tempfile::tempdir()?;
         let disk = LoopDisk::new(scratch.path(), "disk", 16 << 30)?;
-        let addresses = Processes::free_addresses(SERVERS.len())?;
+        let addresses = Processes::free_addresses(servers.len())?;
         let mut cluster = Processes::open(&disk.path().join("cluster"), Net::Here);
         cluster.keep_logs();
         cluster.set_program(first_release()?);
         cluster.create(&addresses[..1], &addresses[1..], &[])?;
-        cluster.start_several(&SERVERS)?;
+        cluster.start_several(&servers)?;
         Ok(Released {
             cluster,
+            servers,
             disk,
             _scratch: scratch,
         })
@@ -50,6 +60,6 @@ impl Released {
             self.cluster.stop(&server)?;
         }
         self.cluster.set_program(program);
-        self.cluster.start_several(&SERVERS)
+        self.cluster.start_several(&self.servers)
     }
 }
