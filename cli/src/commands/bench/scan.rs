@@ -5,6 +5,7 @@ use super::report::{Report, Work};
 use crate::output::format::{counted, human};
 use crate::parse::path::RemotePath;
 use anyhow::{Context as _, Result};
+use quarry_client::{Client, Options};
 use std::ffi::OsString;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,6 +19,9 @@ pub struct Scan {
     /// Number of files read concurrently
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=256))]
     readers: u32,
+    /// Read over the network, also from dataservers on this machine
+    #[arg(long)]
+    network: bool,
 }
 
 impl Scan {
@@ -26,10 +30,24 @@ impl Scan {
     /// # Errors
     /// A file cannot be read.
     pub async fn run(&self, bed: &Bed<'_>) -> Result<Report> {
+        if !self.network {
+            return self.read(bed, bed.client).await;
+        }
+        let options = Options {
+            same_host_reads: false,
+            ..Options::default()
+        };
+        let remote = Client::connect_with(bed.client.file().clone(), options).await?;
+        let report = self.read(bed, &remote).await;
+        remote.close().await?;
+        report
+    }
+
+    async fn read(&self, bed: &Bed<'_>, reader: &Client) -> Result<Report> {
         let paths = Arc::new(RemotePath::parse_all(&self.paths)?);
         let count = paths.len() as u64;
         let total = Arc::new(AtomicU64::new(0));
-        let (client, sum) = (bed.client.clone(), total.clone());
+        let (client, sum) = (reader.clone(), total.clone());
         let read = move |_, number: u64| {
             let (client, paths, sum) = (client.clone(), paths.clone(), sum.clone());
             async move {
@@ -60,7 +78,7 @@ impl Scan {
             notes: vec![
                 format!(
                     "{} was read directly from chunk files on this host",
-                    human(bed.client.same_host_len())
+                    human(reader.same_host_len())
                 ),
                 bed.meter.note(),
                 "p50, p99, max: a whole file".into(),
