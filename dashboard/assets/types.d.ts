@@ -119,7 +119,7 @@ export interface Pool {
   pool: number;
   name: string;
   in_use: boolean;
-  /** The scheme of an erasure pool, such as "6+3". There, k fragments count as one replica, and each further one as another. */
+  /** The scheme of an erasure pool, such as "6+3". Its first k fragments count as one replica. */
   erasure: string | null;
   replicas: number;
   pg_count: number;

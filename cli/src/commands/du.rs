@@ -39,7 +39,8 @@ pub struct Du {
     snapshots: bool,
     /// Show the disk space of the files with all their replicas and fragments, and how much of their data is
     /// erasure-coded. Data that files share counts for each
-    #[arg(long, conflicts_with_all = ["snapshots", "all", "max_depth", "total", "bytes", "kibibytes", "mebibytes", "apparent_size"])]
+    #[arg(long, conflicts_with_all = ["snapshots", "all", "max_depth", "total"])]
+    #[arg(conflicts_with_all = ["bytes", "kibibytes", "mebibytes", "apparent_size"])]
     stored: bool,
     #[command(flatten)]
     unix: UnixFlags,

@@ -94,7 +94,7 @@ fn draw(pool: PoolId, pg: PgId, disk: DiskId) -> u64 {
 /// The disks that the group's exception names are considered first, then all others in rendezvous order. Disks that are
 /// *in* are taken, no two of one host, and the last position from a second rack if all others are in one. If hosts run
 /// out, draining disks of further hosts follow, and then further disks of the same hosts (*crowded*). If disks run out,
-/// positions stay `None`. The groups of an erasure pool are never crowded, and the order of their target has no meaning.
+/// positions stay `None`. The groups of an erasure pool are never crowded, and their target has no order.
 ///
 /// This hashes every disk, unless the exception fills all positions.
 pub fn target(topology: &Topology, id: PoolId, pool: &Pool, pg: PgId) -> Vec<Option<DiskId>> {

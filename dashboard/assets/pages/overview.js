@@ -102,7 +102,7 @@ function redundancyTile({ status, capacity }) {
   const all = present.reduce((sum, { value }) => sum + value, 0);
   const where = worst.value === all ? "all" : `${count(worst.value)} of`;
   // The first k fragments count as one replica.
-  const more = worst.erasure ? parseInt(worst.erasure) - 1 : 0;
+  const more = worst.erasure ? parseInt(worst.erasure, 10) - 1 : 0;
   const up = worst.erasure && worst.copies === 0 ? `under ${more + 1}` : worst.copies + more;
   return tile(
     "Redundancy",

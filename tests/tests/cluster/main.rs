@@ -38,6 +38,7 @@ mod networks;
 mod overload;
 mod power_cut;
 mod python;
+mod quotas;
 mod retirement;
 mod s3;
 mod same_host;

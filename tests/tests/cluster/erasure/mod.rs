@@ -1,3 +1,4 @@
 //! Erasure coding: pools, conversion, reads and repair.
 
 mod pools;
+mod reads;
