@@ -117,6 +117,8 @@ codes! {
     NotSupported = 95 => Kind::Posix(95),
     /// ESTALE: the inode is gone.
     Stale = 116 => Kind::Posix(116),
+    /// EDQUOT: a directory's quota of bytes would be exceeded. See also [`Code::FileQuotaExceeded`].
+    QuotaExceeded = 122 => Kind::Posix(122),
 
     /// The server is overloaded or not ready yet. It did not execute the request.
     Overloaded = 1000 => Kind::Retry,
@@ -189,11 +191,20 @@ codes! {
 
     /// The configuration or identity is invalid. The text says what to change.
     Configuration = 8000 => Kind::Posix(22),
+    /// EDQUOT: a directory's quota of files would be exceeded.
+    FileQuotaExceeded = 8001 => Kind::Posix(122),
 
     /// An internal error in Quarry.
     Bug = 9000 => Kind::Bug,
     /// A code from a newer release.
     Unknown = 9001 => Kind::Bug,
+}
+
+impl Code {
+    /// Whether a quota of bytes or of files would be exceeded.
+    pub fn is_quota(self) -> bool {
+        matches!(self, Code::QuotaExceeded | Code::FileQuotaExceeded)
+    }
 }
 
 /// The result type used across crates.
@@ -400,6 +411,7 @@ mod tests {
         87 TooManySessions Posix(87)
         95 NotSupported Posix(95)
         116 Stale Posix(116)
+        122 QuotaExceeded Posix(122)
         1000 Overloaded Retry
         1001 NotLeader Retry
         1002 NotYet Retry
@@ -431,6 +443,7 @@ mod tests {
         7001 DamagedOnTheWay Malformed
         7002 TooNew Malformed
         8000 Configuration Posix(22)
+        8001 FileQuotaExceeded Posix(122)
         9000 Bug Bug
         9001 Unknown Bug
     ";

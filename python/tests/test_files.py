@@ -6,6 +6,7 @@ import io
 import os
 import pathlib
 import random
+import subprocess
 
 import fsspec
 import pytest
@@ -211,3 +212,11 @@ def test_a_snapshot_keeps_old_files_readable(fs: QuarryFileSystem, root: str, tm
     fs.delete_snapshot(root, "first")
     assert not fs.exists(old)
     assert fs.cat(f"{root}/d/f") == b"old"
+
+
+def test_an_exceeded_quota_is_edquot(fs: QuarryFileSystem, root: str) -> None:
+    subprocess.run([os.environ.get("QUARRY_BINARY", "quarry"), "quota", "set", root, "--bytes", "4"], check=True)
+    fs.pipe_file(f"{root}/fits", b"1234")
+    with pytest.raises(OSError) as caught:
+        fs.pipe_file(f"{root}/more", b"5")
+    assert (caught.value.errno, caught.value.code) == (errno.EDQUOT, "QuotaExceeded")

@@ -27,6 +27,8 @@ import org.apache.hadoop.hdfs.DistributedFileSystem;
 import org.apache.hadoop.hdfs.HdfsConfiguration;
 import org.apache.hadoop.hdfs.protocol.AclException;
 import org.apache.hadoop.hdfs.protocol.AlreadyBeingCreatedException;
+import org.apache.hadoop.hdfs.protocol.DSQuotaExceededException;
+import org.apache.hadoop.hdfs.protocol.NSQuotaExceededException;
 import org.apache.hadoop.hdfs.protocol.SnapshotAccessControlException;
 import org.apache.hadoop.hdfs.protocol.SnapshotException;
 import org.apache.hadoop.hdfs.server.namenode.SafeModeException;
@@ -53,6 +55,28 @@ public class Namespace {
   void makeDirectory(TestInfo test) throws IOException {
     dir = new Path("/" + test.getTestMethod().orElseThrow().getName());
     FS.mkdirs(dir);
+  }
+
+  /** The admin has limited the directory to 1.5 MiB and two files. */
+  @Test
+  void quotasAreShownAndEnforced() throws IOException {
+    assumeTrue(IS_QUARRY);
+    Path limited = new Path("/limited");
+    try (var out = FS.create(new Path(limited, "a"), true, 4096, (short) 1, 1 << 20)) {
+      out.write(new byte[1 << 20]);
+    }
+    var second = FS.create(new Path(limited, "b"), true, 4096, (short) 1, 1 << 20);
+    assertFails(DSQuotaExceededException.class, () -> {
+      second.write(1);
+      second.close();
+    });
+    assertFails(NSQuotaExceededException.class, () -> FS.mkdirs(new Path(limited, "c")));
+    var usage = FS.getQuotaUsage(limited);
+    assertEquals(List.of(3L, 3L, 9L << 19, 3L << 20),
+        List.of(usage.getQuota(), usage.getFileAndDirectoryCount(), usage.getSpaceQuota(), usage.getSpaceConsumed()));
+    assertFails(AccessControlException.class, () -> FS.setQuota(limited, 100, 1L << 40));
+    assertTrue(FS.delete(new Path(limited, "a"), false));
+    assertTrue(FS.mkdirs(new Path(limited, "c")));
   }
 
   @Test

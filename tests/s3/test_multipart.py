@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 from boto3.s3.transfer import TransferConfig
-from harness import MIB, PART, Bucket, Gateway, Key, checksum, contents, etag, quarry, refused, wait_until
+from harness import MIB, PART, ROOT, Bucket, Gateway, Key, checksum, contents, etag, quarry, refused, wait_until
 
 FIRST, LAST = contents(PART), contents(1000)
 
@@ -67,6 +67,22 @@ def test_an_upload_survives_its_gateway(bucket: Bucket, key: Key, start_gateway:
     assert response["ETag"] == joined_etag(FIRST, LAST)
     assert (response["ContentType"], response["Metadata"]) == ("text/csv", {"a": "b"})
     assert (uploads(bucket), bucket.keys()) == ([], [upload.key])
+
+
+@pytest.mark.gate
+def test_an_upload_can_fill_a_quota_exactly(bucket: Bucket) -> None:
+    quarry("quota", "set", f"{ROOT}/{bucket.name}", "--bytes", str(len(FIRST + LAST)))
+    upload = Upload.create(bucket)
+    upload.add(1, FIRST)
+    upload.add(2, LAST)
+    with refused("QuotaExceeded"):
+        upload.add(3, b"x")
+    upload.complete()
+    assert bucket.get_object(Key=upload.key)["Body"].read() == FIRST + LAST
+    with refused("QuotaExceeded"):
+        bucket.put("more")
+    bucket.delete_object(Key=upload.key)
+    bucket.put("more")
 
 
 def test_parts_can_be_replaced_reordered_and_left_out(bucket: Bucket) -> None:

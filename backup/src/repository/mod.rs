@@ -316,7 +316,7 @@ pub fn is_retained(error: &Error) -> bool {
 
 /// Whether an error of storing says that the store is full.
 pub fn is_full(error: &Error) -> bool {
-    matches!(error.code, Code::DiskFull | Code::ClusterFull)
+    matches!(error.code, Code::DiskFull | Code::ClusterFull) || error.code.is_quota()
 }
 
 /// Runs `work` on each item, at most `at_once` concurrently. The results are in no particular order.

@@ -492,6 +492,7 @@ impl Schedule<'_> {
                 let finishes = matches!(job, Job::FinishDirectory { .. });
                 if let Some(reason) = self.jobs.transfer.given_up()
                     && !(finishes && matches!(reason.code, Code::ClusterFull | Code::Io))
+                    && !(finishes && reason.code.is_quota())
                 {
                     self.abandon(directory, &pair);
                     continue;

@@ -85,8 +85,8 @@ pub struct Transfer {
     /// The number of consecutive failures without a reply.
     unanswered: AtomicUsize,
     is_full: AtomicBool,
-    /// The error with which the cluster refused this client's certificate.
-    revoked: OnceLock<Error>,
+    /// The error with which the cluster refused this client's certificate, or a file that exceeds a quota.
+    refusal: OnceLock<Error>,
     /// Copies within the cluster of files of several names, by what they were made from: for all trees of a command.
     copies: Mutex<HashMap<Source, InodeId>>,
 }
@@ -124,7 +124,7 @@ impl Transfer {
             listener: None,
             unanswered: AtomicUsize::new(0),
             is_full: AtomicBool::new(false),
-            revoked: OnceLock::new(),
+            refusal: OnceLock::new(),
             copies: Mutex::default(),
         }
     }
@@ -285,7 +285,7 @@ impl Transfer {
     /// consecutive files got no reply as there are concurrent jobs (at least two). One failure is not enough, because
     /// the session may have expired while this machine was suspended.
     pub fn given_up(&self) -> Option<Error> {
-        if let Some(error) = self.revoked.get() {
+        if let Some(error) = self.refusal.get() {
             return Some(error.clone().context("the remaining files were not tried"));
         }
         if self.is_full.load(Ordering::Relaxed) {
@@ -316,8 +316,8 @@ impl Transfer {
             Err(error) if error.code == Code::ClusterFull => {
                 self.is_full.store(true, Ordering::Relaxed);
             }
-            Err(error) if error.code == Code::WrongRole => {
-                self.revoked.get_or_init(|| error.clone());
+            Err(error) if error.code == Code::WrongRole || error.code.is_quota() => {
+                self.refusal.get_or_init(|| error.clone());
             }
             Err(error) if is_out_of_space(error) => {
                 self.is_disk_full.store(true, Ordering::Relaxed)

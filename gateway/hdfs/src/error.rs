@@ -33,6 +33,7 @@ classes! {
     Acl = "org.apache.hadoop.hdfs.protocol.AclException",
     AlreadyBeingCreated = "org.apache.hadoop.hdfs.protocol.AlreadyBeingCreatedException",
     DiskQuotaExceeded = "org.apache.hadoop.hdfs.protocol.DSQuotaExceededException",
+    NameQuotaExceeded = "org.apache.hadoop.hdfs.protocol.NSQuotaExceededException",
     PathComponentTooLong = "org.apache.hadoop.hdfs.protocol.FSLimitException$PathComponentTooLongException",
     SnapshotAccessControl = "org.apache.hadoop.hdfs.protocol.SnapshotAccessControlException",
     Snapshot = "org.apache.hadoop.hdfs.protocol.SnapshotException",
@@ -64,7 +65,8 @@ impl Class {
             Code::Invalid | Code::OutOfRange | Code::TooBig => Class::IllegalArgument,
             Code::NameTooLong => Class::PathComponentTooLong,
             Code::ReadOnly => Class::SnapshotAccessControl,
-            Code::ClusterFull | Code::DiskFull => Class::DiskQuotaExceeded,
+            Code::ClusterFull | Code::DiskFull | Code::QuotaExceeded => Class::DiskQuotaExceeded,
+            Code::FileQuotaExceeded => Class::NameQuotaExceeded,
             Code::NotSupported => Class::UnsupportedOperation,
             // This gateway is cut off or revoked, and another one may not be.
             Code::NotLeader | Code::WrongRole => Class::Standby,

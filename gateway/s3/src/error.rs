@@ -26,6 +26,10 @@ pub(crate) fn from_cluster(error: Error) -> S3Error {
         (Code::NotDirectory | Code::IsDirectory | Code::Exists | Code::NotEmpty, _) => {
             return custom("KeyConflict", StatusCode::CONFLICT, error.text);
         }
+        // As in Ceph's gateway. Clients would retry a 507.
+        (Code::QuotaExceeded | Code::FileQuotaExceeded, _) => {
+            return custom("QuotaExceeded", StatusCode::FORBIDDEN, error.text);
+        }
         (Code::ClusterFull, _) | (_, Kind::NoSpace) => {
             let status = StatusCode::INSUFFICIENT_STORAGE;
             return custom("InsufficientStorage", status, error.text);
@@ -94,6 +98,8 @@ mod tests {
             (Code::AccessDenied, 403),
             (Code::IsDirectory, 409),
             (Code::ClusterFull, 507),
+            (Code::QuotaExceeded, 403),
+            (Code::FileQuotaExceeded, 403),
         ] {
             assert_eq!(status(code), expected, "{code:?}");
         }

@@ -1,6 +1,7 @@
 //! Merges the parts of a read.
 
 use crate::state::read::part::{REMOVED_PAGE, check_settled};
+use quarry_common::wire::meta::quota::QUOTAS_PER_REPLY_MAX;
 use quarry_common::wire::meta::{GatewayAnswer, ReadReply, Settled};
 use quarry_common::{Error, Result};
 use std::collections::BTreeMap;
@@ -69,6 +70,11 @@ pub(super) fn add(whole: &mut ReadReply, part: ReadReply) -> Result<()> {
             );
         }
         (ReadReply::Schedules(all), ReadReply::Schedules(part)) => all.extend(part),
+        (ReadReply::Quotas(all), ReadReply::Quotas(part)) => {
+            all.extend(part);
+            all.sort_by_key(|status| status.dir);
+            all.truncate(QUOTAS_PER_REPLY_MAX);
+        }
         (
             ReadReply::Gateway(GatewayAnswer::Applied(anywhere)),
             ReadReply::Gateway(GatewayAnswer::Applied(there)),

@@ -108,6 +108,7 @@ fn is_scan(read: &Read) -> bool {
         | Read::GetXattr { .. }
         | Read::Blocker { .. }
         | Read::Open { .. }
+        | Read::Quotas { .. }
         | Read::Policy { .. } => false,
         _ => true,
     }

@@ -411,6 +411,7 @@ pub(super) fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
         | Op::ChangeSnapshot { .. }
         | Op::Undelete { .. }
         | Op::SetUndelete { .. }
+        | Op::SetQuota { .. }
         | Op::AddSchedule { .. }
         | Op::ChangeSchedule { .. }
         | Op::ReleaseUnnamed { .. }

@@ -16,6 +16,7 @@ use super::undelete;
 use crate::kv::{Family, KvRead, after_prefix, first_key};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::quota::Quota;
 use std::ops::ControlFlow;
 
 /// The limit on the work of one command, whatever it requests.
@@ -66,6 +67,7 @@ fn purge_orphan(txn: &mut Txn<'_>, inode: InodeId, left: &mut usize) -> OpResult
         }
         schedules::forget(txn, inode)?;
         undelete::set_period(txn, inode, &mut record, None);
+        super::quota::store(txn, inode, &mut record, Quota::NONE);
         if txn.get_bytes(Family::Usage, &keys::inode(inode))?.is_some() {
             txn.delete(Family::Usage, keys::inode(inode));
         }

@@ -79,7 +79,7 @@ impl UsageChange {
         self.bytes.wrapping_add(self.removed)
     }
 
-    fn add(&mut self, other: UsageChange) {
+    pub(super) fn add(&mut self, other: UsageChange) {
         // Wrapping: sums of what exists fit, and a sum on the way need not.
         self.bytes = self.bytes.wrapping_add(other.bytes);
         self.files = self.files.wrapping_add(other.files);
@@ -114,17 +114,39 @@ impl From<UsageChange> for UsageRecord {
 #[derive(Debug, Default)]
 pub struct UsageChanges {
     sums: BTreeMap<InodeId, UsageChange>,
-    /// What was noted, oldest first, to take it back.
-    noted: Vec<(InodeId, UsageChange)>,
+    /// The changes, oldest first, each with whether a quota may refuse it.
+    noted: Vec<(InodeId, UsageChange, bool)>,
 }
 
 impl UsageChanges {
     /// Something in `directory` changed.
     pub fn note(&mut self, directory: InodeId, change: UsageChange) {
+        self.push(directory, change, true);
+    }
+
+    /// Like [`UsageChanges::note`], for a change that follows from a deletion, and that no quota may refuse.
+    pub(super) fn note_exempt(&mut self, directory: InodeId, change: UsageChange) {
+        self.push(directory, change, false);
+    }
+
+    fn push(&mut self, directory: InodeId, change: UsageChange, is_charged: bool) {
         if change != UsageChange::default() {
             self.sums.entry(directory).or_default().add(change);
-            self.noted.push((directory, change));
+            self.noted.push((directory, change, is_charged));
         }
+    }
+
+    /// For each directory, the sum of the changes directly in it, and the sum of those that a quota may refuse.
+    pub(super) fn pending(&self) -> BTreeMap<InodeId, (UsageChange, UsageChange)> {
+        let mut pending: BTreeMap<InodeId, (UsageChange, UsageChange)> = BTreeMap::new();
+        for (directory, change, is_charged) in &self.noted {
+            let (all, charged) = pending.entry(*directory).or_default();
+            all.add(*change);
+            if *is_charged {
+                charged.add(*change);
+            }
+        }
+        pending
     }
 
     /// The present point.
@@ -134,7 +156,7 @@ impl UsageChanges {
 
     /// Forgets what was noted since `mark`.
     pub fn roll_back(&mut self, mark: usize) {
-        for (directory, change) in self.noted.drain(mark..) {
+        for (directory, change, _) in self.noted.drain(mark..) {
             self.sums
                 .entry(directory)
                 .or_default()

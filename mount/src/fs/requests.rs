@@ -604,14 +604,20 @@ impl Filesystem for FileSystem {
     }
 
     fn statfs(&self, request: &Request, _number: INodeNo, reply: ReplyStatfs) {
-        let work =
-            |state: Arc<MountState>| async move { Ok(state.space.get(&state.client).await?) };
+        let work = |state: Arc<MountState>| async move {
+            let root = state.inodes.root();
+            Ok(state.space.of_mount(&state.client, root).await?)
+        };
         let operation = Operation::uncached("statfs");
         self.answer(request, operation, reply, work, |_, reply, space| {
-            let (total, free) = (space.total / SPACE_UNIT, space.free / SPACE_UNIT);
-            let (files, files_free) = (space.files, space.files_free);
+            let (bytes, inodes) = space;
+            let [total, free, available] =
+                [bytes.total, bytes.free, bytes.available].map(|bytes| bytes / SPACE_UNIT);
+            let (files, files_free) = (inodes.total, inodes.available);
             let (unit, name_len) = (SPACE_UNIT as u32, NAME_LEN_MAX as u32);
-            reply.statfs(total, free, free, files, files_free, unit, name_len, unit);
+            reply.statfs(
+                total, free, available, files, files_free, unit, name_len, unit,
+            );
         });
     }
 

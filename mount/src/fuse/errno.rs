@@ -68,7 +68,7 @@ fn of(doing: &'static str, error: &Error) -> Errno {
     match errno {
         libc::EIO | libc::ENOSPC => tracing::warn!("{doing}: {error}"),
         // The errno does not say which limit was reached.
-        libc::ENFILE | libc::EUSERS | libc::ENOLCK | libc::EMLINK => {
+        libc::ENFILE | libc::EUSERS | libc::ENOLCK | libc::EMLINK | libc::EDQUOT => {
             tracing::warn!("{doing}: {error}");
         }
         _ => tracing::debug!("{doing}: {error}"),

@@ -92,6 +92,11 @@ fn coordination_runs() -> Result<()> {
 }
 
 #[test]
+fn quotas_runs() -> Result<()> {
+    run_examples("docs/quotas.md")
+}
+
+#[test]
 fn shards_runs() -> Result<()> {
     run_examples("docs/shards.md")
 }

@@ -97,6 +97,23 @@ impl Client {
         }
     }
 
+    /// Like [`Client::write_lease`], before the holder starts a block. A file without a stored layout has blocks of
+    /// `default_len` bytes.
+    ///
+    /// # Errors
+    /// `QuotaExceeded` if a quota has no space for a whole block; `Stale` if the file is gone.
+    pub async fn write_lease_for_block(
+        &self,
+        inode: InodeId,
+        default_len: u64,
+    ) -> Result<Option<WriteLease>> {
+        let read = GatewayRead::LeaseForBlock { inode, default_len };
+        match self.gateway_read(read).await? {
+            GatewayAnswer::Lease(lease) => Ok(lease),
+            _ => Err(unexpected("a write lease")),
+        }
+    }
+
     /// Reports that a holder of leases is alive. This writes nothing to the log.
     ///
     /// # Errors

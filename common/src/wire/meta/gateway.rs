@@ -131,6 +131,9 @@ pub enum GatewayRead {
     ),
     /// A page of a tree, in the order of an object store.
     Keys(Box<KeyQuery>),
+    /// Like `Lease`, and answered alike, before the holder starts a block. Fails with `QuotaExceeded` unless a whole
+    /// block fits. A file without a [`Layout`] has blocks of `default_len` bytes.
+    LeaseForBlock { inode: InodeId, default_len: u64 },
 }
 
 /// The answer to a [`GatewayRead`].

@@ -78,6 +78,13 @@ impl MetaAnswer {
             Err(error) if error.code == Code::NotLeader && revision >= Revision::V2 => {
                 codec::encode(&(self, leader_named(error).map(ServerAddress::from)))
             }
+            // The first release does not know these codes, and would report an I/O error.
+            Err(error) if error.code.is_quota() && revision == Revision::V1 => {
+                codec::encode(&MetaAnswer {
+                    result: Err(Error::new(Code::ClusterFull, error.text.clone())),
+                    ..self.clone()
+                })
+            }
             _ => codec::encode(self),
         }
     }
@@ -110,6 +117,22 @@ mod tests {
     const SENTENCE: &str =
         "this one does not lead; it takes metaserver 13 at meta-13:7410 for the leader";
     const NO_LEADER: &str = "this one does not lead, and nobody is known to: try again";
+
+    #[test]
+    fn a_client_of_the_first_release_sees_an_exceeded_quota_as_a_full_cluster() {
+        for code in [Code::QuotaExceeded, Code::FileQuotaExceeded] {
+            let sent = MetaAnswer {
+                version: Version(1),
+                epoch: Epoch(1),
+                result: Err(Error::new(code, "text")),
+                watched: None,
+            };
+            for (revision, seen) in [(Revision::V1, Code::ClusterFull), (Revision::V2, code)] {
+                let received = MetaAnswer::decode(&sent.encode(revision)).unwrap();
+                assert_eq!(received.result, Err(Error::new(seen, "text")));
+            }
+        }
+    }
 
     /// A verbatim copy of the parser in the first release. Do not change it.
     fn released_leader_named(error: &Error) -> Option<(ServerId, &str)> {

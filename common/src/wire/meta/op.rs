@@ -231,6 +231,11 @@ pub enum Op {
         mode: NewMode,
         shard: ShardId,
     },
+    /// Changes the quota of a directory (superuser only). → `Nothing`
+    SetQuota {
+        dir: InodeId,
+        change: super::quota::QuotaChange,
+    },
 }
 
 impl Op {
@@ -242,6 +247,7 @@ impl Op {
             | Op::PublishPath(_)
             | Op::Object(_)
             | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. }
             | Op::Publish(Publish {
                 contents: Contents::Shared(_),
                 ..

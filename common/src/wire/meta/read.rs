@@ -145,6 +145,10 @@ pub enum Read {
         view: View,
         read: super::border::BorderRead,
     },
+    /// The quotas of a directory and of those above it, the nearest first. → `Quotas`
+    Quotas { dir: InodeId },
+    /// A page of all quotas, in the order of their directories' ids (superuser only). → `Quotas`
+    AllQuotas { after: InodeId },
 }
 
 impl Read {
@@ -172,6 +176,8 @@ impl Read {
             | Read::SnapshotUsage { .. }
             | Read::Removed { .. }
             | Read::Policy { .. }
+            | Read::Quotas { .. }
+            | Read::AllQuotas { .. }
             | Read::Schedules { .. }
             | Read::Settled { .. } => View::Live,
         }
@@ -244,6 +250,8 @@ pub enum ReadReply {
     Border(Box<super::border::Border>),
     /// Inodes, described for a key listing.
     KeyEntries(Vec<super::key_listing::KeyEntry>),
+    /// Quotas and their usage.
+    Quotas(Vec<super::quota::QuotaStatus>),
 }
 
 /// The result of resolving a path.

@@ -35,6 +35,7 @@ impl Op {
             | Op::ChangeSnapshot { dir: inode, .. }
             | Op::Undelete { dir: inode, .. }
             | Op::SetUndelete { dir: inode, .. }
+            | Op::SetQuota { dir: inode, .. }
             | Op::AddSchedule { dir: inode, .. }
             | Op::ChangeSchedule { dir: inode, .. }
             | Op::PurgeRemoved { dir: inode, .. }
@@ -107,11 +108,15 @@ impl Read {
             | Read::SnapshotUsage { dir: inode }
             | Read::Removed { dir: inode, .. }
             | Read::Policy { dir: inode }
+            | Read::Quotas { dir: inode }
             | Read::Settled { dir: inode } => Some(*inode),
             Read::Stat { inodes, .. } | Read::Paths { inodes, .. } => inodes.first().copied(),
             Read::Schedules { dir } => *dir,
+            Read::AllQuotas { .. } => None,
             Read::Gateway { read, .. } => match read {
-                GatewayRead::Lease(inode) => Some(*inode),
+                GatewayRead::Lease(inode) | GatewayRead::LeaseForBlock { inode, .. } => {
+                    Some(*inode)
+                }
                 GatewayRead::Applied(_) => None,
                 GatewayRead::Layouts(inodes) => inodes.first().copied(),
                 GatewayRead::Chunks(ranges) => ranges.first().map(|range| range.inode),

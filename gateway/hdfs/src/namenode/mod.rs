@@ -141,6 +141,7 @@ table! {
         "setPermission" => attributes::set_permission,
         "setOwner" => attributes::set_owner,
         "setTimes" => attributes::set_times,
+        "setQuota" => usage::set_quota,
         "setReplication" => attributes::set_replication,
         "setAcl" => acls::set_acl,
         "modifyAclEntries" => acls::modify_acl_entries,

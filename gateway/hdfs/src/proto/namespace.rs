@@ -117,6 +117,13 @@ messages! {
         3: required uint64 space_consumed: u64,
         4: required uint64 space_quota: u64,
     }
+    SetQuotaRequest = "hdfs.SetQuotaRequestProto" {
+        1: required string path: String,
+        2: required uint64 namespace_quota: u64,
+        3: required uint64 storagespace_quota: u64,
+        4: optional int32 storage_type: i32, // StorageType
+    }
+    SetQuotaResponse = "hdfs.SetQuotaResponseProto" {}
     GetPreferredBlockSizeRequest = "hdfs.GetPreferredBlockSizeRequestProto" {
         1: required string filename: String,
     }

@@ -2,7 +2,7 @@
 //!
 //! No timer watches a lease. The limits are applied when another client has an interest in the file.
 
-use crate::blocks::BlockId;
+use crate::blocks::{BlockId, DEFAULT_LAYOUT};
 use crate::call::Call;
 use crate::error::{Class, RemoteError, Result};
 use crate::namenode::paths;
@@ -37,7 +37,28 @@ pub(super) async fn own_lease(
     inode: InodeId,
     holder: &str,
 ) -> Result<WriteLease> {
-    let lease = call.client.write_lease(inode).await;
+    held(call, name, call.client.write_lease(inode).await, holder)
+}
+
+/// Like [`own_lease`], and refuses a new block that does not fit into a quota, as HDFS does.
+pub(super) async fn own_lease_for_block(
+    call: &Call,
+    name: &str,
+    inode: InodeId,
+    holder: &str,
+) -> Result<WriteLease> {
+    let lease = call
+        .client
+        .write_lease_for_block(inode, DEFAULT_LAYOUT.block_size);
+    held(call, name, lease.await, holder)
+}
+
+fn held(
+    call: &Call,
+    name: &str,
+    lease: quarry_common::Result<Option<WriteLease>>,
+    holder: &str,
+) -> Result<WriteLease> {
     let lease = lease.map_err(|error| RemoteError::from(error).context(name))?;
     lease
         .filter(|lease| lease.uid == call.caller.uid && lease.holder == holder)

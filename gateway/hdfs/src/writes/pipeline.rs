@@ -1,6 +1,6 @@
 //! Names the blocks of a file that is being written, and the gateways of their pipelines.
 
-use super::leases::{check_length, own_lease, written_file};
+use super::leases::{check_length, own_lease, own_lease_for_block, written_file};
 use crate::blocks::{self, Access, BlockId, Nodes, PIPELINE_LEN, located_block};
 use crate::call::Call;
 use crate::error::{Class, Result};
@@ -24,7 +24,7 @@ fn bounded<T>(list: &[T]) -> &[T] {
 pub(crate) async fn add_block(call: &Call, request: AddBlockRequest) -> Result<AddBlockResponse> {
     let src = &request.src;
     let inode = written_file(call, src, request.file_id).await?;
-    let lease = own_lease(call, src, inode, &request.client_name).await?;
+    let lease = own_lease_for_block(call, src, inode, &request.client_name).await?;
     if let Some(previous) = &request.previous {
         check_length(src, lease.length, BlockId::end_of(previous)?)?;
     }

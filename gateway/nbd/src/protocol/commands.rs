@@ -71,6 +71,7 @@ impl From<Error> for Failure {
         let errno = match error.code {
             Code::ReadOnly | Code::AccessDenied | Code::NotPermitted => Errno::NotPermitted,
             Code::ClusterFull | Code::DiskFull | Code::FileTooBig => Errno::NoSpace,
+            code if code.is_quota() => Errno::NoSpace,
             _ => Errno::Io,
         };
         Failure {

@@ -2,7 +2,7 @@
 
 use super::checksums::Scheme;
 use super::manifest::{self, Manifest};
-use super::names::{PARTS_MAX, UploadId};
+use super::names::{PARTS_MAX, UploadId, part_name};
 use super::staging;
 use super::upload::{self, Part, Upload};
 use crate::context::Context;
@@ -11,6 +11,7 @@ use crate::{error, key};
 use quarry_client::Client;
 use quarry_common::Code;
 use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::limits::LIST_OPS_MAX;
 use quarry_common::wire::meta::{CloneRange, Contents, Expectation, Op, View};
 use s3s::dto::{CompleteMultipartUploadInput, CompleteMultipartUploadOutput, ETag};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result, s3_error};
@@ -95,7 +96,17 @@ async fn complete(
             Some(&digest),
             &upload.record.metadata,
         );
-        let applied = staging::apply(client, vec![upload.dir.end(), put.into()]).await;
+        let mut ops = vec![upload.dir.end(), put.into()];
+        let mut applied = staging::apply(client, ops.clone()).await;
+        // The parts count against a quota too. If they go in the same step, it need not hold the object twice.
+        let is_over_quota = applied.as_ref().is_err_and(|error| error.code.is_quota());
+        if is_over_quota && ops.len() + parts.len() <= LIST_OPS_MAX {
+            ops.extend(parts.iter().map(|part| Op::Unlink {
+                parent: upload.dir.inode,
+                name: part_name(part.number).into_bytes(),
+            }));
+            applied = staging::apply(client, ops).await;
+        }
         applied.map_err(|error| target.error(error))
     };
     if let Err(error) = Box::pin(published).await {

@@ -4,7 +4,7 @@ use super::{AppliedCommand, encode_answer, whole};
 use crate::state::command::{Answer, Reply};
 use crate::state::session::Request;
 use crate::state::txn::{Actor, Txn};
-use crate::state::{delegation, ops, prepared};
+use crate::state::{delegation, ops, prepared, quota};
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::token::Receipt;
@@ -60,10 +60,16 @@ pub(super) fn mutate(
 }
 
 fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
+    let has_quotas = quota::begin(txn)?;
+    let run = |txn: &mut Txn<'_>| {
+        let reply = ops::run(txn, actor, op)?;
+        if has_quotas {
+            quota::check(txn)?;
+        }
+        Ok(reply)
+    };
     let result = delegation::unless_delegated(txn, actor.session, op, |txn| {
-        prepared::unless_locked(txn, |txn| {
-            txn.unless_crossing(|txn| whole(txn, |txn| ops::run(txn, actor, op)))
-        })
+        prepared::unless_locked(txn, |txn| txn.unless_crossing(|txn| whole(txn, run)))
     });
     Ok(match result? {
         Err(roots) => Attempt::Deferred(Reply::Recall(roots)),

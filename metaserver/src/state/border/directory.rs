@@ -6,7 +6,7 @@ use crate::state::op_error::OpResult;
 use crate::state::ops::{snapshot, undelete::set_period};
 use crate::state::records::InodeRecord;
 use crate::state::txn::{Actor, Txn};
-use crate::state::{keys, schedules, undelete};
+use crate::state::{keys, quota, schedules, undelete};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::SnapshotChange;
 use quarry_common::{Code, Error};
@@ -37,6 +37,7 @@ pub(super) fn change(
             Ok(())
         }
         DirectoryChange::SetUndelete(seconds) => set_period(txn, actor, dir, *seconds).map(drop),
+        DirectoryChange::SetQuota(change) => quota::set(txn, actor, dir, *change),
         DirectoryChange::DropShadows => forget_shadows(txn, dir, record),
     }
 }
@@ -52,6 +53,7 @@ fn change_shadow(txn: &mut Txn<'_>, dir: InodeId, change: &DirectoryChange) -> O
             dropped.try_for_each(|at| erase_if_taken(txn, dir, *at))
         }
         DirectoryChange::SetUndelete(seconds) => shadows::set_period(txn, dir, *seconds),
+        DirectoryChange::SetQuota(change) => shadows::set_quota(txn, dir, *change),
         DirectoryChange::DropShadows => {
             check_nothing_kept(txn, dir)?;
             shadows::delete(txn, dir)

@@ -128,6 +128,9 @@ impl Lowering<'_, '_> {
                 at,
                 change: SnapshotChange::Delete,
             } => self.change_directory(*dir, DirectoryChange::DeleteSnapshot(*at)),
+            Op::SetQuota { dir, change } => {
+                self.change_directory(*dir, DirectoryChange::SetQuota(*change))
+            }
             Op::SetUndelete { dir, seconds } => {
                 self.change_directory(*dir, DirectoryChange::SetUndelete(*seconds))
             }
@@ -394,6 +397,7 @@ impl Lowering<'_, '_> {
                 dir: at,
                 at: Entry::new(record.parent, &record.name),
                 undelete: record.undelete,
+                quota: record.quota(),
             });
             if at == InodeId::ROOT {
                 break;

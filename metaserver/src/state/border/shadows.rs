@@ -1,8 +1,9 @@
 //! Creates, moves and deletes the shadows of foreign directories.
 //!
-//! A shadow is an inode record with only what walks to the root need: the parent, the name, the undelete period, and
-//! the fields that decide which snapshots hold it. It has no history, no entries and no permissions. Each shard keeps
-//! its own `linked_at` and `past`, because they refer to its own versions and to the snapshots that it has recorded.
+//! A shadow is an inode record with only what walks to the root need: the parent, the name, the undelete period, the
+//! quota, and the fields that decide which snapshots hold it. It has no history, no entries and no permissions. Each
+//! shard keeps its own `linked_at` and `past`, because they refer to its own versions and to the snapshots that it has
+//! recorded.
 //!
 //! A shard that holds a directory, as its owner or as a shadow, holds every directory above it.
 
@@ -12,11 +13,12 @@ use crate::state::op_error::OpResult;
 use crate::state::records::{Flags, InodeRecord};
 use crate::state::txn::{Txn, load};
 use crate::state::usage::{self, UsageChange};
-use crate::state::{history, keys};
+use crate::state::{history, keys, quota};
 use quarry_common::Result;
 use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::FileKind;
+use quarry_common::wire::meta::quota::{Quota, QuotaChange};
 
 /// The other shards that shadow a directory of this shard. Empty if there is no such directory.
 pub fn shadowing_shards(state: &dyn KvRead, dir: InodeId) -> Result<ShardSet> {
@@ -46,6 +48,7 @@ pub(super) fn add(txn: &mut Txn<'_>, shard: ShardId, ancestors: &[Ancestor]) -> 
 pub(super) fn note_shadow(txn: &mut Txn<'_>, ancestor: &Ancestor, shard: ShardId) -> OpResult<()> {
     let mut record = txn.find_ancestor(ancestor.dir)?.ok_or_else(outdated)?;
     require(is_named(&record, &ancestor.at) && record.undelete == ancestor.undelete)?;
+    require(record.quota() == ancestor.quota)?;
     record.set_shadowed_by(record.shadowed_by().with(shard));
     // Clients and snapshots see no change, so the record keeps its version.
     txn.put(Family::Inodes, keys::inode(ancestor.dir), &record);
@@ -62,6 +65,7 @@ fn create(txn: &mut Txn<'_>, ancestor: &Ancestor) -> OpResult<()> {
     let mut shadow = InodeRecord::new(FileKind::Directory, 0, Uid(0), Gid(0), Version(0), Nanos(0));
     shadow.flags.set(Flags::SHADOW, true);
     shadow.undelete = ancestor.undelete;
+    quota::store(txn, ancestor.dir, &mut shadow, ancestor.quota);
     // No older snapshot holds an inode of this shard through it, so `past` starts empty.
     enter(txn, &mut shadow, &ancestor.at);
     txn.put(Family::Inodes, keys::inode(ancestor.dir), &shadow);
@@ -128,9 +132,19 @@ pub(super) fn set_period(txn: &mut Txn<'_>, dir: InodeId, seconds: Option<u32>) 
     Ok(())
 }
 
+/// Follows a change of the directory's quota.
+pub(super) fn set_quota(txn: &mut Txn<'_>, dir: InodeId, change: QuotaChange) -> OpResult<()> {
+    let mut shadow = find(txn, dir)?;
+    let changed = shadow.quota().changed(change);
+    quota::store(txn, dir, &mut shadow, changed);
+    txn.put(Family::Inodes, keys::inode(dir), &shadow);
+    Ok(())
+}
+
 /// Deletes the shadow of a removed directory.
 pub(super) fn delete(txn: &mut Txn<'_>, dir: InodeId) -> OpResult<()> {
-    find_removed(txn, dir)?;
+    let mut shadow = find_removed(txn, dir)?;
+    quota::store(txn, dir, &mut shadow, Quota::NONE);
     txn.forget_derived();
     txn.delete(Family::Usage, keys::inode(dir));
     txn.delete(Family::Inodes, keys::inode(dir));

@@ -9,6 +9,7 @@ use crate::state::schedules;
 use crate::state::transaction::Update;
 use quarry_common::ids::{Gid, InodeId, SessionId, ShardId, Uid, Version};
 use quarry_common::time::Nanos;
+use quarry_common::wire::meta::quota::{Quota, QuotaChange};
 use quarry_common::wire::meta::{FileKind, Op};
 use serde::{Deserialize, Serialize};
 
@@ -159,6 +160,8 @@ pub struct Ancestor {
     pub at: Entry,
     /// Its undelete period in seconds, if it sets one.
     pub undelete: Option<u32>,
+    /// Its quota.
+    pub quota: Quota,
 }
 
 /// The attributes that an inode gets together with its first name.
@@ -189,6 +192,8 @@ pub enum DirectoryChange {
     SetUndelete(Option<u32>),
     /// Deletes the shadows of a removed directory. `NotEmpty` while any shard has removed names in it.
     DropShadows,
+    /// Changes the quota.
+    SetQuota(QuotaChange),
 }
 
 impl Step {

@@ -25,6 +25,7 @@ use quarry_common::wire::meta::delegation::{
     DELEGATED_DEPTH_MAX, DELEGATED_INODES_MAX, DELEGATED_RANGES_MAX, DELEGATIONS_MAX,
     DELEGATIONS_PER_SESSION_MAX, DelegationOp, DelegationReply, Grant, InodeRange,
 };
+use quarry_common::wire::meta::quota::Quota;
 use quarry_common::wire::meta::{NewMode, Op, OpReply};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
@@ -161,12 +162,15 @@ fn make(
 }
 
 /// `parent` and all directories above it. `None` if they are too many, if they do not lead to `/`, or if one has a
-/// storage policy or a quota project, which the holder could not apply.
+/// storage policy or a quota, which the holder could not apply.
 fn delegable_path(txn: &Txn<'_>, parent: InodeId) -> OpResult<Option<Vec<InodeId>>> {
     let (mut path, mut next) = (Vec::new(), Some(parent));
     while let Some(dir) = next {
         let record = txn.referred_ancestor(dir)?;
         if path.len() == DELEGATED_DEPTH_MAX || record.policy != 0 || record.project != 0 {
+            return Ok(None);
+        }
+        if record.quota() != Quota::NONE {
             return Ok(None);
         }
         path.push(dir);

@@ -169,6 +169,10 @@ pub fn dispatch(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpRep
             let reply = undelete::set_period(txn, actor, *dir, *seconds)?;
             border::check_directory_unshadowed(txn, *dir).map(|()| reply)
         }
+        Op::SetQuota { dir, change } => {
+            super::quota::set(txn, actor, *dir, *change)?;
+            border::check_directory_unshadowed(txn, *dir).map(|()| OpReply::Nothing)
+        }
         Op::AddSchedule { dir, plan } => schedules::add(txn, actor, *dir, plan),
         Op::ChangeSchedule {
             dir,

@@ -13,8 +13,8 @@ use quarry_common::ids::InodeId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The inode that a key belongs to, and the rest of the key. Usage and access times belong to none: they never decide
-/// whether an operation succeeds.
+/// The inode that a key belongs to, and the rest of the key. Access times belong to none, and neither does usage: it
+/// decides whether an operation succeeds only through a quota, which is locked separately.
 pub(super) fn inode_of(family: Family, key: &[u8]) -> Option<(InodeId, &[u8])> {
     use Family::{Dentries, Extents, Inodes, Names, Removed, Schedules, Snapshots, Xattrs};
     match family {
@@ -51,6 +51,11 @@ impl ReadSet {
     /// Notes that the command depends on all of an inode's record.
     pub(crate) fn note_checked(&self, inode: InodeId) {
         self.add(Resource::Inode(inode), Mode::Read);
+    }
+
+    /// Notes that the command increases the usage of a directory with a quota. No read waits for that.
+    pub(crate) fn note_charged(&self, dir: InodeId) {
+        self.add(Resource::Inode(dir), Mode::Write(Change::default()));
     }
 
     fn add(&self, resource: Resource, mode: Mode) {
@@ -164,6 +169,7 @@ fn moves(before: Option<&[u8]>, after: Option<&[u8]>) -> Result<bool> {
     let new = InodeRecord::from_bytes(after)?;
     Ok(!new.is_directory()
         || (old.parent, &old.name, old.links) != (new.parent, &new.name, new.links)
+        || old.quota() != new.quota()
         || (old.undelete, old.policy) != (new.undelete, new.policy))
 }
 

@@ -27,7 +27,7 @@ use super::keys::{self, SystemKey};
 use super::op_error::{OpError, OpResult};
 use super::records::Record;
 use super::txn::{Actor, Txn, load};
-use super::{delegation, session};
+use super::{delegation, quota, session};
 use crate::commit::TxnId;
 use crate::kv::{Family, KvRead, read_all};
 use bytes::Bytes;
@@ -203,6 +203,7 @@ pub fn prepare(txn: &mut Txn<'_>, id: TxnId, part: Part) -> Result<Result<(), Ve
 fn rehearse(txn: &mut Txn<'_>, part: &Part) -> Result<(Footprint, Vec<InodeId>, Result<()>)> {
     // Snapshots and removed trees store the usage of their directory.
     txn.settle_usage()?;
+    quota::begin(txn)?;
     let mark = txn.mark();
     // A cached result would hide the reads that it depends on.
     txn.forget_derived();
@@ -210,7 +211,8 @@ fn rehearse(txn: &mut Txn<'_>, part: &Part) -> Result<(Footprint, Vec<InodeId>, 
     txn.record_reads();
     let (result, entered) = delegation::entered_by(txn, |txn| {
         facts::check(txn, &part.facts)?;
-        part.run_steps(txn)
+        part.run_steps(txn)?;
+        quota::check(txn)
     });
     let reads = txn.take_reads();
     let result = match result {

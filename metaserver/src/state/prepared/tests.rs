@@ -10,6 +10,7 @@ use crate::state::testing::{World, no_capability, refusal, root};
 use quarry_common::ids::{RequestNumber, ShardId};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::delegation::DelegationOp;
+use quarry_common::wire::meta::quota::{LimitChange, QuotaChange};
 use quarry_common::wire::meta::{Expectation, Op, Read, ReadReply, RenameMode, SetAttr, View};
 use std::sync::{Arc, Mutex};
 
@@ -535,4 +536,33 @@ fn the_commit_is_audited_once_under_the_user_of_another_shards_session() {
     let record: serde_json::Value = serde_json::from_slice(&log.0.lock().unwrap()).unwrap();
     let fields = ["op", "user", "path", "to"].map(|key| record[key].as_str().unwrap());
     assert_eq!(fields, ["rename", "bob", "/a/f", "/b/g"]);
+}
+
+#[test]
+fn a_part_keeps_the_quota_that_it_needs_until_it_commits() {
+    let mut shard = Shard::new();
+    let (a, sub, b) = (shard.a, shard.sub, shard.b);
+    shard.world.put(b, "g", b"");
+    let deep = shard.world.mkdir(&root(), a, "deep", 0o755).unwrap().inode;
+    let limit = |files| Op::SetQuota {
+        dir: a,
+        change: QuotaChange {
+            files: LimitChange::Set(files),
+            ..QuotaChange::default()
+        },
+    };
+    let move_in = || rename((b, "g"), (sub, "g"));
+    shard.world.op(&root(), limit(3)).unwrap();
+    let veto = shard.veto(move_in());
+    assert!(matches!(veto, Veto::Refused(error) if error.code == Code::FileQuotaExceeded));
+
+    shard.world.op(&root(), limit(4)).unwrap();
+    let prepared = shard.prepare(move_in());
+    assert!(shard.is_locked(create(deep, "h")));
+    assert!(shard.is_locked(limit(0)));
+    assert!(!shard.waits(stat(View::Live, a)));
+    shard.commit(prepared);
+    let refused = shard.world.op(&root(), create(deep, "h"));
+    assert_eq!(refusal(refused), Code::FileQuotaExceeded);
+    shard.assert_nothing_is_locked();
 }

@@ -11,6 +11,7 @@ pub(crate) mod object;
 mod open;
 pub mod part;
 mod path;
+mod quota;
 mod removed;
 mod snapshots;
 pub mod usage;
@@ -196,6 +197,8 @@ impl Reader<'_> {
                 self.part(read)
             }
             Read::Policy { dir } => self.policy(*dir),
+            Read::Quotas { dir } => self.quotas(*dir),
+            Read::AllQuotas { after } => self.all_quotas(*after),
             Read::Schedules { dir } => self.schedules(*dir),
             Read::Gateway { read, .. } => self.gateway(read),
             Read::Files { read, .. } => self.files(read, capability),

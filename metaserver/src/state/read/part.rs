@@ -28,6 +28,7 @@ pub fn other_shards(state: &dyn KvRead, read: &Read) -> Result<Vec<ShardId>> {
         | Read::Removed { dir, .. }
         | Read::Settled { dir } => Ok(border::shadowing_shards(state, *dir)?.iter().collect()),
         Read::Schedules { dir: None }
+        | Read::AllQuotas { .. }
         | Read::Gateway {
             read: GatewayRead::Applied(_),
             ..
@@ -93,6 +94,7 @@ impl Reader<'_> {
             Read::Removed { dir, after } => self.removed(*dir, after.as_ref()),
             Read::Settled { dir } => self.settled(*dir),
             Read::Schedules { dir } => self.schedules(*dir),
+            Read::AllQuotas { after } => self.all_quotas(*after),
             Read::Stat { inodes, .. } => self.stat(inodes).map(ReadReply::Attrs),
             Read::Gateway { read, .. } => self.gateway(read),
             _ => Err(Error::new(

@@ -21,7 +21,7 @@ pub use update::Update;
 use super::op_error::{OpError, OpResult};
 use super::refusal::stored_text;
 use super::txn::{Actor, Txn};
-use super::{ops, planning, session};
+use super::{ops, planning, quota, session};
 use quarry_common::limits::{LINKS_MAX, TRANSACTION_ENTRIES_MAX, TRANSACTION_STEPS_MAX};
 use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Transaction};
 use quarry_common::{Code, Error};
@@ -89,12 +89,15 @@ impl<'r, 't> Run<'r, 't> {
             let checked = planning::unless_incomplete(self.txn, checked);
             checked.map_err(|error| (Position::Condition(at), error))?;
         }
+        let mut last = 0;
         for (at, step) in (0..).zip(&transaction.steps) {
             let applied = self.step(step);
             let applied = planning::unless_incomplete(self.txn, applied);
             applied.map_err(|error| (Position::Step(at), error))?;
+            last = at;
         }
-        Ok(())
+        // Only the net effect counts, so it is the last step that fails.
+        quota::check_so_far(self.txn).map_err(|error| (Position::Step(last), error))
     }
 
     /// Runs an operation. Every change goes through here or is an [`Update`], so that a dry run can record it.

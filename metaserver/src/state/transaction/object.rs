@@ -20,6 +20,7 @@ use quarry_common::wire::meta::object::{
     IMPLICIT, MARKER, METADATA_XATTR, OBJECT_XATTR, ObjectOp, ObjectPath, ObjectPut, TAGS_XATTR,
     stamp,
 };
+use quarry_common::wire::meta::quota::Quota;
 use quarry_common::wire::meta::{
     Attr, Contents, Expected, FileKind, NewMode, Op, OpReply, Publish, XattrMode,
 };
@@ -244,8 +245,8 @@ impl Run<'_, '_> {
         Ok(())
     }
 
-    /// Removes a directory if it is empty and implicit, has no snapshots, schedules or undelete period of its own, and
-    /// the caller may remove it. Returns whether it was removed.
+    /// Removes a directory if it is empty and implicit, has no snapshots, schedules, quota or undelete period of its
+    /// own, and the caller may remove it. Returns whether it was removed.
     fn prune(&mut self, parent: InodeId, name: &[u8], dir: InodeId) -> OpResult<bool> {
         let record = self.txn.referred_inode(dir)?;
         if record.entries > 0 {
@@ -253,6 +254,9 @@ impl Run<'_, '_> {
             return Ok(false);
         }
         if record.undelete.is_some() || self.xattr(dir, OBJECT_XATTR)? != IMPLICIT {
+            return Ok(false);
+        }
+        if record.quota() != Quota::NONE {
             return Ok(false);
         }
         let planned = schedules(self.txn.state(), Some(dir)).map_err(OpError::Broken)?;

@@ -7,7 +7,7 @@ use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::OpError;
 use crate::state::prepared::{self, ReadSet};
 use crate::state::records::NumberRecord;
-use quarry_common::ids::{ShardId, Version};
+use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::{Code, Error, Result};
 
@@ -20,11 +20,13 @@ pub fn shard_of(state: &dyn KvRead) -> Result<ShardId> {
     number.map(ShardId).map_err(damaged)
 }
 
-/// The facts about its shard that every mutation needs. No mutation changes them.
+/// The facts about its shard that every mutation needs.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::state) struct ShardState {
     id: ShardId,
     has_prepared: bool,
+    /// Whether any directory has a quota. `None` until the next mutation has found out.
+    pub has_quotas: Option<bool>,
 }
 
 impl Txn<'_> {
@@ -44,6 +46,7 @@ impl Txn<'_> {
         self.shard_state = ShardState {
             id: shard_of(self.state())?,
             has_prepared: prepared::any(self.state())?,
+            ..self.shard_state
         };
         Ok(())
     }
@@ -82,6 +85,13 @@ impl Txn<'_> {
     /// Records all reads until [`Txn::take_reads`].
     pub(in crate::state) fn record_reads(&mut self) {
         self.state.reads = Some(ReadSet::default());
+    }
+
+    /// Notes that the command uses more of a directory's quota, which excludes a prepared transaction that does too.
+    pub(in crate::state) fn lock_quota(&self, dir: InodeId) {
+        if let Some(reads) = &self.state.reads {
+            reads.note_charged(dir);
+        }
     }
 
     pub(in crate::state) fn take_reads(&mut self) -> ReadSet {

@@ -68,7 +68,11 @@ fn calls_and_their_retries_have_the_results_of_hdfs() -> Result<()> {
         }
         Ok(())
     })?;
-    run_suite(site.hadoop.java("Suite").arg("Namespace"), 10, &[])
+    site.dev.ok(["mkdir", "-m", "777", "/limited"])?;
+    let limits = ["--bytes", "1536K", "--files", "2"];
+    site.dev
+        .ok([&["quota", "set", "/limited"][..], &limits].concat())?;
+    run_suite(site.hadoop.java("Suite").arg("Namespace"), 11, &[])
 }
 
 mod long {

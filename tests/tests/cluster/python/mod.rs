@@ -44,6 +44,7 @@ fn pytest(selection: &str) -> Result<()> {
         .env("HOME", scratch)
         .env("TMPDIR", scratch)
         .env("PATH", "/usr/sbin:/usr/bin")
+        .env("QUARRY_BINARY", quarry())
         .env("PYTHONPATH", &packages)
         .env("PYTHONDONTWRITEBYTECODE", "1")
         .env("QUARRY_CLUSTER", sandbox.dev.client_file()))?;

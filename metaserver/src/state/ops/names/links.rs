@@ -10,7 +10,7 @@ use crate::state::records::{InodeRecord, NameRecord};
 use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::Txn;
 use crate::state::usage::{self, UsageChange};
-use crate::state::{border, history, keys, undelete};
+use crate::state::{border, history, keys, quota, undelete};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::LINKS_MAX;
 use quarry_common::time::Nanos;
@@ -21,7 +21,7 @@ use std::ops::ControlFlow;
 /// Gives an inode its first name or another one.
 ///
 /// # Errors
-/// `TooManyLinks` beyond the limit, and `CrossDevice` if one of several names would be in another shard.
+/// `TooManyLinks` beyond the limit, and `CrossDevice` if one of several names would be in another shard or quota.
 pub fn add(
     txn: &mut Txn<'_>,
     at: Place<'_>,
@@ -43,6 +43,7 @@ pub fn add(
         if at.parent.shard() != inode.shard() || record.parent.shard() != inode.shard() {
             return Err(links_across_shards(inode, record));
         }
+        quota::check_link(txn, record, at.parent)?;
         if record.links == 1 {
             let first = keys::name(inode, record.parent, &record.name);
             let linked_at = record.linked_at;
@@ -122,7 +123,8 @@ pub fn remove(
             txn.delete(Family::Names, keys::name(inode, other_parent, &other_name));
         }
         if was_primary {
-            move_usage(txn, record, parent, other_parent);
+            txn.usage().note_exempt(parent, own_usage(record).negated());
+            txn.usage().note_exempt(other_parent, own_usage(record));
             record.parent = other_parent;
             record.name = other_name;
             record.linked_at = linked_at;
@@ -134,7 +136,7 @@ pub fn remove(
 /// Moves a name of an inode. Within one directory, the same snapshots hold it as before.
 ///
 /// # Errors
-/// `CrossDevice` if one of several names would move to another shard.
+/// `CrossDevice` if one of several names would move to another shard, or below a quota that does not count the file.
 pub fn relocate(
     txn: &mut Txn<'_>,
     from: Place<'_>,
@@ -165,6 +167,8 @@ pub fn relocate(
         record.parent = to.parent;
         record.name = to.name.to_vec();
         record.linked_at = linked_at;
+    } else if from.parent != to.parent {
+        quota::check_link(txn, record, to.parent)?;
     }
     record.ctime = txn.time();
     Ok(())
