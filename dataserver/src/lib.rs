@@ -2,13 +2,16 @@
 //!
 //! - [`server`] starts the process, accepts connections and sends heartbeats.
 //! - [`pipeline`] handles writes, and [`read`] handles reads.
-//! - [`repair`], scrubbing, garbage collection and extent merging run in the background.
+//! - [`repair`], scrubbing, garbage collection, extent merging and conversion to erasure coding run in the background.
 //! - [`node`] holds the state that all of these share.
 //! - [`disk`] is the chunk store in one data directory.
 
 pub mod config;
+mod convert;
 mod deprecated;
 pub mod disk;
+mod fault_point;
+mod fragment;
 mod gc;
 mod merge;
 pub mod metaservers;

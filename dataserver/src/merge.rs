@@ -105,7 +105,7 @@ pub async fn answer(node: &Arc<Node>, caller: Caller, wanted: MergeChunk) -> Res
 }
 
 /// The length of a chunk of these parts.
-fn checked_len(parts: &[MergePart]) -> Result<u32> {
+pub fn checked_len(parts: &[MergePart]) -> Result<u32> {
     let fits = |part: &MergePart| match part {
         MergePart::Chunk { offset, len, .. } => {
             *len > 0
@@ -233,7 +233,7 @@ fn reads(batch: &[MergePart]) -> Vec<SourceRead> {
 }
 
 /// Reads the bytes of a batch.
-async fn gather(
+pub async fn gather(
     node: &Arc<Node>,
     batch: &[MergePart],
     capabilities: &Arc<[Capability]>,
@@ -273,7 +273,13 @@ async fn gather(
     }
 }
 
-/// Reads a range from whoever has it, our own disks first.
+/// Whether a pool is erasure-coded. A disk has only a fragment of such a chunk, and its server decodes the rest.
+fn is_coded(map: &ClusterMap, pool: PoolId) -> bool {
+    map.pool(pool)
+        .is_ok_and(|pool| pool.redundancy.scheme().is_some())
+}
+
+/// Reads a range from any disk that has it. Our own replicas come first.
 async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> Result<Bytes> {
     let map = node.membership.map();
     let (_, row) = map.locate(wanted.pool, wanted.chunk)?;
@@ -281,7 +287,8 @@ async fn read(node: &Node, wanted: &SourceRead, capabilities: &[Capability]) -> 
     let none = || Capability::none(wanted.pool, wanted.chunk);
     let capability = capability.cloned().unwrap_or_else(none);
     let mut sources = row.sources();
-    sources.sort_by_key(|disk| node.disks.get(*disk).is_err());
+    let is_coded = is_coded(&map, wanted.pool);
+    sources.sort_by_key(|disk| node.disks.get(*disk).is_ok() == is_coded);
     let mut failed = None;
     for source in sources {
         match read_from(node, &map, source, wanted, &capability).await {
@@ -316,13 +323,14 @@ async fn read_from(
         len,
         ..
     } = *wanted;
+    let is_coded = is_coded(map, pool);
     let (start, crcs, data) = match node.disks.get(source) {
-        Ok(own) => {
+        Ok(own) if !is_coded => {
             let read = move |disk: &Disk| disk.read(pool, chunk, offset, len);
             let found = node.turns.take(own, read).await?;
             (found.offset, found.crcs, found.data)
         }
-        Err(_) => {
+        _ => {
             let (found, server) = map.disk(source)?;
             let request = DataRequest::Read(ReadChunk {
                 disk: source,
@@ -341,7 +349,9 @@ async fn read_from(
         }
     };
     if let Err(error) = frame::check_crcs(start, std::slice::from_ref(&data), &crcs) {
-        report(node, map, source, wanted, capability).await;
+        if !is_coded {
+            report(node, map, source, wanted, capability).await;
+        }
         return Err(error);
     }
     let from = offset.checked_sub(start).map(|from| from as usize);

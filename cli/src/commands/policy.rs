@@ -1,4 +1,5 @@
-//! `quarry policy`: shows and sets a directory's undelete period and the placement of its subdirectories.
+//! `quarry policy`: shows and sets a directory's undelete period, its redundancy and the placement of its
+//! subdirectories.
 
 use crate::context::Context;
 use crate::error::UsageError;
@@ -9,9 +10,14 @@ use anyhow::Result;
 use clap::Subcommand;
 use quarry_client::{Client, Placement};
 use quarry_common::Code;
+use quarry_common::erasure::Scheme;
 use quarry_common::typed::clean;
-use serde_json::json;
+use quarry_common::wire::meta::convert::RedundancyPolicy;
+use serde_json::{Value, json};
 use std::ffi::OsString;
+
+/// The age at which data is converted if `after` is not given: seven days.
+const DEFAULT_AFTER_SECONDS: u32 = 7 * 24 * 3_600;
 
 /// Show or set the policies of a directory tree
 #[derive(Debug, clap::Args)]
@@ -34,10 +40,14 @@ enum Action {
     ///
     /// placement=spread creates the directory's new direct subdirectories in all metadata shards in turn, and is not
     /// inherited. placement=local, the default, creates them in the directory's own shard.
+    ///
+    /// redundancy=6+3 after=7d converts data to erasure coding seven days after it was written, which is the default age.
+    /// A pool with that scheme must exist (see 'quarry pool'). redundancy=replicas converts nothing more, and
+    /// redundancy=inherit uses the policy of the parent directory. Neither converts data back: see 'quarry convert'.
     Set {
         /// Directory in the cluster that you own
         dir: OsString,
-        /// Policy to set, such as undelete=7d or placement=spread
+        /// Policy to set, such as undelete=7d, placement=spread or redundancy=6+3
         #[arg(required = true, value_name = "NAME=VALUE", value_parser = setting)]
         settings: Vec<Setting>,
     },
@@ -49,6 +59,17 @@ enum Setting {
     /// Seconds, or `None` to inherit.
     Undelete(Option<u32>),
     Placement(Placement),
+    Redundancy(Redundancy),
+    /// Seconds.
+    After(u32),
+}
+
+/// The value of `redundancy=`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Redundancy {
+    Inherit,
+    Replicas,
+    Erasure(Scheme),
 }
 
 fn setting(typed: &str) -> std::result::Result<Setting, String> {
@@ -64,7 +85,63 @@ fn setting(typed: &str) -> std::result::Result<Setting, String> {
         ("placement", "spread") => Ok(Setting::Placement(Placement::Spread)),
         ("placement", "local") => Ok(Setting::Placement(Placement::Local)),
         ("placement", _) => Err("expected placement=spread or placement=local".into()),
-        _ => Err("expected undelete=DURATION or placement=spread".into()),
+        ("redundancy", "inherit") => Ok(Setting::Redundancy(Redundancy::Inherit)),
+        ("redundancy", "replicas") => Ok(Setting::Redundancy(Redundancy::Replicas)),
+        ("redundancy", scheme) => match scheme.parse::<Scheme>() {
+            Ok(scheme) => Ok(Setting::Redundancy(Redundancy::Erasure(scheme))),
+            Err(error) => Err(format!(
+                "{error} (redundancy also takes replicas and inherit)"
+            )),
+        },
+        ("after", _) => whole_seconds(value).map(Setting::After),
+        _ => Err(
+            "expected undelete=DURATION, placement=spread, redundancy=K+M or after=DURATION".into(),
+        ),
+    }
+}
+
+/// Combines `redundancy=` and `after=`. `Some(None)` removes the directory's policy.
+fn redundancy_policy(
+    redundancy: Option<Redundancy>,
+    after: Option<u32>,
+) -> Result<Option<Option<RedundancyPolicy>>> {
+    Ok(match (redundancy, after) {
+        (Some(Redundancy::Erasure(scheme)), after) => Some(Some(RedundancyPolicy::Erasure {
+            scheme,
+            after_seconds: after.unwrap_or(DEFAULT_AFTER_SECONDS),
+        })),
+        (_, Some(_)) => {
+            let text = "after needs a scheme in the same command, such as redundancy=6+3 after=7d";
+            return Err(UsageError::new(text).into());
+        }
+        (Some(Redundancy::Replicas), None) => Some(Some(RedundancyPolicy::Replicas)),
+        (Some(Redundancy::Inherit), None) => Some(None),
+        (None, None) => None,
+    })
+}
+
+/// A redundancy policy as `policy set` takes it.
+pub(super) fn redundancy_text(policy: RedundancyPolicy) -> String {
+    match policy {
+        RedundancyPolicy::Replicas => "redundancy=replicas".into(),
+        RedundancyPolicy::Erasure {
+            scheme,
+            after_seconds,
+        } => format!("redundancy={scheme} after={}", exactly(after_seconds)),
+    }
+}
+
+/// Adds a redundancy policy to a JSON object.
+pub(super) fn redundancy_json(policy: RedundancyPolicy, fields: &mut Value) {
+    match policy {
+        RedundancyPolicy::Replicas => fields["redundancy"] = json!("replicas"),
+        RedundancyPolicy::Erasure {
+            scheme,
+            after_seconds,
+        } => {
+            fields["redundancy"] = json!(scheme.to_string());
+            fields["after_seconds"] = json!(after_seconds);
+        }
     }
 }
 
@@ -84,17 +161,24 @@ impl Policy {
 }
 
 async fn set(context: &Context, dir: &RemotePath, settings: &[Setting]) -> Result<()> {
-    let (mut undelete, mut placement) = (None, None);
+    let (mut undelete, mut placement, mut redundancy, mut after) = (None, None, None, None);
     for setting in settings {
         let (name, is_repeated) = match *setting {
             Setting::Undelete(seconds) => ("undelete", undelete.replace(seconds).is_some()),
             Setting::Placement(value) => ("placement", placement.replace(value).is_some()),
+            Setting::Redundancy(value) => ("redundancy", redundancy.replace(value).is_some()),
+            Setting::After(seconds) => ("after", after.replace(seconds).is_some()),
         };
         if is_repeated {
             return Err(UsageError::new(format!("{name} can be given only once")).into());
         }
     }
+    let redundancy = redundancy_policy(redundancy, after)?;
     let apply = async |client: &Client| {
+        // First, because it is the most likely to be refused.
+        if let Some(policy) = redundancy {
+            client.set_redundancy(dir.bytes(), policy).await?;
+        }
         if let Some(seconds) = undelete {
             client.set_undelete(dir.bytes(), seconds).await?;
         }
@@ -115,9 +199,14 @@ async fn get(context: &Context, dir: &RemotePath) -> Result<()> {
             Err(error) if error.code == Code::AccessDenied => false,
             placement => placement? == Placement::Spread,
         };
-        Ok((inode, policy, is_spread))
+        let redundancy = match client.redundancy(dir.bytes()).await {
+            // Servers of the first release have no such policy.
+            Err(error) if error.code == Code::NotSupported => None,
+            redundancy => redundancy?,
+        };
+        Ok((inode, policy, is_spread, redundancy))
     };
-    let (inode, policy, is_spread) = context.with_client(ask).await?;
+    let (inode, policy, is_spread, redundancy) = context.with_client(ask).await?;
     let is_own = policy.undelete_from == inode;
     if context.json {
         let mut fields = json!({
@@ -127,12 +216,21 @@ async fn get(context: &Context, dir: &RemotePath) -> Result<()> {
         if is_spread {
             fields["placement"] = json!("spread");
         }
+        if let Some(found) = redundancy {
+            redundancy_json(found.policy, &mut fields);
+            fields["redundancy_inherited"] = json!(found.dir != inode);
+        }
         return context.print_json(&json_object(&[("path", dir.bytes())], fields));
     }
-    let inherited = if is_own { "" } else { "  (inherited)" };
+    let origin = |is_own: bool| if is_own { "" } else { "  (inherited)" };
+    let inherited = origin(is_own);
+    let redundancy = redundancy.map_or(String::new(), |found| {
+        let text = redundancy_text(found.policy);
+        format!("{text}{}\n", origin(found.dir == inode))
+    });
     let placement = if is_spread { "placement=spread\n" } else { "" };
     context.print(&format!(
-        "undelete={}{inherited}\n{placement}",
+        "undelete={}{inherited}\n{placement}{redundancy}",
         exactly(policy.undelete)
     ))
 }
@@ -168,8 +266,32 @@ mod tests {
             "placement",
             "placement=everywhere",
             "replicas=3",
+            "redundancy=3",
+            "redundancy=6+1",
+            "after=soon",
         ] {
             assert!(setting(wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_age_belongs_to_a_scheme() {
+        let scheme = Redundancy::Erasure(Scheme::new(6, 3).unwrap());
+        assert_eq!(setting("redundancy=6+3"), Ok(Setting::Redundancy(scheme)));
+        assert_eq!(setting("after=0"), Ok(Setting::After(0)));
+        let shown = |redundancy, after| {
+            let policy = redundancy_policy(Some(redundancy), after).unwrap().unwrap();
+            policy.map(redundancy_text)
+        };
+        assert_eq!(shown(scheme, None).unwrap(), "redundancy=6+3 after=7d");
+        assert_eq!(shown(scheme, Some(90)).unwrap(), "redundancy=6+3 after=90s");
+        assert_eq!(
+            shown(Redundancy::Replicas, None).unwrap(),
+            "redundancy=replicas"
+        );
+        assert_eq!(shown(Redundancy::Inherit, None), None);
+        for redundancy in [None, Some(Redundancy::Replicas), Some(Redundancy::Inherit)] {
+            assert!(redundancy_policy(redundancy, Some(90)).is_err());
         }
     }
 }

@@ -100,6 +100,7 @@ fn spawn_tasks(service: &Arc<Service>, part: &Stop) {
     part.spawn_cancellable("collection", collect_garbage(own()));
     part.spawn_cancellable("clients", expire_dead_clients(own()));
     part.spawn_cancellable("merging", merge(own()));
+    part.spawn_cancellable("conversion", super::conversion::convert(own()));
     part.spawn_cancellable("schedules", run_schedules(own()));
     part.spawn_cancellable("checkpoints", super::recovery::take_checkpoints(own()));
     part.spawn_cancellable(

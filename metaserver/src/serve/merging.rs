@@ -5,23 +5,21 @@
 //! other members copy it from there. This is background work, so the whole cluster merges one range at a time, with
 //! pauses.
 
+use super::own_session::Ids;
 use super::{Service, lookup};
 use crate::kv::Family;
 use crate::raft::blocking;
-use crate::state::command::{Action, Merged, Reply};
+use crate::state::command::{Action, Merged};
 use crate::state::extents::{Found, Job, QUIET, find};
 use crate::state::keys;
 use crate::state::records::InodeRecord;
 use crate::state::txn::load;
-use quarry_common::ids::{
-    ChunkId, DiskId, FileOffset, InodeId, PoolId, RequestNumber, SessionId, Version,
-};
+use quarry_common::ids::{ChunkId, DiskId, FileOffset, InodeId, PoolId, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::Peer;
 use quarry_common::token::receipt::Durable;
 use quarry_common::token::{Access, Capability, MemberMac};
 use quarry_common::wire::data::{DataReply, DataRequest, MergeChunk, MergePart};
-use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -44,12 +42,6 @@ const PAUSE: u32 = 2;
 
 /// The timeout for building a chunk at the rate of repair, and for copying it.
 const MAKE_WITHIN: Duration = Duration::from_secs(120);
-
-/// The number of chunk ids granted for one pass.
-const IDS: u32 = 1_024;
-
-/// The certificate hash of the leader's own session. No real certificate has it.
-const CERTIFICATE: [u8; 32] = [0; 32];
 
 /// Puts fragmented files together, for ever. An error ends a pass, and the next one goes on with the file after it.
 pub async fn merge(service: Arc<Service>) {
@@ -92,117 +84,16 @@ async fn pass(service: &Arc<Service>, after: &mut InodeId, ids: &mut Ids) -> Res
     Ok(())
 }
 
-/// The leader's session, and the chunk ids that it was given.
-#[derive(Default)]
-struct Ids {
-    session: Option<SessionId>,
-    rest: BTreeMap<PoolId, Range>,
-    /// How often more were asked for.
-    asked: u64,
-}
-
-impl Ids {
-    /// A session of which a chunk is to be committed, and the chunk.
-    async fn take(&mut self, service: &Service, pool: PoolId) -> Result<(SessionId, ChunkId)> {
-        let lives = |session: &SessionId| service.renew_own(*session).is_ok();
-        let session = match self.session.filter(lives) {
-            Some(session) => session,
-            None => {
-                // The lease of one may have run out while long files were looked through.
-                *self = Ids::default();
-                *self.session.insert(open_session(service).await?)
-            }
-        };
-        let left = self.rest.get(&pool).filter(|range| range.count > 0);
-        let range = match left {
-            Some(range) => *range,
-            None => {
-                self.asked += 1;
-                grant(service, session, pool, RequestNumber(self.asked)).await?
-            }
-        };
-        let rest = Range {
-            first: ChunkId(range.first.0 + 1),
-            count: range.count - 1,
-            ..range
-        };
-        self.rest.insert(pool, rest);
-        Ok((session, range.first))
-    }
-
-    /// Ends the session: chunks that were made and not taken over are nobody's then.
-    async fn give_back(self, service: &Service) -> Result<()> {
-        let Some(session) = self.session else {
-            return Ok(());
-        };
-        let end = Action::EndSession {
-            session,
-            lost: false,
-        };
-        service.propose(Version::default(), end).await?;
-        service.leases().handle_ended(session);
-        Ok(())
-    }
-}
-
-async fn open_session(service: &Service) -> Result<SessionId> {
-    service.leases().begin_opening(CERTIFICATE)?;
-    let open = Action::OpenSession {
-        user: String::new(),
-        certificate: CERTIFICATE,
-    };
-    match service.propose(Version::default(), open).await {
-        Ok(Reply::Session(session)) => {
-            let mut leases = service.leases();
-            leases.handle_opened(session, CERTIFICATE, Instant::now());
-            Ok(session)
-        }
-        other => {
-            service.leases().handle_not_opened(CERTIFICATE);
-            other.and_then(|reply| Err(unexpected(&reply)))
-        }
-    }
-}
-
-/// Ids of a pool.
-async fn grant(
-    service: &Service,
-    session: SessionId,
-    pool: PoolId,
-    number: RequestNumber,
-) -> Result<Range> {
-    let action = Action::Mutate {
-        session,
-        number,
-        answered_below: number,
-        caller: Caller {
-            uid: Default::default(),
-            gids: vec![Default::default()],
-            superuser: true,
-            opened: Vec::new(),
-        },
-        op: Op::GrantRange { pool, count: IDS },
-    };
-    // Files that stand in the metadata alone may be there before the first chunk.
-    let is_first_grant = service.admit_grant(pool).await?;
-    let granted = service.propose(Version::default(), action).await;
-    if is_first_grant {
-        service.load_map()?;
-    }
-    match granted? {
-        Reply::Op(OpReply::Range(grant)) => Ok(grant.range),
-        other => Err(unexpected(&other)),
-    }
-}
-
 /// Pauses after something that was begun then, but not for longer than the session lives without a word.
 async fn pause_after(begun: Instant, renew_every: Duration) {
     let pause = (begun.elapsed() * PAUSE).min(renew_every);
     tokio::time::sleep(pause).await;
 }
 
-fn unexpected(reply: &Reply) -> Error {
-    Error::bug(format!("unexpected reply during extent merging: {reply:?}"))
+/// The pool of all new replicated chunks, whatever the pools of their sources are.
+pub(super) fn replicated_pool(map: &ClusterMap) -> Result<PoolId> {
+    let first = map.topology.pools.keys().next().copied();
+    first.ok_or_else(|| Error::bug("there are files but no pool"))
 }
 
 impl Service {
@@ -253,26 +144,14 @@ impl Service {
 
     async fn merge_job(self: &Arc<Self>, inode: InodeId, job: Job, ids: &mut Ids) -> Result<()> {
         let map = self.map();
-        let of_chunk = |part: &MergePart| match part {
-            MergePart::Chunk { pool, .. } => Some(*pool),
-            MergePart::Inline(_) => None,
-        };
-        let pool = job.parts.iter().find_map(of_chunk);
-        let pool = pool.or_else(|| map.topology.pools.keys().next().copied());
-        let pool = pool.ok_or_else(|| Error::bug("there are files but no pool"))?;
+        let pool = replicated_pool(&map)?;
         let (session, chunk) = ids.take(self, pool).await?;
         let runs = job.runs.iter();
         // No run is longer than a window.
         let runs = runs.map(|run| (FileOffset(run.start), run.len() as u32));
         let (runs, until) = (runs.collect(), job.until);
-        let making = self.make(&map, (pool, chunk), job.parts);
-        tokio::pin!(making);
-        let receipt = loop {
-            tokio::select! {
-                made = &mut making => break made?,
-                () = tokio::time::sleep(self.settings.renew_every()) => self.renew_own(session)?,
-            }
-        };
+        let making = Box::pin(self.make(&map, (pool, chunk), job.parts));
+        let receipt = self.renewing(session, making).await?;
         let merged = Merged {
             inode,
             until,
@@ -283,22 +162,8 @@ impl Service {
         self.propose(Version::default(), action).await.map(drop)
     }
 
-    /// Keeps the leader's session, which ends like any other if the leader does.
-    fn renew_own(&self, session: SessionId) -> Result<()> {
-        let renewed = self
-            .leases()
-            .handle_renewal(session, Vec::new(), Instant::now())?;
-        match renewed {
-            true => Ok(()),
-            false => {
-                let text = "the extent merging session has expired";
-                Err(Error::new(Code::SessionLost, text))
-            }
-        }
-    }
-
     /// Has a chunk made of these parts, on all members of its group.
-    async fn make(
+    pub(super) async fn make(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
         (pool, chunk): (PoolId, ChunkId),

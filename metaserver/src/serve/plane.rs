@@ -74,6 +74,7 @@ impl Service {
                 reply(Ok(first.map(|(until, _)| until)))
             }
             Request::MakeRoom(bytes) => reply(self.make_room(bytes).await),
+            Request::Conversion(query) => self.answer_policy_query(query).await,
         }
     }
 

@@ -88,6 +88,13 @@ impl Service {
         reports.unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Whether any dataserver has served clients lately. Only the leader of shard 0 knows.
+    pub(super) fn has_clients(&self) -> bool {
+        let reports = self.reports();
+        let mut all = reports.servers.values();
+        all.any(|(at, report)| report.has_clients && at.elapsed() < BUSY_FOR)
+    }
+
     fn own_report(&self) -> ServerReport {
         let mut workers = self.workers.reports();
         for replica in self.other_replicas() {

@@ -23,9 +23,9 @@ const PAGE_LEN: u32 = 1_024;
 
 /// Commands whose absolute operands are all cluster paths.
 const CLUSTER_COMMANDS: &[&str] = &[
-    "acl", "cat", "checksum", "chgrp", "chmod", "chown", "counter", "cp", "df", "du", "find",
-    "head", "ln", "locate", "ls", "mkdir", "mv", "policy", "readlink", "rm", "rmdir", "schedule",
-    "snapshot", "stat", "tail", "touch", "tree", "truncate", "undelete", "xattr",
+    "acl", "cat", "checksum", "chgrp", "chmod", "chown", "convert", "counter", "cp", "df", "du",
+    "find", "head", "ln", "locate", "ls", "mkdir", "mv", "policy", "readlink", "rm", "rmdir",
+    "schedule", "snapshot", "stat", "tail", "touch", "tree", "truncate", "undelete", "xattr",
 ];
 
 /// A cluster path that is being typed.

@@ -3,6 +3,7 @@
 mod appends;
 mod backups;
 mod commit;
+mod conversion;
 mod dataservers;
 mod disks;
 mod drain;

@@ -1,0 +1,94 @@
+//! Redundancy policies, and the conversion between replicas and erasure coding.
+
+use crate::client::Client;
+use crate::client::namespace::shown;
+use crate::meta::unexpected;
+use quarry_common::error::Result;
+use quarry_common::ids::InodeId;
+use quarry_common::wire::meta::AdminOp;
+use quarry_common::wire::meta::admin::AdminReply;
+use quarry_common::wire::meta::convert::{
+    ConvertOp, ConvertReply, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
+};
+
+impl Client {
+    /// Returns the redundancy policy of the directory at `path`, or of its nearest ancestor that has one.
+    ///
+    /// # Errors
+    /// `NotFound`, `NotDirectory`, `AccessDenied`; `NotSupported` if the leader runs the first release.
+    pub async fn redundancy(&self, path: &[u8]) -> Result<Option<DirectoryPolicy>> {
+        let dir = self.directory(path).await?;
+        match self.convert(ConvertOp::Policy(dir)).await {
+            Ok(ConvertReply::Policy(policy)) => Ok(policy),
+            Ok(_) => Err(unexpected("a redundancy policy")),
+            Err(error) => Err(error.context(shown(path))),
+        }
+    }
+
+    /// Sets the redundancy policy of the directory at `path` and of the descendants that do not override it. `None`
+    /// inherits the parent directory's policy. No policy converts data back: see [`Client::convert_to_replicas`].
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user owns the directory or is an admin; `Invalid` if no pool has the scheme;
+    /// `TooBig` if too many directories have a policy; `NotSupported` below feature level 2; otherwise the same as
+    /// [`Client::redundancy`].
+    pub async fn set_redundancy(
+        &self,
+        path: &[u8],
+        policy: Option<RedundancyPolicy>,
+    ) -> Result<()> {
+        let dir = self.directory(path).await?;
+        let set = self.convert(ConvertOp::SetPolicy { dir, policy }).await;
+        set.map(drop).map_err(|error| error.context(shown(path)))
+    }
+
+    /// Starts converting the files below `path` back to replicas. The directory gets the policy
+    /// [`RedundancyPolicy::Replicas`], and its descendants lose theirs. It is listed in
+    /// [`ConvertStatus::converting_back`] until the work is done.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; otherwise the same as [`Client::set_redundancy`].
+    pub async fn convert_to_replicas(&self, path: &[u8]) -> Result<()> {
+        let dir = self.directory(path).await?;
+        let started = self.convert(ConvertOp::ToReplicas(dir)).await;
+        started
+            .map(drop)
+            .map_err(|error| error.context(shown(path)))
+    }
+
+    /// Sets the percentage of the time in which conversion runs while clients are active. 0 pauses it.
+    ///
+    /// # Errors
+    /// `NotPermitted` unless the user is an admin; `Invalid` above 100; `NotSupported` below feature level 2.
+    pub async fn set_convert_pace(&self, percent: u8) -> Result<()> {
+        self.convert(ConvertOp::SetPace(percent)).await.map(drop)
+    }
+
+    /// Returns the progress of conversion, and the space that it has saved.
+    ///
+    /// # Errors
+    /// `NotSupported` if the leader runs the first release; `Busy` if a shard has no leader.
+    pub async fn convert_status(&self) -> Result<ConvertStatus> {
+        match self.convert(ConvertOp::Status).await? {
+            ConvertReply::Status(status) => Ok(status),
+            _ => Err(unexpected("the status of conversion")),
+        }
+    }
+
+    /// Returns the absolute path of a policy's directory, or `None` if it was removed or the caller may not see it.
+    ///
+    /// # Errors
+    /// Same as [`Client::read`].
+    pub async fn policy_path(&self, policy: &DirectoryPolicy) -> Result<Option<Vec<u8>>> {
+        let mut paths = self.paths(InodeId::ROOT, &[policy.dir]).await?;
+        let path = paths.pop().and_then(Result::ok);
+        Ok(path.map(|path| [b"/", path.as_slice()].concat()))
+    }
+
+    async fn convert(&self, op: ConvertOp) -> Result<ConvertReply> {
+        match self.admin(AdminOp::Convert(op)).await? {
+            AdminReply::Convert(reply) => Ok(reply),
+            _ => Err(unexpected("a reply about conversion")),
+        }
+    }
+}
