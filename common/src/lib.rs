@@ -1,8 +1,9 @@
 //! Code shared by all of Quarry's roles: ids, limits, errors, the codec and wire messages, the cluster map
 //! and placement, capabilities and receipts, identities, retries and the QUIC transport.
 //!
-//! The modules are layered: `ids, limits, error` ← `version, locks, codec, checksum, acl` ← `wire, map, token` ←
-//! `input_file, retry, upgrade` ← `identity, net`, `config`, `telemetry`, `task`, `read_buffers`, `size`.
+//! The modules are layered: `ids, limits, error` ← `version, locks, codec, checksum, acl` ← `erasure` ←
+//! `wire, map, token` ← `input_file, retry, upgrade` ← `identity, net`, `config`, `telemetry`, `task`,
+//! `read_buffers`, `size`.
 
 pub mod acl;
 pub mod checksum;
@@ -12,6 +13,7 @@ pub mod counter;
 mod deprecated;
 pub mod durable;
 pub mod duration;
+pub mod erasure;
 pub mod error;
 pub mod fair_queue;
 pub mod identity;

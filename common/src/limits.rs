@@ -106,8 +106,18 @@ pub const PAGE_ENTRIES_MAX: usize = 4_096;
 /// Bulk streams of one connection open at a time.
 pub const BULK_STREAMS_MAX: u32 = 256;
 
-/// Members of a placement group.
+/// Members of a replicated placement group. It is part of the wire format, as the length of an array.
 pub const REPLICAS_MAX: usize = 8;
+
+/// Members of an erasure-coded placement group: data and parity fragments together.
+pub const FRAGMENTS_MAX: usize = 16;
+
+/// Parity fragments of a chunk. Health reports count m spare fragments as m + 1 replicas, so this is below
+/// [`REPLICAS_MAX`].
+pub const PARITY_MAX: usize = 6;
+
+/// A shorter chunk stays replicated, because padding and file headers would use up most of the saving.
+pub const ERASURE_CHUNK_LEN_MIN: u32 = 4 << 20;
 
 /// Placement groups of one pool: rows are fetched whole by a new client (1 M × 40 B).
 pub const PG_COUNT_MAX: u32 = 1 << 20;
@@ -240,6 +250,7 @@ const _: () = {
         SMALL_CHUNK_LEN_MAX <= BLOCK_LEN,
         "a small chunk has one checksum"
     );
+    assert!(PARITY_MAX < REPLICAS_MAX);
     assert!(INLINE_LEN_MAX < SMALL_CHUNK_LEN_MAX);
     assert!(DIRECTORY_DEPTH_MAX * 2 > PATH_LEN_MAX);
     assert!(MUTATION_LEN_MAX * 2 <= RAFT_ENTRY_LEN_MAX);

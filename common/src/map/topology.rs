@@ -1,5 +1,6 @@
 //! Servers, disks and pools: the part of the cluster map that is always sent in full.
 
+use crate::erasure::Scheme;
 use crate::ids::{ClusterId, DiskId, Epoch, OpenNumber, PoolId, ServerId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -77,6 +78,9 @@ pub enum Redundancy {
         /// A group takes writes with at least so many.
         min_members: u8,
     },
+    /// Reed-Solomon fragments, of which the member at position i holds fragment i. Peers of protocol revision 1 cannot
+    /// decode this variant, and are shown a replicated pool instead.
+    Erasure(Scheme),
 }
 
 impl Redundancy {
@@ -84,6 +88,7 @@ impl Redundancy {
     pub fn members(self) -> usize {
         match self {
             Redundancy::Replicated { replicas, .. } => usize::from(replicas),
+            Redundancy::Erasure(scheme) => scheme.fragments(),
         }
     }
 
@@ -91,6 +96,23 @@ impl Redundancy {
     pub fn min_members(self) -> usize {
         match self {
             Redundancy::Replicated { min_members, .. } => usize::from(min_members),
+            Redundancy::Erasure(scheme) => scheme.fragments(),
+        }
+    }
+
+    /// The fewest disks whose loss can lose a chunk: the replicas, or one more than the parity fragments.
+    pub fn copies(self) -> usize {
+        match self {
+            Redundancy::Replicated { replicas, .. } => usize::from(replicas),
+            Redundancy::Erasure(scheme) => scheme.parity() + 1,
+        }
+    }
+
+    /// The erasure coding scheme, or `None` for replication.
+    pub fn scheme(self) -> Option<Scheme> {
+        match self {
+            Redundancy::Replicated { .. } => None,
+            Redundancy::Erasure(scheme) => Some(scheme),
         }
     }
 }

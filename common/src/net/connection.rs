@@ -37,11 +37,13 @@ pub enum StreamType {
     RaftSnapshot = 7,
     /// Like `Push`, for the shard whose [id](crate::ids::ShardId) is the first message.
     ShardPush = 8,
+    /// One fragment of an erasure-coded chunk being written, between dataservers.
+    WriteFragment = 9,
 }
 
 impl StreamType {
     /// Every kind.
-    pub const ALL: [StreamType; 8] = [
+    pub const ALL: [StreamType; 9] = [
         StreamType::MetaRequests,
         StreamType::DataRequests,
         StreamType::WriteChunk,
@@ -50,6 +52,7 @@ impl StreamType {
         StreamType::Push,
         StreamType::RaftSnapshot,
         StreamType::ShardPush,
+        StreamType::WriteFragment,
     ];
 
     fn from_byte(byte: u8) -> Option<StreamType> {
@@ -66,7 +69,10 @@ impl StreamType {
             | StreamType::Raft
             | StreamType::Push
             | StreamType::ShardPush => 1,
-            StreamType::WriteChunk | StreamType::ReadChunk | StreamType::RaftSnapshot => 0,
+            StreamType::WriteChunk
+            | StreamType::ReadChunk
+            | StreamType::RaftSnapshot
+            | StreamType::WriteFragment => 0,
         }
     }
 }
@@ -464,6 +470,7 @@ mod tests {
             (6, "Push"),
             (7, "RaftSnapshot"),
             (8, "ShardPush"),
+            (9, "WriteFragment"),
         ];
         assert_eq!(kinds, pinned.map(|(byte, name)| (byte, name.to_owned())));
         for (code, pinned) in [

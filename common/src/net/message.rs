@@ -32,11 +32,19 @@ impl BulkReader {
     /// # Errors
     /// `Disconnected`: the stream broke. `Malformed`: it ended within the message, or is nonsense.
     pub async fn read_message<T: DeserializeOwned>(&mut self, what: &str) -> Result<Option<T>> {
+        let body = self.read_encoded_message().await?;
+        body.map(|body| codec::decode(what, &body)).transpose()
+    }
+
+    /// Like [`BulkReader::read_message`], but leaves the decoding to the caller.
+    ///
+    /// # Errors
+    /// `Disconnected`: the stream broke. `Malformed`: it ended within the message.
+    pub async fn read_encoded_message(&mut self) -> Result<Option<Bytes>> {
         let Some(len) = self.read_small_or_end(2).await? else {
             return Ok(None);
         };
         let len = usize::from(u16::from_le_bytes([len[0], len[1]]));
-        let body = self.read_small(len).await?;
-        codec::decode(what, &body).map(Some)
+        self.read_small(len).await.map(Some)
     }
 }

@@ -2,11 +2,13 @@
 //! stored chunks.
 
 pub mod capability;
+pub mod fragment;
 pub mod open_file;
 pub mod receipt;
 
 pub use crate::deprecated::token::*;
 pub use capability::{Access, Capability};
+pub use fragment::{DurableFragment, FragmentReceipt, SignedFragment};
 pub use open_file::OpenFileToken;
 pub use receipt::{MemberMac, Receipt};
 

@@ -3,6 +3,7 @@
 use super::{Class, Request, update};
 use crate::ids::{ChunkId, DiskId, InodeId};
 use crate::wire::data::batch::Batch;
+use crate::wire::data::fragment::{FragmentRequest, WriteFragment};
 use crate::wire::data::{DataRequest, ReadChunk, WriteChunk};
 use crate::wire::meta::object::ObjectOp;
 use crate::wire::meta::{MetaBody, Op, Read};
@@ -36,7 +37,9 @@ pub fn describe_meta(body: &MetaBody) {
         MetaBody::Register(_) | MetaBody::Introduce { .. } => control("register"),
         MetaBody::Heartbeat(_) => control("heartbeat"),
         MetaBody::Due { .. } | MetaBody::Gone { .. } | MetaBody::Has { .. } => control("gc"),
-        MetaBody::ReportComplete(_) | MetaBody::GroupChunks { .. } => control("backfill"),
+        MetaBody::ReportComplete(_)
+        | MetaBody::GroupChunks { .. }
+        | MetaBody::GroupCodedChunks { .. } => control("backfill"),
         MetaBody::Accessed(_) => control("atime"),
         _ => control("other"),
     });
@@ -63,6 +66,13 @@ pub fn describe_data(request: &DataRequest) {
             on_chunk("confirm", Class::Stream, *disk, *chunk)
         }
         DataRequest::Merge(merge) => on_chunk("merge", Class::Stream, merge.disk, merge.chunk),
+        DataRequest::Fragment(FragmentRequest::Read(read, _)) => {
+            on_chunk("read_fragment", Class::Read, read.disk, read.chunk)
+        }
+        DataRequest::Convert(convert) => Request {
+            chunk: Some(convert.source),
+            ..Request::new("convert", Class::Stream)
+        },
         DataRequest::Inspect(_) => Request::new("inspect", Class::Stream),
         DataRequest::List(_) => Request::new("list", Class::Control),
         DataRequest::Ping => Request::new("ping", Class::Control),
@@ -74,6 +84,12 @@ pub fn describe_data(request: &DataRequest) {
 pub fn describe_write_stream(header: &WriteChunk) {
     let (disk, chunk) = (header.target.disk, header.target.chunk);
     set(on_chunk("write_chunk", Class::Stream, disk, chunk));
+}
+
+/// Notes that the current request is a stream that writes a fragment.
+pub fn describe_fragment_stream(header: &WriteFragment) {
+    let (disk, chunk) = (header.disk, header.fragment.chunk);
+    set(on_chunk("write_fragment", Class::Stream, disk, chunk));
 }
 
 /// Notes that the current request is a stream that reads a chunk.

@@ -6,7 +6,10 @@
 mod describe;
 mod slow;
 
-pub use describe::{describe_data, describe_meta, describe_read_stream, describe_write_stream};
+pub use describe::{
+    describe_data, describe_fragment_stream, describe_meta, describe_read_stream,
+    describe_write_stream,
+};
 pub use slow::{SLOW_REQUEST_VARIABLE, slow_requests};
 
 use crate::error::Code;

@@ -13,7 +13,7 @@ pub use socket::listen;
 
 use crate::codec;
 use crate::error::{Code, Error, Result};
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
 use std::io;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -37,11 +37,11 @@ fn put_message<T: Serialize>(bytes: &mut Vec<u8>, message: &T) -> Result<()> {
 }
 
 /// Reads a message of at most `len_max` bytes. `what` names it in errors.
-async fn read_message<T: DeserializeOwned>(
+async fn read_encoded_message(
     input: &mut (impl AsyncRead + Unpin + ?Sized),
     what: &str,
     len_max: usize,
-) -> Result<T> {
+) -> Result<Vec<u8>> {
     let mut len = [0; 2];
     input.read_exact(&mut len).await.map_err(failed)?;
     let len = usize::from(u16::from_le_bytes(len));
@@ -51,5 +51,5 @@ async fn read_message<T: DeserializeOwned>(
     }
     let mut body = vec![0; len];
     input.read_exact(&mut body).await.map_err(failed)?;
-    codec::decode(what, &body)
+    Ok(body)
 }

@@ -1,14 +1,16 @@
 //! The client's end of a TCP connection.
 
 use super::socket::Socket;
-use super::{failed, put_message, read_message};
+use super::{failed, put_message, read_encoded_message};
 use crate::checksum::Crc;
+use crate::codec;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, tls};
 use crate::net::Connection;
+use crate::wire::data::ReadReply;
+use crate::wire::data::fragment::ReadHeader;
 use crate::wire::data::frame::{CRCS_MAX, HEAD_LEN, Head, crcs_of, decode_crcs};
 use crate::wire::data::tcp::{ALPN, TcpTicket, WELCOME};
-use crate::wire::data::{ReadChunk, ReadReply};
 use rustls_pki_types::ServerName;
 use std::io;
 use std::sync::Arc;
@@ -89,12 +91,14 @@ impl TcpReceiver {
     ///
     /// # Errors
     /// `Disconnected`, `Malformed`.
-    pub async fn request(&mut self, wanted: &ReadChunk) -> Result<ReadReply> {
+    pub async fn request(&mut self, wanted: &ReadHeader) -> Result<ReadReply> {
         let mut bytes = Vec::new();
         put_message(&mut bytes, wanted)?;
         self.tls.write_all(&bytes).await.map_err(failed)?;
         self.tls.flush().await.map_err(failed)?;
-        read_message(self.input(), "a reply to a read", usize::from(u16::MAX)).await
+        let what = "a reply to a read";
+        let reply = read_encoded_message(self.input(), what, usize::from(u16::MAX)).await?;
+        codec::decode(what, &reply)
     }
 
     /// Receives the start of a frame: its offset in the chunk, its length and its CRCs.

@@ -1,12 +1,13 @@
 //! The dataserver's end of a TCP connection.
 
 use super::socket::Socket;
-use super::{failed, put_message, read_message};
+use super::{failed, put_message, read_encoded_message};
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, hash_of, tls};
 use crate::net::Connection;
+use crate::wire::data::ReadReply;
+use crate::wire::data::fragment::ReadHeader;
 use crate::wire::data::tcp::{ALPN, REQUEST_LEN_MAX, WELCOME};
-use crate::wire::data::{ReadChunk, ReadReply};
 use bytes::Buf;
 use rustix::net::SendFlags;
 use std::io;
@@ -72,8 +73,9 @@ impl TcpSender {
     ///
     /// # Errors
     /// `Disconnected`, also when the client is done; `Malformed`.
-    pub async fn next_request(&mut self) -> Result<ReadChunk> {
-        read_message(&mut *self.tls, "a read request", REQUEST_LEN_MAX).await
+    pub async fn next_request(&mut self) -> Result<ReadHeader> {
+        let request = read_encoded_message(&mut *self.tls, "a read request", REQUEST_LEN_MAX);
+        ReadHeader::decode(&request.await?)
     }
 
     /// Sends the reply to a request. If it announces frames, it leaves with the first one.

@@ -5,6 +5,7 @@
 //! bincode) followed by frames.
 
 pub mod batch;
+pub mod fragment;
 pub mod frame;
 pub mod inspect;
 pub mod tcp;
@@ -14,7 +15,7 @@ use crate::checksum::Crc;
 use crate::codec;
 use crate::error::Error;
 use crate::ids::{ChunkId, DiskId, Epoch, PgId, PoolId};
-use crate::token::{Capability, CertificateHash, MemberMac};
+use crate::token::{Capability, CertificateHash, FragmentReceipt, MemberMac};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use ticket::FileTicket;
@@ -179,6 +180,11 @@ pub enum DataRequest {
     Batch(batch::Batch),
     /// Asks for the right to open a TCP connection; from protocol revision 2 on. Reply: [`DataReply::TcpTicket`].
     TcpTicket,
+    /// Reads or checks a fragment of an erasure-coded chunk; from protocol revision 2 on.
+    Fragment(fragment::FragmentRequest),
+    /// From the leader: encode a chunk, store its fragments and verify them; from protocol revision 2 on. Reply:
+    /// [`DataReply::Converted`].
+    Convert(fragment::ConvertChunk),
 }
 
 impl DataRequest {
@@ -314,6 +320,8 @@ pub enum DataReply {
     Batch(batch::BatchReply),
     /// To `TcpTicket`.
     TcpTicket(tcp::TcpTicket),
+    /// All fragments are durable, and were read back and verified.
+    Converted(FragmentReceipt),
 }
 
 /// What a disk knows of a chunk.
