@@ -2,6 +2,7 @@
 //! read when a replica is slow.
 
 use super::disk_cache::whole_blocks;
+use super::fragments::scheme_of;
 use super::same_host::ChunkFile;
 use crate::data::chunk_range::ChunkRange;
 use crate::data::health::IoKind;
@@ -26,7 +27,7 @@ use std::time::{Duration, Instant};
 const STALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A replica counts as permanently bad after it was bad in this many rounds.
-const ROUNDS_OF_BAD: u32 = 2;
+pub(super) const ROUNDS_OF_BAD: u32 = 2;
 
 /// Pieces of a frame that are shorter than this on average are joined.
 const PIECE_LEN_MIN: usize = 16 << 10;
@@ -54,7 +55,8 @@ impl DataLink {
     /// Reads a range of a chunk, from the disk cache if possible. `file` names the file in errors.
     ///
     /// # Errors
-    /// `Io`, listing each replica's failure, if all replicas are bad or none was readable within the data deadline;
+    /// `Io`, listing each replica's failure, if all replicas are bad or none was readable within the data deadline,
+    /// and likewise with too few fragments;
     /// `BadCapability` if the caller must fetch the extents again; `WrongRole` if this client is revoked.
     pub async fn fetch(&self, file: &str, range: &ChunkRange) -> Result<Vec<Bytes>> {
         let Some(cache) = &self.disk_cache else {
@@ -83,6 +85,14 @@ impl DataLink {
         let mut have: Vec<Bytes> = Vec::new();
         for round in 0.. {
             let map = self.map.get();
+            // The map of the first round may not have the pool yet.
+            if let Some(scheme) = scheme_of(&map, range.pool) {
+                match Box::pin(self.fetch_from_fragments(file, range, scheme)).await {
+                    // Each member also serves the original bytes, like a replica.
+                    Err(error) if error.code == Code::NotSupported => {}
+                    done => return done,
+                }
+            }
             let mut sources = match self.sources(&map, range) {
                 Ok(sources) => sources,
                 Err(error) if Instant::now() >= deadline => return Err(error.context(file)),
@@ -97,7 +107,7 @@ impl DataLink {
                 let known = faults.get(&source.disk);
                 known.is_none_or(|(bad_rounds, _)| *bad_rounds < ROUNDS_OF_BAD)
             });
-            let stall_timeout = STALL_TIMEOUT * 2u32.pow(round.min(3));
+            let stall_timeout = stall_timeout_in(round);
             let mut untried = sources.into_iter();
             let mut failed: Vec<(DiskId, Error)> = Vec::new();
             while let Some(source) = untried.next() {
@@ -177,7 +187,7 @@ impl DataLink {
     }
 
     /// Records a read failure of a disk, unless the cause is an outdated cluster map or an expired capability.
-    fn note_failure(&self, disk: DiskId, error: &Error) {
+    pub(super) fn note_failure(&self, disk: DiskId, error: &Error) {
         if !matches!(
             error.code,
             Code::NotYet | Code::NotMember | Code::OldMap | Code::BadCapability
@@ -426,6 +436,11 @@ impl DataLink {
     }
 }
 
+/// Returns the stall timeout after `round` failed rounds.
+pub(super) fn stall_timeout_in(round: u32) -> Duration {
+    STALL_TIMEOUT * 2u32.pow(round.min(3))
+}
+
 /// Returns whether a disk should have every chunk of the range's placement group.
 fn is_complete(map: &ClusterMap, range: &ChunkRange, disk: DiskId) -> bool {
     let Ok((_, row)) = map.locate(range.pool, range.chunk) else {
@@ -436,7 +451,7 @@ fn is_complete(map: &ClusterMap, range: &ChunkRange, disk: DiskId) -> bool {
 }
 
 /// Returns whether the disk may have the chunk despite this error.
-fn has_part(error: &Error) -> bool {
+pub(super) fn has_part(error: &Error) -> bool {
     !matches!(
         error.code,
         Code::ChunkMissing | Code::NotYet | Code::NotMember
@@ -444,7 +459,7 @@ fn has_part(error: &Error) -> bool {
 }
 
 /// Returns whether an error means that the replica is corrupt or missing.
-fn is_bad(error: &Error) -> bool {
+pub(super) fn is_bad(error: &Error) -> bool {
     error.kind() == Kind::Corrupt || error.code == Code::DamagedOnTheWay
 }
 
@@ -471,7 +486,7 @@ fn total(pieces: &[Bytes]) -> u32 {
     pieces.iter().map(Bytes::len).sum::<usize>() as u32
 }
 
-fn too_late() -> Error {
+pub(super) fn too_late() -> Error {
     Error::new(Code::Disconnected, "timed out waiting for a reply")
 }
 

@@ -6,6 +6,7 @@ use crate::data::disk_cache::DiskCache;
 use crate::data::health::{Health, IoKind};
 use crate::data::same_host::SameHost;
 use crate::data::send_turns::SendTurns;
+use crate::data::trailer_cache::TrailerCache;
 use crate::meta::MetaLink;
 use crate::meta::map_cache::MapCache;
 use crate::meta::session::ranges::OpenChunk;
@@ -54,6 +55,7 @@ pub struct DataLink {
     pub(crate) stall_warning: StallWarning,
     pub(crate) same_host: Arc<SameHost>,
     pub(crate) disk_cache: Option<Arc<DiskCache>>,
+    pub(crate) trailers: TrailerCache,
     pub(crate) deadline: Duration,
     pool: Option<PoolId>,
     /// The failure domain of this machine.
@@ -114,6 +116,7 @@ impl DataLink {
             stall_warning: StallWarning::default(),
             same_host: SameHost::new(options.same_host_reads),
             disk_cache: options.disk_cache,
+            trailers: TrailerCache::default(),
             deadline: options.deadline,
             pool: options.pool,
             prefers_own_host: AtomicBool::new(false),

@@ -6,11 +6,13 @@ pub mod budget;
 pub mod chunk_range;
 pub mod disk_cache;
 mod fetch;
+pub(crate) mod fragments;
 mod health;
 mod link;
 pub mod refusals;
 mod same_host;
 mod send_turns;
+mod trailer_cache;
 mod writer;
 
 pub use link::{DataLink, DataOptions, Target, peer_of};

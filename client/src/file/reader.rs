@@ -6,10 +6,12 @@ use super::prefetch::Prefetcher;
 use super::read_window::{ReadWindow, WINDOW_LEN};
 use super::source::Piece;
 use crate::context::RequestContext;
+use crate::data::fragments::scheme_of;
 use crate::data::refusals::Refusals;
 use crate::file::progress::Progress;
 use crate::meta::session::OpenInode;
 use bytes::{Bytes, BytesMut};
+use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use std::collections::VecDeque;
@@ -21,6 +23,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The unit of read-ahead. Each unit is read from one replica.
 const UNIT_LEN: u64 = 1 << 20;
+
+/// The limit on a unit of an erasure-coded chunk. It is below the window, so that two units are in flight.
+const CODED_UNIT_LEN_MAX: u32 = (WINDOW_LEN * 3 / 4) as u32;
 
 /// Minimum share of the window per piece. This bounds the number of pieces in flight for a log of short records.
 const PIECE_COST_MIN: u64 = 64 << 10;
@@ -206,7 +211,7 @@ impl Reader {
                     }
                     None => return Err(error.context(&self.name)),
                 },
-                // Extent merging may have moved the data to another chunk and deleted this one.
+                // Extent merging or a conversion may have moved the data to another chunk and deleted this one.
                 Code::Io => true,
                 _ => return Err(error),
             };
@@ -277,6 +282,18 @@ impl Reader {
     }
 }
 
+/// Returns the length of the read-ahead unit at `offset` of a chunk.
+///
+/// A unit of an erasure-coded chunk is divided among k disks, so it is longer. It ends with a stripe, so that decoding
+/// fetches no cell twice.
+fn unit_len(scheme: Option<Scheme>, offset: u32) -> u32 {
+    let Some(scheme) = scheme else {
+        return UNIT_LEN as u32;
+    };
+    let len = CODED_UNIT_LEN_MAX.min(scheme.data() as u32 * UNIT_LEN as u32);
+    len - len % scheme.stripe_len() - offset % scheme.stripe_len()
+}
+
 /// Drops a window once it expires, unless it was replaced. A file may stay open for years.
 fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
@@ -344,7 +361,8 @@ impl SequentialReader {
                     (len, len, ReadAhead::Here(Loaded::Data(vec![bytes])))
                 }
                 Segment::Chunk(mut range) => {
-                    range.len = u64::from(range.len).min(UNIT_LEN) as u32;
+                    let scheme = scheme_of(&self.reader.context.shared.data.map.get(), range.pool);
+                    range.len = range.len.min(unit_len(scheme, range.offset));
                     let len = u64::from(range.len);
                     let segment = Segment::Chunk(range);
                     if len == left && self.in_flight.is_empty() {

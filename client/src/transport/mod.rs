@@ -8,6 +8,7 @@ mod unix;
 
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::map::Topology;
@@ -61,6 +62,18 @@ pub trait Transport: Send + Sync + 'static {
 
     /// Opens a stream that reads a chunk, and waits for the reply that precedes the frames.
     fn read(&self, to: &Peer, header: ReadChunk) -> Pending<'_, ReadStream>;
+
+    /// Like [`Transport::read`], for one fragment of an erasure-coded chunk. By default this is not supported, and the
+    /// dataservers decode large reads for the client.
+    fn read_fragment(
+        &self,
+        _to: &Peer,
+        _header: ReadChunk,
+        _index: FragmentIndex,
+    ) -> Pending<'_, ReadStream> {
+        let error = Error::new(Code::NotSupported, "this transport cannot read fragments");
+        Box::pin(std::future::ready(Err(error)))
+    }
 
     /// Exchanges a ticket for the open file of a chunk on a dataserver on this host.
     fn redeem<'a>(&'a self, ticket: &'a FileTicket) -> Pending<'a, File>;

@@ -10,6 +10,7 @@ use crate::config::client_file::ClientFile;
 use crate::config::origins;
 use bytes::Bytes;
 use quarry_common::codec;
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{ClusterId, ShardId};
@@ -17,6 +18,7 @@ use quarry_common::limits::INVALIDATION_PING_INTERVAL;
 use quarry_common::map::Topology;
 use quarry_common::net::{self, BulkReader, BulkWriter, Dial, Endpoint, MetaCall, StreamType};
 use quarry_common::wire::Revision;
+use quarry_common::wire::data::fragment::ReadHeader;
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, crcs_of, data_prefix, decode_crcs};
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{
@@ -143,7 +145,7 @@ impl Transport for Quic {
     fn data(&self, to: &Peer, request: &DataRequest, timeout: Duration) -> Pending<'_, DataReply> {
         let needs = match request {
             DataRequest::Inspect(_) => Revision::V2,
-            DataRequest::Batch(_) => Revision::V2,
+            DataRequest::Batch(_) | DataRequest::Fragment(_) => Revision::V2,
             _ => Revision::V1,
         };
         let request = Bytes::from(codec::encode(request));
@@ -187,7 +189,20 @@ impl Transport for Quic {
         let to = to.clone();
         Box::pin(async move {
             let peer = self.peer(Role::Dataserver, &to).await?;
-            self.reads.read(peer, header).await
+            self.reads.read(peer, header.into()).await
+        })
+    }
+
+    fn read_fragment(
+        &self,
+        to: &Peer,
+        read: ReadChunk,
+        index: FragmentIndex,
+    ) -> Pending<'_, ReadStream> {
+        let (to, fragment) = (to.clone(), Some(index));
+        Box::pin(async move {
+            let peer = self.peer(Role::Dataserver, &to).await?;
+            self.reads.read(peer, ReadHeader { read, fragment }).await
         })
     }
 
@@ -234,7 +249,7 @@ impl Transport for Quic {
 }
 
 /// Opens a QUIC stream that reads a chunk, and waits for the reply that precedes the frames.
-pub(super) async fn read_over_quic(peer: net::Peer, header: ReadChunk) -> Result<ReadStream> {
+pub(super) async fn read_over_quic(peer: net::Peer, header: ReadHeader) -> Result<ReadStream> {
     let (send, recv) = peer.connection.open(StreamType::ReadChunk).await?;
     let mut writer = BulkWriter::new(send);
     writer.write_message(&header).await?;

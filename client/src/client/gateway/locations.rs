@@ -1,6 +1,7 @@
 //! Tells which hosts hold ranges of files, from the cluster map alone.
 
 use crate::client::Client;
+use crate::data::fragments::scheme_of;
 use crate::meta::unexpected;
 use quarry_common::error::Result;
 use quarry_common::ids::{ChunkId, PoolId};
@@ -38,7 +39,19 @@ impl Client {
                 GatewayAnswer::Chunks(found) if found.len() == some.len() => found,
                 _ => return Err(unexpected("the chunks of ranges")),
             };
-            let map = self.map();
+            let mut map = self.map();
+            if found
+                .iter()
+                .flatten()
+                .flatten()
+                .any(|(pool, ..)| map.pool(*pool).is_err())
+            {
+                // The pool is newer than the map.
+                if let Some(refusal) = self.context.shared.data.refresh().await {
+                    return Err(refusal);
+                }
+                map = self.map();
+            }
             all.extend(found.into_iter().map(|chunks| Ok(hosts(&map, &chunks?))));
         }
         Ok(all)
@@ -65,12 +78,23 @@ fn hosts(map: &ClusterMap, chunks: &[(PoolId, ChunkId, u64)]) -> Vec<HostShare> 
         let Ok((_, row)) = map.locate(*pool, *chunk) else {
             continue;
         };
-        let servers = row.chain().filter_map(|disk| Some(map.disk(disk).ok()?.1));
+        // Readers use the data fragments of an erasure-coded chunk, and each has an equal share.
+        let (positions, share) = match scheme_of(map, *pool) {
+            Some(scheme) => (scheme.data(), len.div_ceil(scheme.data() as u64)),
+            None => (row.members.len(), *len),
+        };
+        let disks = row
+            .members
+            .iter()
+            .take(positions)
+            .flatten()
+            .map(|member| member.disk);
+        let servers = disks.filter_map(|disk| Some(map.disk(disk).ok()?.1));
         let mut hosts: Vec<_> = servers.map(|server| (&server.host, &server.rack)).collect();
         hosts.sort_unstable();
         hosts.dedup();
         for host in hosts {
-            *bytes.entry(host).or_insert(0) += len;
+            *bytes.entry(host).or_insert(0) += share;
         }
     }
     let location = |((host, rack), bytes): ((&String, &String), u64)| HostShare {

@@ -15,7 +15,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::PeerName;
 use quarry_common::net::{self, Endpoint};
 use quarry_common::typed;
-use quarry_common::wire::data::ReadChunk;
+use quarry_common::wire::data::fragment::ReadHeader;
 use read::TcpRead;
 use std::collections::HashMap;
 use std::str::FromStr;
@@ -91,7 +91,7 @@ impl Reads {
     }
 
     /// Starts a read from a dataserver, and waits for the reply that precedes the frames.
-    pub async fn read(&self, peer: net::Peer, wanted: ReadChunk) -> Result<ReadStream> {
+    pub async fn read(&self, peer: net::Peer, wanted: ReadHeader) -> Result<ReadStream> {
         let read = match self.transport {
             ReadTransport::Auto => self.idle_or_later(&peer),
             ReadTransport::Quic => None,

@@ -10,7 +10,8 @@ use quarry_common::error::{Error, Result};
 use quarry_common::limits::{BLOCK_LEN, FRAME_LEN_MAX};
 use quarry_common::net::tcp::TcpReceiver;
 use quarry_common::read_buffers::ReadBuffers;
-use quarry_common::wire::data::{ReadChunk, ReadReply, SMALL_READ_LEN_MAX};
+use quarry_common::wire::data::fragment::ReadHeader;
+use quarry_common::wire::data::{ReadReply, SMALL_READ_LEN_MAX};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -40,7 +41,7 @@ impl TcpRead {
     }
 
     /// Sends the request and waits for the reply.
-    pub async fn start(mut self, wanted: ReadChunk) -> Result<ReadStream> {
+    pub async fn start(mut self, wanted: ReadHeader) -> Result<ReadStream> {
         let Some((connection, _)) = &mut self.connection else {
             return Err(Error::bug("a read was started without a connection"));
         };
@@ -73,7 +74,7 @@ impl TcpRead {
     }
 
     /// Closes the connection, and reads `wanted` over QUIC if that can help.
-    async fn fall_back(&mut self, failure: Failure, wanted: ReadChunk) -> Result<ReadStream> {
+    async fn fall_back(&mut self, failure: Failure, wanted: ReadHeader) -> Result<ReadStream> {
         self.connection = None;
         // The idle connections have probably failed in the same way.
         self.pool.discard(&self.link);
@@ -89,7 +90,7 @@ impl TcpRead {
 
 struct Frames {
     read: TcpRead,
-    wanted: ReadChunk,
+    wanted: ReadHeader,
     /// The announced bytes that have not arrived yet.
     rest: Range<u32>,
     over_quic: Option<Box<dyn FrameSource>>,
@@ -111,11 +112,9 @@ impl Frames {
                 }
                 Err(failure) => failure,
             };
-            let rest = ReadChunk {
-                offset: self.rest.start,
-                len: self.rest.end - self.rest.start,
-                ..self.wanted.clone()
-            };
+            let mut rest = self.wanted.clone();
+            rest.read.offset = self.rest.start;
+            rest.read.len = self.rest.end - self.rest.start;
             let stream = read.fall_back(failure, rest).await?;
             if let ReadReply::Failed(error) = stream.reply {
                 return Err(error);
