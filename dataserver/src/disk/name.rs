@@ -1,7 +1,7 @@
 //! A chunk's name on a disk (pool and id), and its encoding in file names and keys.
 //!
-//! A fragment of an erasure-coded chunk is stored as a chunk of its own. Its index is part of the pool number in its name
-//! (see [`fragment_pool`]), and so of its file name, its keys in the index, and the header and footer of its file.
+//! A fragment of an erasure-coded chunk is stored as a chunk of its own. Its index is part of the pool number in its
+//! name (see [`fragment_pool`]), and so of its file name, its keys in the index, and its file's header and footer.
 
 use quarry_common::ids::{ChunkId, PgId, PoolId};
 use quarry_common::map::hash_of;

@@ -150,7 +150,7 @@ pub async fn stat(
     }
 }
 
-/// Asks a disk that has just returned wrong bytes to verify its fragment. If the request is lost, a scrub finds the damage.
+/// Asks a disk that has returned wrong bytes to verify its fragment. If the request is lost, a scrub finds the damage.
 pub(super) fn report(node: &Node, map: &ClusterMap, target: FragmentTarget) {
     let id = target.disk;
     if node.disks.get(id).is_ok() {

@@ -57,8 +57,8 @@ pub struct GroupSource<'a> {
 }
 
 impl<'a> GroupSource<'a> {
-    /// Seeks each fragment on the member at its position, and on other disks that may still have it. This dataserver must
-    /// have a member or a holder of the group.
+    /// Seeks each fragment on the member at its position, and on other disks that may still have it. This dataserver
+    /// must have a member or a holder of the group.
     ///
     /// # Errors
     /// `Malformed` for a replicated pool; those of [`ClusterMap::locate`].

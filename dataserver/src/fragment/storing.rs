@@ -28,12 +28,12 @@ const REASON_TIMEOUT: Duration = Duration::from_secs(2);
 
 const BLOCKS_PER_FRAME: usize = FRAME_LEN_MAX / BLOCK_LEN;
 
-/// Stores `fragment` on `disk`, which may belong to this dataserver, and returns the disk's MAC over `durable`. Storing the
-/// same bytes again is harmless.
+/// Stores `fragment` on `disk`, which may belong to this dataserver, and returns the disk's MAC over `durable`. Storing
+/// the same bytes again is harmless.
 ///
 /// # Errors
-/// `OldMap` if the group's epoch has changed; `NotMember` unless the disk has the fragment's position; `ChunkUsed` if it
-/// has other bytes under this name; `NoLease`; those of the disk and of the connection.
+/// `OldMap` if the group's epoch has changed; `NotMember` unless the disk has the fragment's position; `ChunkUsed` if
+/// it has other bytes under this name; `NoLease`; those of the disk and of the connection.
 pub async fn store(
     node: &Node,
     disk: DiskId,

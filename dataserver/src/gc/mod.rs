@@ -225,8 +225,8 @@ impl Collector {
         Ok(page.next)
     }
 
-    /// Moves chunks and all their fragments to the trash; those that are not here any more. One that is being written or replaced stays
-    /// for another time, and so does one that can not be moved.
+    /// Moves chunks and all their fragments to the trash, and returns those that are gone. One that is being written or
+    /// replaced stays for another time, and so does one that cannot be moved.
     async fn delete(&mut self, chunks: Chunks) -> Result<Chunks> {
         let id = self.id;
         // Before it is deleted here: else repair might fetch it once more from who still has it.

@@ -95,7 +95,7 @@ pub(super) fn writable_row(
     let found = map.pool(pool)?;
     if found.redundancy.scheme().is_some() {
         return Err(Error::malformed(format!(
-            "pool {} is an erasure pool and takes no writes: data is written to a replicated pool and converted later",
+            "pool {} is an erasure pool and takes no writes: write to a replicated pool",
             found.name
         )));
     }

@@ -1,7 +1,7 @@
 //! Answers an ordinary read of an erasure-coded chunk with the chunk's original bytes.
 //!
-//! Clients of the first release and extent merging know nothing about fragments. The disk that they ask gathers the cells
-//! from the other members, and decodes around those that are missing.
+//! Clients of the first release and extent merging know nothing about fragments. The disk that they ask gathers the
+//! cells from the other members, and decodes around those that are missing.
 
 use crate::disk::ChunkData;
 use crate::fragment::GroupSource;
