@@ -2,3 +2,4 @@
 
 mod pools;
 mod reads;
+mod repair;
