@@ -97,6 +97,11 @@ fn quotas_runs() -> Result<()> {
 }
 
 #[test]
+fn erasure_coding_runs() -> Result<()> {
+    run_examples("docs/erasure-coding.md")
+}
+
+#[test]
 fn shards_runs() -> Result<()> {
     run_examples("docs/shards.md")
 }
