@@ -232,7 +232,7 @@ fn reads(batch: &[MergePart]) -> Vec<SourceRead> {
     reads
 }
 
-/// Reads the bytes of a batch.
+/// Reads and concatenates the parts, and checks the CRC of every block.
 pub async fn gather(
     node: &Arc<Node>,
     batch: &[MergePart],

@@ -33,7 +33,7 @@ pub struct Convert {
     /// Directory in the cluster
     #[arg(required = true)]
     dir: Option<OsString>,
-    /// What to convert it to. Only a policy converts to erasure coding
+    /// The form to convert it to. Only a policy converts to erasure coding
     #[arg(long, required = true, value_name = "FORM")]
     to: Option<Form>,
     /// Wait until all of it is converted

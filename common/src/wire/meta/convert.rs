@@ -61,7 +61,7 @@ pub enum ConvertReply {
     Policy(Option<DirectoryPolicy>),
 }
 
-/// What conversion is doing.
+/// Whether conversion is running.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConvertState {
     /// The latest pass has ended.
@@ -78,7 +78,7 @@ pub enum ConvertState {
 /// The progress of conversion, summed over all shards.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConvertStatus {
-    /// What conversion is doing.
+    /// Whether it is running.
     pub state: ConvertState,
     /// The percentage of the time in which it runs while clients are active.
     pub pace_percent: u8,

@@ -1,6 +1,6 @@
 //! The background task that converts a shard's due chunks, and its pace.
 //!
-//! A pass first counts what is due, and then converts it in batches. The cursor is stored after every batch, so a new
+//! A pass first counts the due bytes, and then converts them in batches. The cursor is stored after every batch, so a new
 //! leader continues there. A pass that finds nothing new writes nothing.
 
 use super::has_erasure_pool;
@@ -95,7 +95,7 @@ impl Converter {
         service.query_shard(ShardId::FIRST, Query::Policies).await
     }
 
-    /// Counts what is due, and places the cursor at the first such chunk.
+    /// Counts the due bytes, and places the cursor at the first due chunk.
     async fn begin_pass(&mut self, policies: &PoliciesRecord, last: &PassRecord) -> Result<Next> {
         let (selector, begun) = (Selector::new(policies, last), Instant::now());
         let mut pass = PassRecord {

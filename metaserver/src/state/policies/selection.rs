@@ -70,7 +70,7 @@ pub struct Selector<'a> {
     converts_back: bool,
 }
 
-/// What is to happen to the chunks of a file.
+/// The form that the chunks of a file should get.
 #[derive(Clone, Copy)]
 enum Goal {
     Replicas,

@@ -27,7 +27,7 @@ const POINTS: [&str; 4] = [
     "convert-verified",
 ];
 
-/// What fails.
+/// The part of the cluster that fails.
 #[derive(Clone, Copy, Debug)]
 enum Victim {
     Worker,
