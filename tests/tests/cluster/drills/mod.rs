@@ -13,6 +13,7 @@ mod metaserver_damage;
 mod metaservers;
 mod nbd;
 mod power;
+mod rebuild;
 mod restore;
 mod scrub;
 mod split;
