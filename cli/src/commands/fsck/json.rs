@@ -98,6 +98,7 @@ fn replica(replica: &BadReplica) -> Value {
         "kind": replica.kind.name(),
         "pool": replica.pool,
         "chunk": replica.chunk.to_string(),
+        "fragment": replica.fragment,
         "disk": replica.disk,
         "len": replica.len,
         "found_len": replica.found_len,

@@ -37,7 +37,11 @@ fn replica(map: &ClusterMap, replica: &BadReplica) -> String {
         (false, None) => String::new(),
     };
     let (kind, chunk) = (replica.kind.name(), replica.chunk);
-    format!("{kind} replica: chunk {chunk} {place}{len}{outcome}\n")
+    let what = match replica.fragment {
+        Some(index) => format!("fragment {index}"),
+        None => "replica".to_owned(),
+    };
+    format!("{kind} {what}: chunk {chunk} {place}{len}{outcome}\n")
 }
 
 fn name(context: &Context, inode: InodeId, path: &[u8]) -> Vec<u8> {
@@ -141,10 +145,12 @@ fn advice(options: &FsckOptions, report: &FsckReport) -> Vec<String> {
     if report.files.contains_key(&FileState::Lost) {
         let remedy = match options.repair {
             true => "bring back a disk that had it, or restore them from a backup",
-            false => "--repair rebuilds it if its replicas are damaged in different places",
+            false => {
+                "--repair rebuilds it if its replicas or fragments are damaged in different places"
+            }
         };
         advice.push(format!(
-            "lost files have data without an intact replica: {remedy}"
+            "lost files have data without an intact replica or enough intact fragments: {remedy}"
         ));
     }
     if !report.unchecked.is_empty() {

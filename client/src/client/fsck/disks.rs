@@ -2,6 +2,8 @@
 
 use crate::data::peer_of;
 use crate::transport::Transport;
+use quarry_common::checksum::Crc;
+use quarry_common::erasure::{FragmentIndex, Scheme};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::map::ClusterMap;
@@ -49,7 +51,40 @@ pub struct PoolAccess {
     pub pool: PoolId,
     pub capability: Capability,
     pub map: Arc<ClusterMap>,
+    /// The scheme of an erasure pool.
+    pub scheme: Option<Scheme>,
+    /// In an erasure pool, the CRCs of each chunk's fragments.
+    pub fragment_crcs: Arc<BTreeMap<ChunkId, Vec<Crc>>>,
 }
+
+impl PoolAccess {
+    /// The length and CRC that a replica or a fragment of a chunk must have.
+    pub fn expected(
+        &self,
+        chunk: CommittedChunk,
+        fragment: Option<FragmentIndex>,
+    ) -> Result<CommittedChunk> {
+        let Some((scheme, index)) = self.scheme.zip(fragment) else {
+            return Ok(chunk);
+        };
+        let crcs = self.fragment_crcs.get(&chunk.chunk);
+        let crc = crcs.and_then(|crcs| crcs.get(index.position()));
+        let unlisted = || {
+            let id = chunk.chunk;
+            Error::malformed(format!(
+                "the leader listed no checksum for fragment {index} of chunk {id}"
+            ))
+        };
+        Ok(CommittedChunk {
+            len: scheme.fragment_len(chunk.len),
+            crc: *crc.ok_or_else(unlisted)?,
+            ..chunk
+        })
+    }
+}
+
+/// Where a chunk may be stored: a disk and, in an erasure pool, the index of a fragment.
+pub type Location = (DiskId, Option<FragmentIndex>);
 
 /// The disks of a cluster during one check.
 pub struct Disks {
@@ -79,7 +114,7 @@ impl Disks {
     pub async fn check(
         &self,
         access: &PoolAccess,
-        disk: DiskId,
+        (disk, fragment): Location,
         chunks: &[CommittedChunk],
         deep: bool,
     ) -> Vec<Verdict> {
@@ -93,6 +128,7 @@ impl Disks {
                 capability: access.capability.clone(),
                 deep,
                 chunks: rest[..asked].to_vec(),
+                fragment,
             };
             match self.send(&access.map, disk, request).await {
                 Ok(Inspected::Checked(some)) if (1..=asked).contains(&some.len()) => {
@@ -105,14 +141,20 @@ impl Disks {
         verdicts
     }
 
-    /// Has a disk replace its replica of a chunk, and waits for that.
-    pub async fn repair(&self, access: &PoolAccess, disk: DiskId, chunk: ChunkId) -> Result<()> {
+    /// Has a disk replace its replica or fragment of a chunk, and waits for that.
+    pub async fn repair(
+        &self,
+        access: &PoolAccess,
+        (disk, fragment): Location,
+        chunk: ChunkId,
+    ) -> Result<()> {
         self.failed_repairs.check(disk)?;
         let request = Inspect::Repair {
             disk,
             pool: access.pool,
             capability: access.capability.clone(),
             chunk,
+            fragment,
         };
         let started = Instant::now();
         let result = self.send(&access.map, disk, request).await;

@@ -5,12 +5,12 @@
 //! same length and CRC, and that its row has not changed.
 
 use super::FsckOptions;
-use super::disks::{Disks, PoolAccess};
-use super::judge::{Finding, Verdicts};
+use super::disks::{Disks, Location, PoolAccess};
+use super::judge::{Finding, Verdicts, expected_locations, fallback_locations};
 use crate::client::Client;
 use crate::meta::unexpected;
 use quarry_common::error::{Error, Result};
-use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
+use quarry_common::ids::{ChunkId, PoolId, ShardId};
 use quarry_common::map::DiskState;
 use quarry_common::wire::data::inspect::{CHECK_CHUNKS_MAX, Verdict};
 use quarry_common::wire::meta::CommittedChunk;
@@ -64,8 +64,8 @@ impl Suspect {
     }
 }
 
-/// For each disk, the chunks to ask it about, each with its position in the caller's list.
-type Questions = BTreeMap<DiskId, Vec<(usize, CommittedChunk)>>;
+/// For each location, the chunks to ask it about, each with its position in the caller's list.
+type Questions = BTreeMap<Location, Vec<(usize, CommittedChunk)>>;
 
 pub fn task_failed(error: JoinError) -> Error {
     Error::bug(format!("a task failed: {error}"))
@@ -105,6 +105,7 @@ impl Checker {
         for (shard, chunks) in by_shard {
             let more = self.page(shard, FsckOp::Lookup { pool, chunks }).await?;
             page.chunks.extend(more.chunks);
+            page.fragment_crcs.extend(more.fragment_crcs);
             page.epoch = page.epoch.max(more.epoch);
         }
         Ok((self.access(pool, &page).await?, page.chunks))
@@ -116,8 +117,12 @@ impl Checker {
         while map.epoch < page.epoch {
             map = Box::pin(self.client.refresh_map()).await?;
         }
+        let ids = page.chunks.iter().map(|chunk| chunk.chunk);
+        let settings = map.topology.pools.get(&pool);
         Ok(PoolAccess {
             pool,
+            scheme: settings.and_then(|settings| settings.redundancy.scheme()),
+            fragment_crcs: Arc::new(ids.zip(page.fragment_crcs.iter().cloned()).collect()),
             capability: page.capability.clone(),
             map,
         })
@@ -194,7 +199,11 @@ impl Checker {
                     findings.push(finding);
                 }
             }
-            access = newer;
+            // Fragments never change, and earlier findings still need their CRCs.
+            access = PoolAccess {
+                fragment_crcs: access.fragment_crcs,
+                ..newer
+            };
             if suspects.is_empty() {
                 break;
             }
@@ -202,7 +211,7 @@ impl Checker {
         self.search_outside(&access, &mut findings, deep).await?;
         findings.extend(suspects.into_iter().map(|suspect| Finding {
             is_unsettled: true,
-            ..Finding::new(pool, suspect.chunk)
+            ..Finding::new(pool, access.scheme, suspect.chunk)
         }));
         Ok(findings)
     }
@@ -214,26 +223,35 @@ impl Checker {
         mut suspects: Vec<Suspect>,
         deep: bool,
     ) -> Result<Vec<(Suspect, Finding)>> {
-        let mut questions = Questions::new();
-        for (at, suspect) in suspects.iter_mut().enumerate() {
+        for suspect in &mut suspects {
             let verdicts = &mut suspect.verdicts;
             verdicts.retain(|_, verdict| *verdict == Verdict::Good);
-            let (_, row) = access.map.locate(access.pool, suspect.chunk.chunk)?;
-            for disk in row.sources() {
-                if !verdicts.contains_key(&disk) {
-                    questions.entry(disk).or_default().push((at, suspect.chunk));
+        }
+        for is_fallback in [false, true] {
+            let mut questions = Questions::new();
+            for (at, suspect) in suspects.iter().enumerate() {
+                let (_, row) = access.map.locate(access.pool, suspect.chunk.chunk)?;
+                let mut locations = match is_fallback {
+                    false => expected_locations(row, access.scheme),
+                    true => fallback_locations(row, access.scheme, &suspect.verdicts),
+                };
+                locations.retain(|location| !suspect.verdicts.contains_key(location));
+                for location in locations {
+                    let expected = access.expected(suspect.chunk, location.1)?;
+                    questions.entry(location).or_default().push((at, expected));
                 }
             }
+            let record = |at: usize, location: Location, verdict: Option<Verdict>| {
+                let answer = verdict.map(|verdict| (location, verdict));
+                suspects[at].verdicts.extend(answer);
+            };
+            self.ask(access, questions, deep, record).await?;
         }
-        let record = |at: usize, disk: DiskId, verdict: Option<Verdict>| {
-            let answer = verdict.map(|verdict| (disk, verdict));
-            suspects[at].verdicts.extend(answer);
-        };
-        self.ask(access, questions, deep, record).await?;
         let mut seen = Vec::new();
         for suspect in suspects {
             let (_, row) = access.map.locate(access.pool, suspect.chunk.chunk)?;
-            let finding = Finding::of(access.pool, suspect.chunk, row, &suspect.verdicts);
+            let finding = Finding::new(access.pool, access.scheme, suspect.chunk);
+            let finding = finding.judge(row, &suspect.verdicts);
             if !finding.is_clean() {
                 seen.push((suspect, finding));
             }
@@ -241,7 +259,7 @@ impl Checker {
         Ok(seen)
     }
 
-    /// Asks all other disks for the replicas that placement groups lack.
+    /// Asks all other disks for the replicas and fragments that placement groups lack.
     async fn search_outside(
         self: &Arc<Self>,
         access: &PoolAccess,
@@ -251,18 +269,22 @@ impl Checker {
         let disks = &access.map.topology.disks;
         let mut questions = Questions::new();
         for (at, finding) in findings.iter().enumerate() {
-            if finding.needs_search() {
+            for fragment in finding.to_search() {
+                let expected = access.expected(finding.chunk, fragment)?;
                 let (_, row) = access.map.locate(access.pool, finding.chunk.chunk)?;
                 let inside = row.sources();
                 for &disk in disks.keys().filter(|disk| !inside.contains(disk)) {
-                    questions.entry(disk).or_default().push((at, finding.chunk));
+                    questions
+                        .entry((disk, fragment))
+                        .or_default()
+                        .push((at, expected));
                 }
             }
         }
-        let record = |at: usize, disk: DiskId, verdict: Option<Verdict>| {
+        let record = |at: usize, location: Location, verdict: Option<Verdict>| {
             // A disk that is out and outside the group is not expected to answer.
-            if verdict.is_some() || disks[&disk].state != DiskState::Out {
-                findings[at].add_outsider(disk, verdict);
+            if verdict.is_some() || disks[&location.0].state != DiskState::Out {
+                findings[at].add_outsider(location, verdict);
             }
         };
         self.ask(access, questions, deep, record).await
@@ -274,21 +296,21 @@ impl Checker {
         access: &PoolAccess,
         questions: Questions,
         deep: bool,
-        mut record: impl FnMut(usize, DiskId, Option<Verdict>),
+        mut record: impl FnMut(usize, Location, Option<Verdict>),
     ) -> Result<()> {
         let mut requests = JoinSet::new();
-        for (disk, asked) in questions {
+        for (location, asked) in questions {
             let (checker, access) = (Arc::clone(self), access.clone());
             requests.spawn(async move {
                 let (places, chunks): (Vec<usize>, Vec<CommittedChunk>) = asked.into_iter().unzip();
-                let verdicts = checker.disks.check(&access, disk, &chunks, deep).await;
-                (disk, places, verdicts)
+                let verdicts = checker.disks.check(&access, location, &chunks, deep).await;
+                (location, places, verdicts)
             });
         }
         while let Some(answer) = requests.join_next().await {
-            let (disk, places, verdicts) = answer.map_err(task_failed)?;
+            let (location, places, verdicts) = answer.map_err(task_failed)?;
             for (index, at) in places.into_iter().enumerate() {
-                record(at, disk, verdicts.get(index).copied());
+                record(at, location, verdicts.get(index).copied());
             }
         }
         Ok(())

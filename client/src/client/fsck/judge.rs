@@ -1,21 +1,50 @@
-//! Decides from the answers of a chunk's disks which of its replicas are problems.
+//! Decides from the answers of a chunk's disks which of its replicas or fragments are problems.
 
+use super::disks::Location;
 use super::report::{BadReplica, FileState, ProblemKind};
+use quarry_common::erasure::{FragmentIndex, Scheme};
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::map::{MemberState, Row};
 use quarry_common::wire::data::inspect::Verdict;
 use quarry_common::wire::meta::CommittedChunk;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The answers about one chunk. A disk that did not answer has no entry.
-pub type Verdicts = BTreeMap<DiskId, Verdict>;
+pub type Verdicts = BTreeMap<Location, Verdict>;
+
+/// Where a chunk is looked for first: on every member and holder, or each fragment on the member at its position.
+pub fn expected_locations(row: &Row, scheme: Option<Scheme>) -> Vec<Location> {
+    let Some(scheme) = scheme else {
+        return row.sources().into_iter().map(|disk| (disk, None)).collect();
+    };
+    let members = scheme.indexes().zip(&row.members);
+    members
+        .filter_map(|(index, member)| Some((member.as_ref()?.disk, Some(index))))
+        .collect()
+}
+
+/// Where the fragments that their members lack are looked for: on the other disks of the row.
+pub fn fallback_locations(row: &Row, scheme: Option<Scheme>, verdicts: &Verdicts) -> Vec<Location> {
+    let mut locations = Vec::new();
+    let indexes = scheme.into_iter().flat_map(Scheme::indexes);
+    for (index, member) in indexes.zip(&row.members) {
+        let own = member.map(|member| (member.disk, Some(index)));
+        if own.and_then(|own| verdicts.get(&own)) != Some(&Verdict::Good) {
+            let all = row.sources().into_iter().map(|disk| (disk, Some(index)));
+            locations.extend(all.filter(|location| Some(*location) != own));
+        }
+    }
+    locations
+}
 
 /// The condition of a chunk.
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub pool: PoolId,
     pub chunk: CommittedChunk,
-    /// The good replicas on members and holders.
+    /// The scheme of an erasure pool.
+    pub scheme: Option<Scheme>,
+    /// The good replicas, or the different good fragments, on members and holders.
     pub good: usize,
     pub bad: Vec<BadReplica>,
     /// The disks that may have the chunk and did not answer.
@@ -26,10 +55,11 @@ pub struct Finding {
 
 impl Finding {
     /// A finding without any answers.
-    pub fn new(pool: PoolId, chunk: CommittedChunk) -> Finding {
+    pub fn new(pool: PoolId, scheme: Option<Scheme>, chunk: CommittedChunk) -> Finding {
         Finding {
             pool,
             chunk,
+            scheme,
             good: 0,
             bad: Vec::new(),
             unasked: Vec::new(),
@@ -38,48 +68,102 @@ impl Finding {
     }
 
     /// Judges the answers of the disks in `row`.
-    ///
+    pub fn judge(mut self, row: &Row, verdicts: &Verdicts) -> Finding {
+        match self.scheme {
+            Some(scheme) => {
+                for index in scheme.indexes() {
+                    self.judge_fragment(row, index, verdicts);
+                }
+            }
+            None => self.judge_replicas(row, verdicts),
+        }
+        self
+    }
+
+    /// A complete member must have the fragment of its position. What a backfilling one lacks matters only if no other
+    /// disk of the row may have it.
+    fn judge_fragment(&mut self, row: &Row, index: FragmentIndex, verdicts: &Verdicts) {
+        let (fragment, member) = (
+            Some(index),
+            row.members.get(index.position()).copied().flatten(),
+        );
+        let verdict = |disk: DiskId| verdicts.get(&(disk, fragment)).copied();
+        let mut sources = row.sources().into_iter();
+        let is_found = sources.any(|disk| verdict(disk) == Some(Verdict::Good));
+        self.good += usize::from(is_found);
+        let holders = row.holders.iter().map(|holder| holder.disk);
+        let silent: Vec<DiskId> = holders
+            .filter(|disk| !is_found && verdict(*disk).is_none())
+            .collect();
+        let may_be_elsewhere = is_found || !silent.is_empty();
+        silent.into_iter().for_each(|disk| self.add_unasked(disk));
+        let Some(member) = member else {
+            if !may_be_elsewhere {
+                self.add(None, fragment, Verdict::Missing);
+            }
+            return;
+        };
+        match verdict(member.disk) {
+            None => self.add_unasked(member.disk),
+            Some(Verdict::Good) => {}
+            Some(Verdict::Missing | Verdict::Short { .. })
+                if member.state == MemberState::Filling && may_be_elsewhere => {}
+            Some(verdict) => self.add(Some(member.disk), fragment, verdict),
+        }
+    }
+
     /// A complete member must have the chunk. Backfilling members and holders each have only some of a group's chunks,
     /// so what they lack matters only if the chunk has fewer replicas than the row has positions.
-    pub fn of(pool: PoolId, chunk: CommittedChunk, row: &Row, verdicts: &Verdicts) -> Finding {
-        let mut finding = Finding::new(pool, chunk);
+    fn judge_replicas(&mut self, row: &Row, verdicts: &Verdicts) {
         let mut partial = Vec::new();
         for disk in row.sources() {
             let member = row.members.iter().flatten().find(|one| one.disk == disk);
-            match (verdicts.get(&disk), member.map(|member| member.state)) {
-                (None, _) => finding.unasked.push(disk),
-                (Some(Verdict::Good), _) => finding.good += 1,
+            match (
+                verdicts.get(&(disk, None)),
+                member.map(|member| member.state),
+            ) {
+                (None, _) => self.add_unasked(disk),
+                (Some(Verdict::Good), _) => self.good += 1,
                 (Some(Verdict::Missing), None) => {}
                 (Some(verdict @ Verdict::Corrupt), Some(_))
-                | (Some(verdict), Some(MemberState::Complete)) => finding.add(Some(disk), *verdict),
+                | (Some(verdict), Some(MemberState::Complete)) => {
+                    self.add(Some(disk), None, *verdict)
+                }
                 (Some(verdict), _) => partial.push((disk, *verdict)),
             }
         }
-        let explained = finding.good + finding.unasked.len() + finding.bad.len();
+        let explained = self.good + self.unasked.len() + self.bad.len();
         let lacking = row.members.len().saturating_sub(explained);
         if lacking > 0 {
             let without_disk = lacking.saturating_sub(partial.len());
             for (disk, verdict) in partial {
-                finding.add(Some(disk), verdict);
+                self.add(Some(disk), None, verdict);
             }
-            (0..without_disk).for_each(|_| finding.add(None, Verdict::Missing));
+            (0..without_disk).for_each(|_| self.add(None, None, Verdict::Missing));
         }
-        finding
     }
 
-    fn add(&mut self, disk: Option<DiskId>, verdict: Verdict) {
+    fn add_unasked(&mut self, disk: DiskId) {
+        if !self.unasked.contains(&disk) {
+            self.unasked.push(disk);
+        }
+    }
+
+    fn add(&mut self, disk: Option<DiskId>, fragment: Option<FragmentIndex>, verdict: Verdict) {
         let (kind, found_len) = match verdict {
             Verdict::Good => (ProblemKind::Misplaced, None),
             Verdict::Missing => (ProblemKind::Missing, None),
             Verdict::Short { len } => (ProblemKind::Short, Some(len)),
             Verdict::Corrupt => (ProblemKind::Corrupt, None),
         };
+        let len = self.chunk.len;
         self.bad.push(BadReplica {
             kind,
             pool: self.pool,
             chunk: self.chunk.chunk,
+            fragment,
             disk,
-            len: self.chunk.len,
+            len: self.scheme.map_or(len, |scheme| scheme.fragment_len(len)),
             found_len,
             repaired: false,
             repair_error: None,
@@ -87,10 +171,10 @@ impl Finding {
     }
 
     /// Adds the answer of a disk outside the chunk's placement group.
-    pub fn add_outsider(&mut self, disk: DiskId, verdict: Option<Verdict>) {
+    pub fn add_outsider(&mut self, (disk, fragment): Location, verdict: Option<Verdict>) {
         match verdict {
-            Some(Verdict::Good) => self.add(Some(disk), Verdict::Good),
-            None if self.good == 0 => self.unasked.push(disk),
+            Some(Verdict::Good) => self.add(Some(disk), fragment, Verdict::Good),
+            None if !self.is_readable() => self.add_unasked(disk),
             _ => {}
         }
     }
@@ -99,15 +183,28 @@ impl Finding {
         self.bad.is_empty() && self.unasked.is_empty()
     }
 
-    /// Whether the replicas that the group lacks should be searched for on other disks.
-    pub fn needs_search(&self) -> bool {
-        let is_missing = |replica: &BadReplica| replica.kind == ProblemKind::Missing;
-        self.bad.iter().any(is_missing) || (self.good == 0 && !self.bad.is_empty())
+    /// How many good replicas or fragments give the chunk.
+    fn needed(&self) -> usize {
+        self.scheme.map_or(1, Scheme::data)
     }
 
-    pub fn has_misplaced(&self) -> bool {
-        let mut kinds = self.bad.iter().map(|replica| replica.kind);
-        kinds.any(|kind| kind == ProblemKind::Misplaced)
+    fn is_readable(&self) -> bool {
+        self.good >= self.needed()
+    }
+
+    /// What should be searched for on disks outside the group: `None` for a replica, or the indexes of fragments.
+    pub fn to_search(&self) -> BTreeSet<Option<FragmentIndex>> {
+        let bad = self.bad.iter();
+        let lacking = bad.filter(|one| one.kind == ProblemKind::Missing || !self.is_readable());
+        lacking.map(|one| one.fragment).collect()
+    }
+
+    /// Whether the chunk can be repaired from the disks that answered, including those outside its group.
+    pub fn has_enough_sources(&self) -> bool {
+        let bad = self.bad.iter();
+        let misplaced = bad.filter(|one| one.kind == ProblemKind::Misplaced);
+        let misplaced: BTreeSet<_> = misplaced.map(|one| one.fragment).collect();
+        self.good + misplaced.len() >= self.needed()
     }
 
     /// The state of the chunk's files, if they are affected, and the most serious problem.
@@ -115,11 +212,11 @@ impl Finding {
         let worst = self.bad.iter().map(|one| (!one.repaired, one.kind)).max();
         Some(match worst {
             _ if self.is_unsettled => return None,
-            None if self.good == 0 => (FileState::Unavailable, ProblemKind::Unchecked),
+            None if !self.is_readable() => (FileState::Unavailable, ProblemKind::Unchecked),
             None => return None,
             Some((false, kind)) => (FileState::Repaired, kind),
-            Some((true, kind)) if self.good > 0 => (FileState::Degraded, kind),
-            Some((true, kind)) if self.has_misplaced() || !self.unasked.is_empty() => {
+            Some((true, kind)) if self.is_readable() => (FileState::Degraded, kind),
+            Some((true, kind)) if self.has_enough_sources() || !self.unasked.is_empty() => {
                 (FileState::Unavailable, kind)
             }
             Some((true, kind)) => (FileState::Lost, kind),
@@ -136,12 +233,13 @@ impl Finding {
         if after.is_unsettled {
             return;
         }
+        let place = |one: &BadReplica| (one.disk, one.fragment);
         for old in &mut self.bad {
             let is_unasked = old.disk.is_some_and(|disk| after.unasked.contains(&disk));
-            old.repaired = !is_unasked && after.bad.iter().all(|new| new.disk != old.disk);
+            old.repaired = !is_unasked && after.bad.iter().all(|new| place(new) != place(old));
         }
         for new in after.bad {
-            if self.bad.iter().all(|old| old.disk != new.disk) {
+            if self.bad.iter().all(|old| place(old) != place(&new)) {
                 self.bad.push(new);
             }
         }
@@ -159,23 +257,35 @@ mod tests {
     /// One word per disk, from disk 1 on. Its role is `C`omplete, `F`illing, `H`older or `O`utside, and its answer
     /// `g`ood, `m`issing, `s`hort, `c`orrupt or `?` for none. `--` is an empty position.
     fn judge(disks: &str) -> Finding {
+        judge_in(None, disks)
+    }
+
+    /// With a scheme, a third character is the fragment that the answer is about. Otherwise that is the one of the
+    /// disk's position. A disk that answers lacks all other fragments.
+    fn judge_in(scheme: Option<Scheme>, disks: &str) -> Finding {
         let (mut row, mut verdicts, mut outside) = (Row::default(), Verdicts::new(), Vec::new());
         for (disk, word) in (1..).map(DiskId).zip(disks.split(' ')) {
-            let verdict = match &word[1..] {
+            let verdict = match &word[1..2] {
                 "g" => Some(Verdict::Good),
                 "m" => Some(Verdict::Missing),
                 "s" => Some(Verdict::Short { len: 1 }),
                 "c" => Some(Verdict::Corrupt),
                 _ => None,
             };
-            verdicts.extend(verdict.map(|verdict| (disk, verdict)));
+            let index = word[2..].parse().unwrap_or(row.members.len() as u8);
+            let location = (disk, scheme.map(|_| FragmentIndex(index)));
+            if let Some(verdict) = verdict {
+                let all = scheme.into_iter().flat_map(Scheme::indexes);
+                verdicts.extend(all.map(|index| ((disk, Some(index)), Verdict::Missing)));
+                verdicts.insert(location, verdict);
+            }
             let (since, covers) = (Epoch(1), Vec::new());
             let member = |state| Some(Member { disk, state, since });
             match &word[..1] {
                 "C" => row.members.push(member(MemberState::Complete)),
                 "F" => row.members.push(member(MemberState::Filling)),
                 "H" => row.holders.push(Holder { disk, covers }),
-                "O" => outside.push((disk, verdict)),
+                "O" => outside.push((location, verdict)),
                 _ => row.members.push(None),
             }
         }
@@ -184,9 +294,9 @@ mod tests {
             len: 2,
             crc: Crc(0),
         };
-        let mut finding = Finding::of(PoolId(1), chunk, &row, &verdicts);
-        for (disk, verdict) in outside {
-            finding.add_outsider(disk, verdict);
+        let mut finding = Finding::new(PoolId(1), scheme, chunk).judge(&row, &verdicts);
+        for (location, verdict) in outside {
+            finding.add_outsider(location, verdict);
         }
         finding
     }
@@ -229,6 +339,32 @@ mod tests {
             ("Fm Fm", "missing 1, missing 2, lost"),
         ] {
             assert_eq!(summary(&judge(disks)), expected, "{disks}");
+        }
+    }
+
+    #[test]
+    fn a_coded_chunk_needs_k_different_fragments() {
+        let scheme = Scheme::new(2, 2).ok();
+        for (disks, expected) in [
+            ("Cg Cg Cg Cg", ""),
+            ("Cg Cg Cg Fm Hg3", ""),
+            ("Cg Cg Cg Fg H?", ""),
+            ("Cg Cg Cg Fm H?", "unasked 5"),
+            ("Cg Cg Cg Fm Hg2", "missing 4, degraded"),
+            ("Cg Cm Cc Cg", "missing 2, corrupt 3, degraded"),
+            ("Cg1 Cg0 Cg Cg", "missing 1, missing 2, degraded"),
+            ("Cg Cg Cg --", "missing 0, degraded"),
+            (
+                "Cg C? C? C?",
+                "unasked 2, unasked 3, unasked 4, unavailable",
+            ),
+            ("Cg Cm Cm Cm Hg0", "missing 2, missing 3, missing 4, lost"),
+            (
+                "Cg Cm Cm Cm Og1",
+                "missing 2, missing 3, missing 4, misplaced 5, unavailable",
+            ),
+        ] {
+            assert_eq!(summary(&judge_in(scheme, disks)), expected, "{disks}");
         }
     }
 

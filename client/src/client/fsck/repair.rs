@@ -1,6 +1,6 @@
 //! Has disks replace their bad replicas, and then reads all replicas of those chunks again.
 
-use super::disks::PoolAccess;
+use super::disks::{Location, PoolAccess};
 use super::examine::{Checker, task_failed};
 use super::judge::Finding;
 use super::report::ProblemKind;
@@ -17,8 +17,8 @@ const REPAIRS_AT_ONCE: usize = 16;
 /// Reading the replicas again can reveal further bad ones, which get a pass of their own.
 const PASSES: usize = 2;
 
-/// One replica to repair: the positions of its finding and of its entry there, its disk and its chunk.
-type Repair = (usize, usize, DiskId, ChunkId);
+/// One replica to repair: the positions of its finding and of its entry there, its location and its chunk.
+type Repair = (usize, usize, Location, ChunkId);
 
 impl Checker {
     /// Repairs the replicas in `findings`, and records the outcome there.
@@ -58,18 +58,18 @@ impl Checker {
         let (mut waiting, mut running) = (repairs.into_iter(), JoinSet::new());
         loop {
             while running.len() < REPAIRS_AT_ONCE
-                && let Some((finding, replica, disk, chunk)) = waiting.next()
+                && let Some((finding, replica, location, chunk)) = waiting.next()
             {
                 let bad = &mut findings[finding].bad[replica];
                 // A corrupt replica needs the request all the same, which quarantines it.
-                if bad.kind != ProblemKind::Corrupt && is_backfilling(access, disk, chunk)? {
+                if bad.kind != ProblemKind::Corrupt && is_backfilling(access, location.0, chunk)? {
                     let text = "the disk is still backfilling this placement group: check again when 'quarry status' shows that it is done";
                     bad.repair_error = Some(Error::new(Code::NotYet, text));
                     continue;
                 }
                 let (checker, access) = (Arc::clone(self), access.clone());
                 running.spawn(async move {
-                    let result = checker.disks.repair(&access, disk, chunk).await;
+                    let result = checker.disks.repair(&access, location, chunk).await;
                     (finding, replica, result)
                 });
             }
@@ -94,7 +94,7 @@ fn pending(findings: &[Finding]) -> Vec<Repair> {
     let mut repairs = Vec::new();
     for (at, finding) in findings.iter().enumerate() {
         // The request would only wait for the disks that did not answer.
-        if finding.good == 0 && !finding.has_misplaced() && !finding.unasked.is_empty() {
+        if !finding.has_enough_sources() && !finding.unasked.is_empty() {
             continue;
         }
         for (index, replica) in finding.bad.iter().enumerate() {
@@ -103,7 +103,7 @@ fn pending(findings: &[Finding]) -> Vec<Repair> {
                 && is_open
                 && replica.kind != ProblemKind::Misplaced
             {
-                repairs.push((at, index, disk, replica.chunk));
+                repairs.push((at, index, (disk, replica.fragment), replica.chunk));
             }
         }
     }

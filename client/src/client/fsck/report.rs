@@ -1,5 +1,6 @@
 //! The results of a check.
 
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::error::Error;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::wire::meta::fsck::{FileUse, WrongCount};
@@ -51,7 +52,7 @@ impl ProblemKind {
     }
 }
 
-/// A problem with one replica.
+/// A problem with one replica or fragment.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BadReplica {
@@ -61,6 +62,8 @@ pub struct BadReplica {
     pub pool: PoolId,
     /// The chunk.
     pub chunk: ChunkId,
+    /// In an erasure pool, the fragment that has the problem. The lengths are then the fragment's.
+    pub fragment: Option<FragmentIndex>,
     /// The replica's disk. `None` if the placement group has no disk for it.
     pub disk: Option<DiskId>,
     /// The committed length of the chunk.
@@ -91,11 +94,11 @@ pub enum FileState {
     Repaired,
     /// A chunk has a wrong reference count.
     Miscounted,
-    /// It can be read, but a chunk has a bad replica.
+    /// It can be read, but a chunk has a bad replica or fragment.
     Degraded,
-    /// A chunk has no good replica in its placement group, but may have one on a disk that did not answer or elsewhere.
+    /// A chunk's placement group has no good replica or too few fragments, but silent or other disks may have them.
     Unavailable,
-    /// A chunk has no intact replica on any disk.
+    /// A chunk has no intact replica on any disk, or too few intact fragments.
     Lost,
 }
 

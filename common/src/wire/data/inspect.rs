@@ -1,5 +1,7 @@
-//! Requests that check and repair replicas, for `quarry fsck` and scrubbing. They need protocol revision 2.
+//! Requests that check and repair replicas and fragments. They need protocol revision 2.
 
+use super::ReplicaInfo;
+use crate::erasure::FragmentIndex;
 use crate::ids::{ChunkId, DiskId, PoolId};
 use crate::token::Capability;
 use crate::wire::meta::CommittedChunk;
@@ -24,6 +26,8 @@ pub enum Inspect {
         deep: bool,
         /// At most [`CHECK_CHUNKS_MAX`] chunks.
         chunks: Vec<CommittedChunk>,
+        /// In an erasure pool, the fragment to check of each chunk. `chunks` then has that fragment's length and CRC.
+        fragment: Option<FragmentIndex>,
     },
     /// Verifies a replica, and replaces it if it is bad, short or missing. → `Repaired`; `ChunkMissing` if no disk has
     /// the chunk; `Busy` if the repair has not finished after a few seconds.
@@ -36,9 +40,20 @@ pub enum Inspect {
         capability: Capability,
         /// The chunk.
         chunk: ChunkId,
+        /// In an erasure pool, the fragment to repair.
+        fragment: Option<FragmentIndex>,
     },
     /// From the leader: the scrub orders have changed. → `Awake`
     Wake,
+    /// From a dataserver: lists a disk's fragments of a chunk, whatever its place in the row is. → `Fragments`
+    Fragments {
+        /// The disk.
+        disk: DiskId,
+        /// The erasure pool.
+        pool: PoolId,
+        /// The chunk.
+        chunk: ChunkId,
+    },
 }
 
 /// The reply to an [`Inspect`].
@@ -50,6 +65,8 @@ pub enum Inspected {
     Repaired,
     /// The dataserver fetches its orders now.
     Awake,
+    /// The disk's fragments of the chunk, each with its own length and CRC.
+    Fragments(Vec<(FragmentIndex, ReplicaInfo)>),
 }
 
 /// How a replica compares with the committed chunk.
