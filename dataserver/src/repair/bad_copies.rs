@@ -7,6 +7,7 @@
 use super::backlog::RepairState;
 use super::core::Group;
 use super::fetch::{self, ExpectedChunk, Outcome, Priority, is_held};
+use super::fragments;
 use super::worker::referenced;
 use crate::disk::{ChunkName, Disk};
 use crate::metaservers::Metaservers;
@@ -91,7 +92,13 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
         for (done, name) in (0..).zip(due) {
             let unit = Unit::Chunks;
             worker.set_progress(Some(Progress { done, total, unit }));
-            let outcome = repair_copy(&node, &disk, &metaservers, name, &mut silent).await;
+            let outcome = if name.fragment_index().is_some() {
+                let repair =
+                    fragments::replace::repair(&node, &disk, &metaservers, name, &mut silent);
+                Box::pin(repair).await
+            } else {
+                repair_copy(&node, &disk, &metaservers, name, &mut silent).await
+            };
             worker.record(Ok(()));
             note(&node, id, name, outcome);
         }
@@ -121,7 +128,7 @@ fn note(node: &Node, disk: DiskId, name: ChunkName, outcome: Result<RepairOutcom
         Ok(RepairOutcome::Nobodys) => Some(RepairState::Unreferenced),
         Ok(RepairOutcome::Lost) => {
             if node.backlog.state(disk, name) != Some(RepairState::Lost) {
-                tracing::error!("{name} is referenced and lost: no disk has it");
+                tracing::error!("{name} is referenced and lost: no disk can supply it");
             }
             Some(RepairState::Lost)
         }
@@ -160,7 +167,7 @@ fn is_good(disk: &Disk, name: ChunkName, end: u32) -> Result<bool> {
 }
 
 /// The result of a repair attempt.
-enum RepairOutcome {
+pub(crate) enum RepairOutcome {
     /// The copy is good, or needs not be here.
     Done,
     /// It is bad, and nothing refers to it: whoever collects it deletes it.

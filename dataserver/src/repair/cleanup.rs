@@ -3,9 +3,13 @@
 //! Each deletion needs two independent reasons: the group is clean without this disk, and every
 //! member has listed the chunk in that epoch with the same length and CRC. In addition, no newer
 //! epoch may be known at the moment of deletion. Any error aborts the work on the group.
+//!
+//! Pools are numbered as the disk stores them, so each fragment index of an erasure pool is cleaned up by itself,
+//! under the rules in `fragments::leftovers`.
 
 use super::bad_copies::committed;
 use super::core::Group;
+use super::fragments::{leftovers, stored_pools};
 use super::list::PAGE_LEN;
 use super::worker::page;
 use crate::disk::{ChunkInfo, ChunkName, ChunkState, Disk};
@@ -13,6 +17,7 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::node::membership::Membership;
 use quarry_common::checksum::Crc;
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row, pg_of, placement};
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo, ReplicaState};
@@ -30,9 +35,22 @@ const LOOK_SOON: Duration = Duration::from_secs(2);
 /// The delay before rechecking an unchanged placement group in which chunks had to stay.
 const AGAIN_AFTER: Duration = Duration::from_secs(600);
 
+/// The pool in the cluster map and the fragment index that a stored pool number stands for.
+fn split_stored(pool: PoolId) -> (PoolId, Option<FragmentIndex>) {
+    let chunk = ChunkId(0);
+    let name = ChunkName { pool, chunk };
+    (
+        name.cluster_pool(),
+        name.fragment_index().map(FragmentIndex),
+    )
+}
+
 /// The row under which a disk may delete its chunks of a group: it has no place in it, every member has
 /// everything, and no holder is needed any more. A disk that is to come back keeps what it has.
 fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&Row> {
+    if let (pool, Some(index)) = split_stored(pool) {
+        return leftovers::permit(map, (pool, pg), index, disk);
+    }
     let row = map.rows.get(&pool)?.get(pg.0 as usize)?;
     let in_pool = map.topology.pools.get(&pool)?;
     let own = map.topology.disks.get(&disk)?;
@@ -49,7 +67,7 @@ fn cleanup_permit(map: &ClusterMap, (pool, pg): Group, disk: DiskId) -> Option<&
 /// The row alone is not enough. A map whose pages were read across a split has the parent's old row under the same
 /// number, while the chunk may belong to a child of which this disk is a member.
 fn still_holds(membership: &Membership, (pool, pg): Group, chunk: ChunkId, permit: &Row) -> bool {
-    let map = membership.map();
+    let (map, (pool, _)) = (membership.map(), split_stored(pool));
     map.locate(pool, chunk).ok() == Some((pg, permit)) && membership.check_lease().is_ok()
 }
 
@@ -100,7 +118,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
             else {
                 continue;
             };
-            let (pool, pg) = group;
+            let ((pool, _), pg) = (split_stored(group.0), group.1);
             match clean_up_group(&node, &disk, &metaservers, group, row).await {
                 Ok(CleanupStats {
                     deleted,
@@ -142,12 +160,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
 
 /// The groups of which a disk has chunks.
 async fn groups(map: &ClusterMap, disk: Disk) -> Result<Vec<Group>> {
-    let pools: Vec<(PoolId, u32)> = map
-        .topology
-        .pools
-        .iter()
-        .map(|(pool, found)| (*pool, found.pg_count))
-        .collect();
+    let pools = stored_pools(map);
     let look = move || {
         let mut groups: Vec<Group> = Vec::new();
         for (pool, pg_count) in pools {
@@ -175,7 +188,7 @@ struct CleanupStats {
     open: usize,
 }
 
-/// Deletes what every member has.
+/// Deletes what the members have.
 async fn clean_up_group(
     node: &Arc<Node>,
     disk: &Disk,
@@ -184,7 +197,8 @@ async fn clean_up_group(
     row: &Row,
 ) -> Result<CleanupStats> {
     let (pool, pg) = group;
-    let pg_count = node.membership.map().pool(pool)?.pg_count;
+    let (cluster_pool, fragment) = split_stored(pool);
+    let pg_count = node.membership.map().pool(cluster_pool)?.pg_count;
     let mut members: Vec<Cursor> = row
         .chain()
         .map(|disk| Cursor::new(disk, group, row))
@@ -194,25 +208,29 @@ async fn clean_up_group(
         let own = disk.clone();
         let listed = blocking(move || own.group(pool, (pg, pg_count), from, PAGE_LEN)).await?;
         for (chunk, info) in listed.chunks {
-            let mut is_everywhere = true;
             let mut is_open = info.state == ChunkState::Open;
-            let mut shortest = info.len;
-            for member in &mut members {
-                let found = member.find(node, chunk).await?;
-                is_open |= found.is_some_and(|found| found.state == ReplicaState::Open);
-                shortest = shortest.min(found.map_or(0, |found| found.len));
-                let prefix = |len| {
-                    let look = move |disk: &Disk| disk.prefix_crc(pool, chunk, len);
-                    node.turns.take(disk, look)
-                };
-                is_everywhere &= is_held(&info, found, prefix).await?;
-            }
-            // A member may have lost the end of what was committed, and not know it yet.
-            if is_everywhere && shortest < info.len {
-                let committed = committed(node, metaservers, group, chunk).await?;
-                is_everywhere = committed.is_none_or(|committed| committed.len <= shortest);
-            }
-            if !is_everywhere {
+            let is_superfluous = if let Some(index) = fragment {
+                leftovers::is_superfluous(node, row, (cluster_pool, chunk), index, &info).await?
+            } else {
+                let (mut is_everywhere, mut shortest) = (true, info.len);
+                for member in &mut members {
+                    let found = member.find(node, chunk).await?;
+                    is_open |= found.is_some_and(|found| found.state == ReplicaState::Open);
+                    shortest = shortest.min(found.map_or(0, |found| found.len));
+                    let prefix = |len| {
+                        let look = move |disk: &Disk| disk.prefix_crc(pool, chunk, len);
+                        node.turns.take(disk, look)
+                    };
+                    is_everywhere &= is_held(&info, found, prefix).await?;
+                }
+                // A member may have lost the end of what was committed, and not know it yet.
+                if is_everywhere && shortest < info.len {
+                    let committed = committed(node, metaservers, group, chunk).await?;
+                    is_everywhere = committed.is_none_or(|committed| committed.len <= shortest);
+                }
+                is_everywhere
+            };
+            if !is_superfluous {
                 left.kept += 1;
                 left.open += usize::from(is_open);
                 continue;

@@ -1,4 +1,4 @@
-//! Plans the backfill of the placement groups that a disk has joined, without IO.
+//! Plans the backfill of the replicated placement groups that a disk has joined, without IO.
 //!
 //! A backfilling member is complete when it has every chunk that its sources list, and the epochs
 //! that those listings cover, together with its own, include all epochs before it joined. Every
@@ -136,7 +136,9 @@ impl Core {
     pub fn handle_map(&mut self, map: &ClusterMap) {
         let mut before = std::mem::take(&mut self.fills);
         for (pool, rows) in &map.rows {
-            let Ok(pg_count) = map.pool(*pool).map(|pool| pool.pg_count) else {
+            let settings = map.pool(*pool).ok();
+            let replicated = settings.filter(|pool| pool.redundancy.scheme().is_none());
+            let Some(pg_count) = replicated.map(|pool| pool.pg_count) else {
                 continue;
             };
             for (pg, row) in rows.iter().enumerate() {

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 const SOURCE_WAIT: Duration = Duration::from_secs(20);
 
 /// How long to wait for an earlier attempt to end.
-const BUSY_WAIT: Duration = Duration::from_secs(1);
+pub(super) const BUSY_WAIT: Duration = Duration::from_secs(1);
 
 /// The chunk to fetch, with its expected length and checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -242,7 +242,7 @@ async fn copy(
 }
 
 /// Begins a copy, once whoever else writes, copies or deletes the chunk has ended.
-async fn create(
+pub(super) async fn create(
     node: &Node,
     disk: &Disk,
     wanted: ExpectedChunk,

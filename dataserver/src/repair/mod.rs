@@ -6,7 +6,7 @@
 //! disk no longer needs to hold.
 //!
 //! [`list`] and [`confirm`] serve requests from other dataservers and the metaservers. All copying
-//! goes through [`fetch`].
+//! goes through [`fetch`]. Erasure pools have their own backfill and rules, in `fragments`.
 
 pub mod backlog;
 pub mod bad_copies;
@@ -16,6 +16,7 @@ pub mod core;
 #[cfg(test)]
 mod fencing_tests;
 pub mod fetch;
+pub(crate) mod fragments;
 pub mod list;
 pub mod moves;
 pub mod stats;
@@ -31,10 +32,11 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use std::sync::Arc;
 
-/// The three loops of a disk, until they are dropped. Cancel-safe.
+/// The repair loops of a disk, until they are dropped. Cancel-safe.
 pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     tokio::join!(
         worker::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
+        fragments::backfill::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
         bad_copies::run(Arc::clone(&node), disk.clone(), metaservers.clone()),
         cleanup::run(node, disk, metaservers),
     );

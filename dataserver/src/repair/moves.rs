@@ -121,6 +121,13 @@ impl MoveThrottle {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// The disks that were down in the leader's latest view.
+    pub(super) fn down(&self) -> Vec<DiskId> {
+        let state = self.state();
+        let activity = state.activity.as_ref();
+        activity.map_or_else(Vec::new, |(_, activity)| activity.down.clone())
+    }
+
     /// Takes the leader's view of the other servers.
     pub fn set_activity(&self, activity: ClusterActivity) {
         let mut state = self.state();
@@ -195,28 +202,47 @@ pub(super) async fn copy(
 ) -> Outcome {
     let id = disk.identity().disk;
     let source = sources.iter().copied().find(|source| *source != id);
-    let in_burst = loop {
+    let turn = wait_for_turn(node, id, source, wanted.len).await;
+    fetch::fetch(node, disk, wanted, sources, turn.priority()).await
+}
+
+/// The permission for one copy, which lasts until it is dropped.
+pub(super) struct Turn<'a>(Option<InBurst<'a>>);
+
+impl Turn<'_> {
+    /// A copy within a burst needs no further throttling.
+    pub(super) fn priority(&self) -> Priority {
+        match self.0 {
+            Some(_) => Priority::Now,
+            None => Priority::Paced,
+        }
+    }
+}
+
+/// Waits until backfill may copy `len` bytes from `source` to the disk `id`.
+pub(super) async fn wait_for_turn(
+    node: &Node,
+    id: DiskId,
+    source: Option<DiskId>,
+    len: u32,
+) -> Turn<'_> {
+    loop {
         {
             let (map, has_clients) = (node.membership.map(), node.pace.has_clients());
             let mut state = node.moves.state();
             if !state.must_yield(&map, id, source, has_clients) {
                 state.paces.insert(id, node.pace.current());
-                break None;
+                return Turn(None);
             }
             let pace = state.activity.as_ref().map(|(_, activity)| activity.pace);
             let pace = pace.unwrap_or_default();
             state.paces.insert(id, Pace::PercentOfTime(pace.into()));
-            if state.cycle.try_start(wanted.len, pace, Instant::now()) {
-                break Some(InBurst(&node.moves));
+            if state.cycle.try_start(len, pace, Instant::now()) {
+                return Turn(Some(InBurst(&node.moves)));
             }
         }
         tokio::time::sleep(POLL_EVERY).await;
-    };
-    let priority = match in_burst {
-        Some(_) => Priority::Now,
-        None => Priority::Paced,
-    };
-    fetch::fetch(node, disk, wanted, sources, priority).await
+    }
 }
 
 /// Shows the backfill of one disk as a worker.
@@ -228,9 +254,9 @@ pub(super) struct BackfillWorker {
 }
 
 impl BackfillWorker {
-    pub(super) fn register(node: &Node, disk: DiskId) -> BackfillWorker {
+    pub(super) fn register(node: &Node, name: &'static str, disk: DiskId) -> BackfillWorker {
         BackfillWorker {
-            worker: (node.workers).register_for_disk("backfill", disk, Pace::OnDemand),
+            worker: (node.workers).register_for_disk(name, disk, Pace::OnDemand),
             disk,
             left: 0,
             done: 0,

@@ -68,7 +68,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers) {
     let mut changes = node.membership.changes();
     let mut tasks: JoinSet<Event> = JoinSet::new();
     let mut progress = Progress::default();
-    let mut shown = BackfillWorker::register(&node, disk.identity().disk);
+    let mut shown = BackfillWorker::register(&node, "backfill", disk.identity().disk);
     let mut has_changed = true;
     let mut lost = BTreeSet::new();
     loop {
@@ -274,7 +274,11 @@ pub async fn referenced(
     }
 }
 
-async fn report(node: &Node, metaservers: Metaservers, complete: Vec<Complete>) -> Result<()> {
+pub(super) async fn report(
+    node: &Node,
+    metaservers: Metaservers,
+    complete: Vec<Complete>,
+) -> Result<()> {
     metaservers.learn(&node.membership.map().topology.metaservers);
     let body = MetaBody::ReportComplete(complete);
     match metaservers.call(body, META_WAIT).await? {

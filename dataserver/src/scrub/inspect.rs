@@ -1,9 +1,11 @@
-//! Checks and repairs replicas on request, for `quarry fsck`.
+//! Checks and repairs replicas and fragments on request, for `quarry fsck` and for the repair of other disks.
 
-use crate::disk::{ChunkName, DeviceReader, Disk, Findings};
+use crate::disk::{ChunkName, DeviceReader, Disk, Findings, fragment_pool, is_storable};
 use crate::node::caller::Caller;
 use crate::node::{Node, unix_seconds};
 use crate::repair::backlog::RepairState;
+use crate::repair::fragments::survey::held_on;
+use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::token::{Access, Capability};
 use quarry_common::wire::data::inspect::{CHECK_CHUNKS_MAX, Inspect, Inspected, Verdict};
@@ -41,6 +43,7 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             capability,
             deep,
             chunks,
+            fragment,
         } => {
             if !(1..=CHECK_CHUNKS_MAX).contains(&chunks.len()) {
                 return Err(Error::malformed(format!(
@@ -53,6 +56,7 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             for chunk in ids().min().into_iter().chain(ids().max()) {
                 admit(&capability, pool, chunk)?;
             }
+            let pool = stored_pool(pool, fragment)?;
             let work = move |disk: &Disk| check(disk, pool, &chunks, deep);
             let verdicts = node.turns.take(node.disks.get(disk)?, work).await?;
             Ok(Inspected::Checked(verdicts))
@@ -62,8 +66,10 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             pool,
             capability,
             chunk,
+            fragment,
         } => {
             admit(&capability, pool, chunk)?;
+            let pool = stored_pool(pool, fragment)?;
             repair(node, node.disks.get(disk)?, ChunkName { pool, chunk }).await?;
             Ok(Inspected::Repaired)
         }
@@ -75,6 +81,25 @@ pub async fn answer(node: &Node, caller: Caller, request: Inspect) -> Result<Ins
             Code::WrongRole,
             "only a metaserver may announce scrub orders",
         )),
+        Inspect::Fragments { disk, pool, chunk } if matches!(caller, Caller::Dataserver(..)) => {
+            let held = held_on(node, node.disks.get(disk)?, pool, chunk).await?;
+            Ok(Inspected::Fragments(held))
+        }
+        Inspect::Fragments { .. } => Err(Error::new(
+            Code::WrongRole,
+            "only a dataserver may list the fragments of another dataserver",
+        )),
+    }
+}
+
+/// The pool number under which a disk stores the replicas, or one of the fragments, of a pool's chunks.
+fn stored_pool(pool: PoolId, fragment: Option<FragmentIndex>) -> Result<PoolId> {
+    match fragment {
+        None => Ok(pool),
+        Some(index) if is_storable(pool, index.0) => Ok(fragment_pool(pool, index.0)),
+        Some(index) => Err(Error::malformed(format!(
+            "invalid fragment index {index} for pool {pool}"
+        ))),
     }
 }
 
@@ -105,7 +130,10 @@ async fn repair(node: &Node, disk: &Disk, name: ChunkName) -> Result<()> {
             None | Some(RepairState::Unreferenced) => return Ok(()),
             Some(RepairState::Pending) => {}
             Some(RepairState::Lost) => {
-                let text = format!("no disk has a good replica of {name}");
+                let text = match name.fragment_index() {
+                    Some(_) => format!("too few intact fragments are left to rebuild {name}"),
+                    None => format!("no disk has a good replica of {name}"),
+                };
                 return Err(Error::new(Code::ChunkMissing, text));
             }
         }

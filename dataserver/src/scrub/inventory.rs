@@ -7,8 +7,9 @@ use super::ask;
 use crate::disk::{Batch, ChunkName, Disk};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::repair::fragments::{ExpectedFragment, index_of};
 use quarry_common::ids::{DiskId, PoolId};
-use quarry_common::map::{MemberState, Row};
+use quarry_common::map::{ClusterMap, MemberState, Row};
 use quarry_common::wire::data::inspect::Verdict;
 use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::wire::meta::scrub::{ScrubOp, ScrubReply};
@@ -21,6 +22,9 @@ pub const PENDING_MAX: u64 = 4_096;
 
 /// The pause per listed chunk, which spares the leader: 100,000 chunks a second for each disk.
 const PAUSE_PER_CHUNK: Duration = Duration::from_micros(10);
+
+/// A replica or fragment that a disk must have, with the pool number under which it is stored.
+type Expected = (PoolId, CommittedChunk);
 
 /// The comparison of one batch with the metadata.
 pub struct Inventory<'a> {
@@ -49,11 +53,9 @@ impl Inventory<'_> {
                     check_backlog(self.node, id)?;
                     let pool = *pool;
                     let page = ask(self.metaservers, ScrubOp::Referenced { pool, first, last });
-                    let ScrubReply::Referenced { chunks, next: rest } = page.await? else {
-                        return Err(Error::malformed("unexpected reply type"));
-                    };
+                    let (chunks, rest) = expected_on(&map, id, pool, page.await?)?;
                     let pause = PAUSE_PER_CHUNK * chunks.len() as u32;
-                    *found += self.compare_page(pool, chunks).await?;
+                    *found += self.compare_page(chunks).await?;
                     if pause >= Duration::from_millis(1) {
                         tokio::time::sleep(pause).await;
                     }
@@ -64,9 +66,9 @@ impl Inventory<'_> {
         Ok(())
     }
 
-    async fn compare_page(&self, pool: PoolId, chunks: Vec<CommittedChunk>) -> Result<u64> {
+    async fn compare_page(&self, chunks: Vec<Expected>) -> Result<u64> {
         let (id, mut found) = (self.disk.identity().disk, 0);
-        for committed in chunks {
+        for (pool, committed) in chunks {
             let chunk = committed.chunk;
             let name = ChunkName { pool, chunk };
             if self.batch.lists(pool, &committed) || self.node.backlog.state(id, name).is_some() {
@@ -81,6 +83,32 @@ impl Inventory<'_> {
             }
         }
         Ok(found)
+    }
+}
+
+/// What a member must have of the chunks on a page, and the order at which the next page begins.
+fn expected_on(
+    map: &ClusterMap,
+    disk: DiskId,
+    pool: PoolId,
+    page: ScrubReply,
+) -> Result<(Vec<Expected>, Option<u64>)> {
+    match (page, map.pool(pool)?.redundancy.scheme()) {
+        (ScrubReply::Referenced { chunks, next }, None) => {
+            let expected = chunks.into_iter().map(|committed| (pool, committed));
+            Ok((expected.collect(), next))
+        }
+        (ScrubReply::Coded { chunks, next }, Some(scheme)) => {
+            let mut expected = Vec::with_capacity(chunks.len());
+            for record in chunks {
+                if let Some(index) = index_of(map.locate(pool, record.chunk)?.1, disk) {
+                    let fragment = ExpectedFragment::new(pool, scheme, record, index)?;
+                    expected.push((fragment.name().pool, fragment.committed()));
+                }
+            }
+            Ok((expected, next))
+        }
+        _ => Err(Error::malformed("unexpected reply type")),
     }
 }
 
@@ -125,8 +153,31 @@ fn complete_ranges(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::fragment_pool;
+    use crate::repair::fragments::testing;
+    use quarry_common::checksum::Crc;
     use quarry_common::ids::{ChunkId, Epoch};
     use quarry_common::map::{Member, hash_of, pg_of};
+    use quarry_common::wire::meta::CodedChunk;
+
+    #[test]
+    fn a_member_of_an_erasure_pool_must_have_the_fragment_of_its_position() {
+        let map = testing::map(&["C1 C2 C3 C4", "C3 C4 C2 C1"]);
+        let record = |pg| CodedChunk {
+            chunk: (0..).map(ChunkId).find(|id| pg_of(*id, 2).0 == pg).unwrap(),
+            len: 5 << 20,
+            crc: Crc(9),
+            fragment_crcs: (0..4).map(Crc).collect(),
+        };
+        let (chunks, next) = (vec![record(0), record(1)], None);
+        let page = ScrubReply::Coded { chunks, next };
+        let (expected, _) = expected_on(&map, DiskId(2), testing::POOL, page).unwrap();
+        let found = expected
+            .iter()
+            .map(|(pool, fragment)| (*pool, fragment.crc));
+        let wanted = [1, 2].map(|index| (fragment_pool(testing::POOL, index), Crc(index.into())));
+        assert_eq!(found.collect::<Vec<_>>(), wanted);
+    }
 
     #[test]
     fn the_ranges_hold_exactly_the_chunks_of_complete_groups_before_and_after_a_split() {

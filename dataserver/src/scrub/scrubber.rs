@@ -7,6 +7,7 @@ use super::pace::{Activity, Limits, Pacer};
 use crate::disk::{Batch, ChunkName, DeviceReader, Disk, Findings};
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use crate::repair::fragments::stored_pools;
 use quarry_common::ids::{DiskId, PoolId};
 use quarry_common::wire::meta::scrub::{SLICES, ScrubReport};
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
@@ -143,7 +144,8 @@ impl Scrubber {
     ) -> Result<u64> {
         check_backlog(&self.node, self.id)?;
         let map = self.node.membership.map();
-        let pools: Vec<PoolId> = map.topology.pools.keys().copied().collect();
+        let pools = stored_pools(&map).into_iter();
+        let pools: Vec<PoolId> = pools.map(|(pool, _)| pool).collect();
         if pools.is_empty() {
             return Err(Error::new(Code::NotYet, "waiting for the cluster map"));
         }

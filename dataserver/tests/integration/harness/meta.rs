@@ -13,8 +13,8 @@ use quarry_common::map::{
 use quarry_common::net::{self, Connection, Endpoint, StreamType};
 use quarry_common::wire::meta::admin::Keys;
 use quarry_common::wire::meta::{
-    CommittedChunk, Complete, DiskReport, HeartbeatReply, MetaAnswer, MetaBody, MetaReply,
-    MetaRequest, Registered, Registration,
+    CodedChunk, CommittedChunk, Complete, DiskReport, HeartbeatReply, MetaAnswer, MetaBody,
+    MetaReply, MetaRequest, Registered, Registration,
 };
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -55,6 +55,8 @@ pub struct State {
     pub target: Mutex<Vec<u32>>,
     /// Chunks that are referenced.
     pub referenced: Mutex<BTreeMap<ChunkId, (u32, Crc)>>,
+    /// The referenced chunks of an erasure pool with one group.
+    pub coded: Mutex<BTreeMap<ChunkId, CodedChunk>>,
 }
 
 impl Meta {
@@ -325,6 +327,14 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
             let next = chunks.get(2).map(|found| found.chunk);
             chunks.truncate(2);
             Ok(MetaReply::GroupChunks { chunks, next })
+        }
+        MetaBody::GroupCodedChunks { from, .. } => {
+            let coded = state.coded.lock().unwrap();
+            let records = coded.range(from.unwrap_or(ChunkId(0))..);
+            let mut records = records.map(|(_, record)| record.clone());
+            let chunks = records.by_ref().take(2).collect();
+            let next = records.next().map(|record| record.chunk);
+            Ok(MetaReply::GroupCodedChunks { chunks, next })
         }
         MetaBody::Map { since, from } => Ok(MetaReply::Map(map.update_since(since, from))),
         MetaBody::Admin(_) => Err(Error::new(Code::NotSupported, "as the first release")),

@@ -1,6 +1,7 @@
 //! Repair tests: members join, leave and lose data, and in the end every member holds every chunk.
 
 mod bad_copies;
+mod fragments;
 mod members;
 mod requests;
 mod speed;
