@@ -1,7 +1,6 @@
 //! Reads one fragment from one disk, which may belong to this dataserver.
 
 use super::{STALL_TIMEOUT, in_time, name_of, read_frame};
-use crate::disk::Disk;
 use crate::node::Node;
 use crate::read;
 use bytes::Bytes;
@@ -12,7 +11,7 @@ use quarry_common::map::ClusterMap;
 use quarry_common::net::{BulkReader, BulkWriter, Peer, StreamType};
 use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget, ReadHeader};
 use quarry_common::wire::data::{
-    DataReply, DataRequest, ReadChunk, ReadReply, ReplicaInfo, SMALL_READ_LEN_MAX, frame,
+    DataReply, DataRequest, ReadChunk, ReadReply, SMALL_READ_LEN_MAX, frame,
 };
 use quarry_common::{Code, Error, Result, codec};
 
@@ -126,28 +125,6 @@ async fn stream(peer: &Peer, header: &ReadHeader) -> Result<(u32, Fetched)> {
         pieces,
     };
     Ok((offset, fetched))
-}
-
-/// The length, CRC and state of a fragment, or `None` if the disk does not have it.
-///
-/// # Errors
-/// Those of the disk and of the connection.
-pub async fn stat(
-    node: &Node,
-    map: &ClusterMap,
-    target: &FragmentTarget,
-) -> Result<Option<ReplicaInfo>> {
-    if let Ok(own) = node.disks.get(target.disk) {
-        let name = name_of(map, (target.pool, target.chunk), target.index)?;
-        let stat = move |disk: &Disk| disk.stat(name.pool, name.chunk);
-        return Ok(node.turns.take(own, stat).await?.map(read::replica_info));
-    }
-    let (disk, server) = map.disk(target.disk)?;
-    let request = DataRequest::Fragment(FragmentRequest::Stat(target.clone()));
-    match node.call(disk.server, &server.address, &request).await? {
-        DataReply::Chunk(found) => Ok(found),
-        _ => Err(Error::malformed("unexpected reply type")),
-    }
 }
 
 /// Asks a disk that has returned wrong bytes to verify its fragment. If the request is lost, a scrub finds the damage.

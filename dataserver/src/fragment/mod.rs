@@ -8,7 +8,7 @@ mod fetching;
 mod source;
 mod storing;
 
-pub use fetching::{fetch, stat};
+pub use fetching::fetch;
 pub use source::{GroupSource, SuspectDisks};
 pub use storing::{receive, store};
 
