@@ -8,6 +8,7 @@ use crate::sampler::Sampler;
 use anyhow::Result;
 use quarry_client::ClientFile;
 use quarry_common::codec;
+use quarry_common::erasure::{self, FragmentIndex, Scheme, Trailer};
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{
     ChunkId, ClusterId, DiskId, Epoch, FileOffset, InodeId, KeyNumber, LockOwner, PgId, PoolId,
@@ -17,6 +18,7 @@ use quarry_common::limits::BLOCK_LEN;
 use quarry_common::locks::LockKind;
 use quarry_common::time::Nanos;
 use quarry_common::wire::Revision;
+use quarry_common::wire::data::fragment::{ReadHeader, WriteFragment};
 use quarry_common::wire::data::frame::{HEAD_LEN, Head, decode_crcs};
 use quarry_common::wire::data::ticket::{FileRun, FileTicket};
 use quarry_common::wire::data::{
@@ -93,6 +95,9 @@ pub fn all() -> Result<Vec<Decoder>> {
         message::<WriteReply>("WriteReply"),
         message::<ReadChunk>("ReadChunk"),
         message::<ReadReply>("ReadReply"),
+        message::<WriteFragment>("WriteFragment"),
+        read_headers(),
+        trailers()?,
         tickets(),
         heads(),
         // From other shards.
@@ -112,6 +117,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<records::XattrRecord>("XattrRecord"),
         record::<records::AtimeRecord>("AtimeRecord"),
         record::<records::ChunkRecord>("ChunkRecord"),
+        message::<records::Storage>("Storage"),
+        record::<quarry_metaserver::state::conversion::TotalsRecord>("TotalsRecord"),
         record::<records::UsageRecord>("UsageRecord"),
         record::<records::NumberRecord>("NumberRecord"),
         record::<records::OrphanRecord>("OrphanRecord"),
@@ -149,6 +156,8 @@ pub fn all() -> Result<Vec<Decoder>> {
         record::<retirement::PlansRecord>("PlansRecord"),
         record::<retirement::RemovedDiskRecord>("RemovedDiskRecord"),
         record::<quarry_metaserver::state::scrub::ScrubRecord>("ScrubRecord"),
+        record::<quarry_metaserver::state::policies::PoliciesRecord>("PoliciesRecord"),
+        record::<quarry_metaserver::state::policies::PassRecord>("PassRecord"),
         record::<ShardTable>("ShardTable"),
         record::<copies::Stamp>("Stamp"),
         record::<copies::Page>("copies::Page"),
@@ -240,6 +249,40 @@ fn redirects() -> Decoder {
                 .is_ok()
         }),
     }
+}
+
+/// The headers of reads, with and without the index of a fragment.
+fn read_headers() -> Decoder {
+    let mut samples = Vec::new();
+    for read in Sampler::full::<ReadChunk>() {
+        for fragment in [None, Some(FragmentIndex(7))] {
+            let read = read.clone();
+            samples.push(codec::encode(&ReadHeader { read, fragment }));
+        }
+    }
+    Decoder {
+        name: "ReadHeader",
+        pinned: samples.iter().map(|bytes| hex(bytes)).collect(),
+        samples,
+        types: BTreeSet::new(),
+        decode: Decode::Bytes(|bytes| ReadHeader::decode(bytes).is_ok()),
+    }
+}
+
+/// The trailers of fragments.
+fn trailers() -> Result<Decoder> {
+    let mut samples = Vec::new();
+    for len in [1, 2 * BLOCK_LEN + 1] {
+        let encoded = erasure::encode(Scheme::new(6, 3)?, &[vec![7; len].into()])?;
+        samples.push(encoded.trailer.encode().to_vec());
+    }
+    Ok(Decoder {
+        name: "Trailer",
+        pinned: samples.iter().map(|bytes| hex(bytes)).collect(),
+        samples,
+        types: BTreeSet::new(),
+        decode: Decode::Bytes(|bytes| Trailer::decode(bytes).is_ok()),
+    })
 }
 
 /// Tickets for the files of chunks, with what a client checks before it uses one.

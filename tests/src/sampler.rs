@@ -3,7 +3,7 @@
 
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore, SeedableRng};
-use serde::de::value::{Error, U32Deserializer};
+use serde::de::value::{Error, SeqDeserializer, U32Deserializer};
 use serde::de::{
     DeserializeOwned, DeserializeSeed, Deserializer, EnumAccess, IntoDeserializer, MapAccess,
     SeqAccess, VariantAccess, Visitor,
@@ -373,6 +373,10 @@ impl<'de> Deserializer<'de> for &mut Sampler {
         visitor: V,
     ) -> Result<V::Value, Error> {
         self.types.insert(name);
+        // Few pairs of numbers are a valid erasure coding scheme.
+        if name == "Scheme" {
+            return visitor.visit_seq(SeqDeserializer::<_, Error>::new([6u8, 3].into_iter()));
+        }
         self.items(len, visitor)
     }
 
