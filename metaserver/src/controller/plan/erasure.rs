@@ -34,7 +34,6 @@ impl Group<'_> {
         if let Some(members) = failed.find_map(|at| Some(self.with(at, self.replacement(at)?))) {
             return Some(Change::Now(members));
         }
-        margin?;
         let mut leavers: Vec<(usize, Member)> = positions()
             .filter_map(|at| Some((at, self.row.members[at]?)))
             .filter(|(_, member)| !self.is_target(member.disk))
@@ -44,7 +43,10 @@ impl Group<'_> {
         leavers.sort_by_key(|(_, member)| !self.has_state(member.disk, DiskState::Draining));
         leavers.into_iter().find_map(|(at, _)| {
             // The pace reports a move that waits for a disk.
-            let is_ready = |disk: &DiskId| is_whole || (self.liveness)(*disk) == DiskLiveness::Up;
+            let is_ready = |disk: &DiskId| {
+                let can_backfill = margin.is_some() || self.former_position(*disk).is_some();
+                is_whole || (can_backfill && (self.liveness)(*disk) == DiskLiveness::Up)
+            };
             let members = self.with(at, self.successors(at).into_iter().find(is_ready)?);
             Some(match is_whole {
                 true => Change::Move(members),

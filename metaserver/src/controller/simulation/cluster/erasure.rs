@@ -205,6 +205,19 @@ fn a_rebuild_starts_at_a_margin_of_one_and_returning_disks_take_their_own_positi
 }
 
 #[test]
+fn a_disk_takes_its_position_back_even_if_nothing_can_be_rebuilt() {
+    let mut coded = Coded::new(5, "2+2", (6, 1), &[4]);
+    let members = coded.members().remove(0);
+    coded.cluster.down.extend(&members[..2]);
+    coded.control();
+    let substitute = coded.members()[0][0];
+    assert_ne!(substitute, members[0]);
+    coded.cluster.down = [members[1], members[2], substitute].into();
+    coded.control();
+    assert_eq!(coded.members()[0][0], members[0]);
+}
+
+#[test]
 fn a_disk_that_is_out_is_rebuilt_in_its_position() {
     let (mut coded, dead) = (Coded::new(2, "3+3", (8, 1), &[4]), DiskId(3));
     let groups = coded.members().concat();
