@@ -68,8 +68,7 @@ impl Service {
         };
         for _ in 0..IDS_TRIED_MAX {
             let (session, chunk) = ids.take(self, pool).await?;
-            // Replicas are written as any others are, also to a degraded group.
-            if candidate.scheme.is_none() || self.is_healthy((pool, chunk))? {
+            if self.is_healthy((pool, chunk))? {
                 return Ok((session, (pool, chunk)));
             }
         }
