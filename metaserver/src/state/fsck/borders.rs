@@ -11,6 +11,7 @@ use crate::state::{keys, prepared};
 use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::wire::meta::FileKind;
 use quarry_common::wire::meta::fsck::{Count, Subject, WrongCount};
+use quarry_common::wire::meta::quota::Quota;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::ops::ControlFlow;
@@ -63,6 +64,7 @@ enum Value {
         /// The parent and the name, unless the directory was removed.
         place: Option<(InodeId, Vec<u8>)>,
         undelete: Option<u32>,
+        quota: Quota,
     },
 }
 
@@ -102,9 +104,12 @@ pub fn half(state: &dyn KvRead, shared: &Shared) -> Result<Half> {
                 false => record.is_shadow(),
             });
             let found = record.map(|record| {
-                let place = (record.links > 0).then_some((record.parent, record.name));
-                let undelete = record.undelete;
-                (Value::Shadow { place, undelete }, record.modified_at)
+                let shadow = Value::Shadow {
+                    undelete: record.undelete,
+                    quota: record.quota(),
+                    place: (record.links > 0).then_some((record.parent, record.name)),
+                };
+                (shadow, record.modified_at)
             });
             (*dir, found)
         }

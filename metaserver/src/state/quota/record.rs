@@ -15,9 +15,6 @@ use std::ops::ControlFlow;
 /// The prefix of the index in `system`. The id of a directory or shadow with a quota follows.
 const PREFIX: &[u8] = b"quota/";
 
-/// The record's trailing bytes begin with the limit on bytes and the limit on files.
-const HAS_QUOTA: Flags = Flags(4096);
-
 /// A stored limit is a byte that says whether it is set, and the big-endian number.
 const LIMIT_LEN: usize = 9;
 
@@ -31,7 +28,7 @@ fn key(dir: InodeId) -> Vec<u8> {
 impl InodeRecord {
     /// The quota of a directory or shadow.
     pub fn quota(&self) -> Quota {
-        if !self.flags.has(HAS_QUOTA) {
+        if !self.flags.has(Flags::HAS_QUOTA) {
             return Quota::NONE;
         }
         let limit = |at: usize| {
@@ -46,11 +43,11 @@ impl InodeRecord {
     }
 
     fn set_quota(&mut self, quota: Quota) {
-        if self.flags.has(HAS_QUOTA) {
+        if self.flags.has(Flags::HAS_QUOTA) {
             let len = self.unknown.len().min(2 * LIMIT_LEN);
             self.unknown.drain(..len);
         }
-        self.flags.set(HAS_QUOTA, quota != Quota::NONE);
+        self.flags.set(Flags::HAS_QUOTA, quota != Quota::NONE);
         if quota != Quota::NONE {
             let mut bytes = Vec::with_capacity(2 * LIMIT_LEN + self.unknown.len());
             for limit in [quota.bytes, quota.files] {
