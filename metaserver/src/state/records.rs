@@ -99,6 +99,8 @@ impl Flags {
     pub const FRAGMENTED: Flags = Flags(256);
     /// It is this shard's [shadow](super::border) of a directory in another shard.
     pub const SHADOW: Flags = Flags(512);
+    /// The bytes after its fields begin with its [quota](InodeRecord::quota).
+    pub const HAS_QUOTA: Flags = Flags(4096);
 
     /// Whether all bits of `flag` are set.
     pub fn has(self, flag: Flags) -> bool {
