@@ -34,7 +34,7 @@ pub(crate) struct Recorder {
     pub expectations: Vec<Expectation>,
     /// The inodes whose contents or data version were used.
     pub contents: BTreeSet<InodeId>,
-    /// The directories that were kept because they have entries, each with the fewest that were seen.
+    /// The directories that were kept or refused because they have entries, each with the fewest that were seen.
     pub occupied: BTreeMap<InodeId, u64>,
 }
 

@@ -80,14 +80,35 @@ impl Facts {
         }
     }
 
-    /// Adds the versions and counts on which the success of a run depends.
-    pub(super) fn add_conditions(&mut self, reads: &Reads, recorder: &Recorder) {
+    /// Adds the expectations of a run that has succeeded.
+    pub(super) fn add_expectations(&mut self, recorder: &Recorder) {
         for expectation in &recorder.expectations {
             // Names are among the reads.
             if !matches!(expectation, Expectation::Dentry { .. }) {
                 self.expect(expectation.clone());
             }
         }
+    }
+
+    /// Adds the expected versions that a failed run has found. One that is outdated stays so, and needs no fact.
+    pub(super) fn add_met_expectations(&mut self, reads: &Reads, recorder: &Recorder) {
+        for expectation in &recorder.expectations {
+            let Some(record) = reads.inodes.get(&subject(expectation)) else {
+                continue;
+            };
+            let is_met = match expectation {
+                Expectation::Inode { modified_at, .. } => record.modified_at == *modified_at,
+                Expectation::Data { data_version, .. } => record.data_version == *data_version,
+                Expectation::Dentry { .. } | Expectation::Range { .. } => false,
+            };
+            if is_met {
+                self.expect(expectation.clone());
+            }
+        }
+    }
+
+    /// Adds the data versions and entry counts on which the outcome of a run depends, whether it succeeds or fails.
+    pub(super) fn add_conditions(&mut self, reads: &Reads, recorder: &Recorder) {
         for inode in &recorder.contents {
             if let Some(record) = reads.inodes.get(inode) {
                 self.expect(Expectation::Data {

@@ -73,6 +73,12 @@ pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
 
 async fn verify(host: &dyn Host, facts: &[Fact]) -> Result<Response> {
     let view = host.read().await?;
+    // `unless_changing` ignores the counts and versions of directories, so that paths can pass through busy ones.
+    for inode in facts.iter().filter_map(Fact::versioned_inode) {
+        if prepared::is_changing(&*view, inode)? {
+            return Ok(Response::Changing);
+        }
+    }
     let delegations = Arc::new(Table::load(&*view)?);
     let mut view = Tracked::new(view);
     view.track(delegations);

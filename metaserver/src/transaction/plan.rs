@@ -137,9 +137,10 @@ fn dry_run(
 /// Turns a complete dry run into a plan.
 async fn conclude(host: &dyn Host, job: Job<'_>, user: String, run: DryRun) -> Result<Planned> {
     let mut facts = Facts::of_reads(&run.reads, &run.recorder)?;
+    facts.add_conditions(&run.reads, &run.recorder);
     let failure = match run.result {
         Ok(reply) if !is_aborted(&reply) => {
-            facts.add_conditions(&run.reads, &run.recorder);
+            facts.add_expectations(&run.recorder);
             let parts = job.parts(host.shard(), user, facts, run.recorder.steps, reply);
             parts.values().try_for_each(Part::check_len)?;
             return Ok(Planned::Parts(parts));
@@ -150,6 +151,7 @@ async fn conclude(host: &dyn Host, job: Job<'_>, user: String, run: DryRun) -> R
         Err(OpError::Broken(error)) => return Err(Error::new(Code::Changed, error.text)),
     };
     // The failure is real only if all that led to it was true at one moment.
+    facts.add_met_expectations(&run.reads, &run.recorder);
     facts.add_ancestors(&run.reads);
     let mut requests = Vec::new();
     for (shard, facts) in facts.0 {

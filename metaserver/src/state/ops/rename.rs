@@ -111,7 +111,7 @@ fn replace(
         (source.dentry.inode, &source.record),
     )?;
     if target.record.is_directory() {
-        check_empty(&target.record)?;
+        check_empty(txn, target.dentry.inode, &target.record)?;
     }
     let replaced = target.dentry.inode;
     names::remove(

@@ -3,6 +3,7 @@
 use super::names::{self, Place};
 use crate::state::audit::Target;
 use crate::state::op_error::OpResult;
+use crate::state::planning;
 use crate::state::records::InodeRecord;
 use crate::state::refusal::{Refusal, Subject};
 use crate::state::txn::{Actor, Txn};
@@ -22,7 +23,7 @@ pub fn rmdir(
     let mut record = txn.referred_inode(dentry.inode)?;
     names::check_may_remove(txn, actor, parent, &parent_record, &record)?;
     check_directory(&record)?;
-    check_empty(&record)?;
+    check_empty(txn, dentry.inode, &record)?;
     names::remove(
         txn,
         parent,
@@ -48,10 +49,11 @@ pub fn check_directory(record: &InodeRecord) -> Result<()> {
 }
 
 /// `NotEmpty` for a directory with names in it.
-pub fn check_empty(record: &InodeRecord) -> Result<()> {
+pub fn check_empty(txn: &mut Txn<'_>, inode: InodeId, record: &InodeRecord) -> Result<()> {
     if record.entries == 0 {
         return Ok(());
     }
+    planning::record_occupied(txn, inode, record.entries);
     let dir = Subject::of(record);
     let entries = record.entries;
     Err(Refusal::NotEmpty { dir, entries }.into())

@@ -54,6 +54,17 @@ impl Fact {
         Fact::Inode { inode, digest }
     }
 
+    /// The inode whose entry count or version this fact states. Every change of a directory's entries changes those.
+    pub fn versioned_inode(&self) -> Option<InodeId> {
+        match self {
+            Fact::Entries { dir: inode, .. }
+            | Fact::Expected(Expectation::Inode { inode, .. } | Expectation::Data { inode, .. }) => {
+                Some(*inode)
+            }
+            _ => None,
+        }
+    }
+
     fn holds(&self, txn: &mut Txn<'_>) -> OpResult<bool> {
         Ok(match self {
             Fact::Expected(expectation) => is_as_expected(txn, expectation)?,

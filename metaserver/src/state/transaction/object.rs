@@ -226,6 +226,9 @@ impl Run<'_, '_> {
         };
         let (names, mut dir) = (path.names(), location.dir);
         let name = names[location.above.len()];
+        if entry.kind == FileKind::Directory && path.is_directory() && entry.size > 0 {
+            planning::record_occupied(self.txn, entry.inode, entry.size);
+        }
         match entry.kind {
             FileKind::File if location.is_object => self.unlink(dir, name)?,
             FileKind::Directory if path.is_directory() && entry.size == 0 => {

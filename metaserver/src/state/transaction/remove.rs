@@ -69,7 +69,10 @@ impl Run<'_, '_> {
         if record.entries == 0 {
             return Ok(Vec::new());
         }
-        acls::check(self.txn, self.actor, parent, &record, AccessMask::READ)?;
+        if let Err(denied) = acls::check(self.txn, self.actor, parent, &record, AccessMask::READ) {
+            planning::record_occupied(self.txn, parent, record.entries);
+            return Err(denied);
+        }
         self.take_entries(usize::try_from(record.entries).unwrap_or(usize::MAX))?;
         let mut children = Vec::new();
         let first = keys::dentry(parent, b"");
