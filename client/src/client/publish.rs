@@ -211,8 +211,7 @@ impl Client {
         source: impl Source,
         options: &PublishOptions,
     ) -> Result<Attr> {
-        let (mut contents, mut written) =
-            self.upload(to.parts().0, unnamed, source, options).await?;
+        let (mut contents, written) = self.upload(to.parts().0, unnamed, source, options).await?;
         let mut published = self.publish_contents(to, options, &contents).await;
         if let (Destination::Path(path), Err(error)) = (to, &published)
             && matches!(error.code, Code::NotSupported | Code::NotFound)
@@ -236,16 +235,26 @@ impl Client {
             && error.code == Code::CrossDevice
             && let Contents::Extents { size, .. } = contents
         {
-            let rest = std::mem::take(&mut written);
-            let staged = self.finish_unnamed(parent, options, unnamed, rest, size);
-            contents = Contents::Unnamed(Box::pin(staged).await?);
-            published = self.publish_contents(to, options, &contents).await;
+            let staged = self.finish_unnamed(parent, options, unnamed, &written, size);
+            published = match Box::pin(staged).await {
+                Ok(inode) => {
+                    contents = Contents::Unnamed(inode);
+                    self.publish_contents(to, options, &contents).await
+                }
+                Err(error) => Err(error),
+            };
         }
+        // A new session is refused the chunks and the unnamed inode of a lost one.
         let is_lost = any_lost(&written);
+        let is_not_held = |code| match code {
+            Code::BadReceipt => true,
+            Code::Stale => unnamed.is_some(),
+            _ => false,
+        };
         // The chunks had to stay open until the commit was answered.
         drop(written);
         match published {
-            Err(error) if error.code == Code::BadReceipt && is_lost => {
+            Err(error) if is_lost && is_not_held(error.code) => {
                 Err(Error::new(Code::SessionLost, error.text))
             }
             Err(error) if error.code == Code::UnknownOutcome => {
@@ -298,7 +307,7 @@ impl Client {
             }
             if assembler.done_count() >= EXTENTS_AT_ONCE {
                 let written = assembler.take_done();
-                Box::pin(self.commit_unnamed(parent, options, unnamed, written)).await?;
+                Box::pin(self.commit_unnamed(parent, options, unnamed, &written)).await?;
             }
         }
         let rest = assembler.take().await?;
@@ -313,7 +322,7 @@ impl Client {
             };
             return Ok((contents, rest));
         }
-        let finished = self.finish_unnamed(parent, options, unnamed, rest, size);
+        let finished = self.finish_unnamed(parent, options, unnamed, &rest, size);
         Ok((Contents::Unnamed(Box::pin(finished).await?), Vec::new()))
     }
 
@@ -323,7 +332,7 @@ impl Client {
         parent: InodeId,
         options: &PublishOptions,
         unnamed: &mut Option<InodeId>,
-        rest: Vec<Written>,
+        rest: &[Written],
         size: u64,
     ) -> Result<InodeId> {
         let early = options.xattrs.iter();
@@ -398,7 +407,7 @@ impl Client {
         parent: InodeId,
         options: &PublishOptions,
         unnamed: &mut Option<InodeId>,
-        written: Vec<Written>,
+        written: &[Written],
     ) -> Result<()> {
         let begun = Instant::now();
         let inode = match *unnamed {
@@ -411,7 +420,7 @@ impl Client {
                 *unnamed.insert(attr_of(made)?.inode)
             }
         };
-        self.commit_invisible(inode, &written, None).await
+        self.commit_invisible(inode, written, None).await
     }
 
     /// Commits ranges to a file that has no name yet, and then makes it at least `size` bytes long.
