@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// What every clock shows at the start of a run.
+/// The time on every clock at the start of a run.
 pub const START: Duration = Duration::from_secs(1_800_000_000);
 
 #[derive(Clone, Copy)]
@@ -69,7 +69,7 @@ unsafe extern "C" fn getrandom(buffer: *mut c_void, len: size_t, flags: c_uint) 
     };
     let mut bytes = vec![0; len];
     SmallRng::seed_from_u64(!seed).fill_bytes(&mut bytes);
-    // SAFETY: the caller's buffer has room for `len` bytes, and `bytes` is a new allocation.
+    // SAFETY: the caller's buffer holds `len` bytes, and `bytes` is a new allocation.
     unsafe { std::ptr::copy_nonoverlapping(bytes.as_ptr(), buffer.cast::<u8>(), len) };
     len.cast_signed()
 }

@@ -17,7 +17,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// What an error says about a call. `None` if the call has had no effect and shows nothing.
+    /// Classifies the error of a call. `None` if the call had no effect and observed no state.
     ///
     /// # Panics
     /// For an error that no fault of the simulation explains.

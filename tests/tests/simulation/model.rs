@@ -62,7 +62,7 @@ pub enum Step {
     DeleteSnapshot(InodeId, u16),
 }
 
-/// What a client asked, with what it learned if it succeeded.
+/// A client's request, with its result if it succeeded.
 #[derive(Clone, Debug)]
 pub enum Call {
     Change(Vec<Step>),

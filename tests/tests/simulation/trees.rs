@@ -82,7 +82,7 @@ pub fn totals(tree: &Tree, path: &str) -> (u64, u64, u64) {
     totals
 }
 
-/// What `du` shows for a live directory, like [`totals`].
+/// The usage that `du` reports for a live directory, in the form of [`totals`].
 pub async fn usage(client: &Client, dir: InodeId) -> Result<(u64, u64, u64)> {
     let view = View::Live;
     match client.read(Read::Usage { view, dir }).await? {
