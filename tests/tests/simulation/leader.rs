@@ -21,6 +21,9 @@ use tokio::task::{AbortHandle, JoinHandle};
 /// The session lease. Some partitions last longer.
 pub const LEASE: Duration = Duration::from_secs(6);
 
+/// The delay at [`World::delayed`]. It ends before a participant starts a recovery.
+const FAULT_POINT_DELAY: Duration = Duration::from_secs(1);
+
 pub struct Leader {
     pub world: Arc<World>,
     pub copier: Copier,
@@ -146,7 +149,7 @@ impl Leader {
         Ok(())
     }
 
-    /// Purges what has been an orphan for a lease, and ends undelete periods.
+    /// Purges the inodes that have been orphans for one lease period, and ends undelete periods.
     async fn purge(&self) -> Result<()> {
         let view = self.view();
         let now = crate::determinism::START + self.world.now();
@@ -275,6 +278,10 @@ impl Host for Leader {
                 FaultPoint::PreCommit(_) => self.world.count("pre-commits"),
                 FaultPoint::Answer => self.world.count("commits"),
                 FaultPoint::Prepare(_) | FaultPoint::Commit(_) => {}
+            }
+            let delayed = lock(&self.world.delayed).take_if(|at| *at == point);
+            if delayed.is_some() {
+                tokio::time::sleep(FAULT_POINT_DELAY).await;
             }
             if self.world.fault(1) && self.check_term().is_ok() {
                 // The messages to the other participants get ahead of this one.

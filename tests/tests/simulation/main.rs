@@ -5,7 +5,7 @@
 //!
 //! | Variable | Effect |
 //! | --- | --- |
-//! | `QUARRY_SEEDS=N` | Runs the seeds 1 to N. The default is 200. |
+//! | `QUARRY_SEEDS=N` | Runs the seeds 1 to N, and those that have found a bug. The default is 200. |
 //! | `QUARRY_SEED=N` | Replays one seed. |
 //! | `QUARRY_TRACE=1` | Prints every command, answer, call and fault. |
 
@@ -17,6 +17,7 @@ mod history;
 mod leader;
 mod model;
 mod network;
+mod races;
 mod requests;
 mod scenario;
 mod transport;
@@ -28,6 +29,10 @@ use std::collections::BTreeMap;
 use std::process::Command;
 
 const SEEDS: u64 = 200;
+
+/// Seeds that have found a bug, and run in addition. A change of the workload or of the timing can make them miss it,
+/// so [`races`] has a script for each bug.
+const REGRESSION_SEEDS: [u64; 4] = [6402, 7386, 8239, 9791];
 
 /// The test stops after this many seeds have failed.
 const FAILURES_MAX: usize = 10;
@@ -86,7 +91,8 @@ fn every_seed_keeps_all_promises() {
     }
     let seeds = variable("QUARRY_SEEDS").unwrap_or(SEEDS);
     let (mut totals, mut failed) = (Counts::new(), Vec::new());
-    for seed in 1..=seeds {
+    let regressions = REGRESSION_SEEDS.into_iter().filter(|seed| *seed > seeds);
+    for seed in (1..=seeds).chain(regressions) {
         match run_seed(seed) {
             Ok(counts) => {
                 for (what, count) in counts.into_iter().filter(|(what, _)| what != "digest") {

@@ -29,7 +29,7 @@ const CALLS_PER_CLIENT: u32 = 22;
 const FIRST_DIRECTORIES: u32 = 7;
 
 /// The deadline of most clients' requests. Only the first client has one that faults often exceed.
-const DEADLINE: Duration = Duration::from_secs(60);
+pub const DEADLINE: Duration = Duration::from_secs(60);
 const SHORT_DEADLINE: Duration = Duration::from_secs(3);
 
 /// The time for undelete periods to end, for orphans to be purged and for their shadows to be dropped.
@@ -89,7 +89,8 @@ pub async fn simulate(seed: u64) -> BTreeMap<&'static str, u64> {
     counts
 }
 
-async fn start_cluster(world: &Arc<World>) {
+/// Sets up the shards and the disks, and waits until every shard has a leader.
+pub async fn start_cluster(world: &Arc<World>) {
     let pool = Pool {
         name: "data".to_owned(),
         redundancy: Redundancy::Replicated {

@@ -55,7 +55,7 @@ pub struct Worker {
 }
 
 /// The contents of a file in one piece.
-struct Whole(Option<Vec<u8>>);
+pub struct Whole(pub Option<Vec<u8>>);
 
 impl Source for Whole {
     async fn next(&mut self) -> Result<Option<Piece>> {

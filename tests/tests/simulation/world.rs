@@ -5,7 +5,7 @@ use crate::group::Group;
 use crate::model::Tags;
 use crate::network::Network;
 use quarry_common::ids::ShardId;
-use quarry_metaserver::commit::Protocol;
+use quarry_metaserver::commit::{FaultPoint, Protocol};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -22,6 +22,8 @@ pub struct World {
     /// For transactions with three or more participants.
     pub protocol: Protocol,
     pub network: Mutex<Network>,
+    /// The next coordinator that reaches this point delays its message.
+    pub delayed: Mutex<Option<FaultPoint>>,
     pub disks: Mutex<Disks>,
     pub tags: Mutex<Tags>,
     /// A digest of all log entries.
@@ -51,6 +53,7 @@ impl World {
             groups: (0..shards).map(|_| Group::default()).collect(),
             protocol,
             network: Mutex::default(),
+            delayed: Mutex::default(),
             disks: Mutex::default(),
             tags: Mutex::default(),
             digest: Mutex::default(),
