@@ -96,7 +96,7 @@ async fn fetch_remote(
     let fragment = Some(target.index);
     let header = ReadHeader { read, fragment };
     let peer = node.dataserver(disk.server, &server.address).await?;
-    let streaming = peer.while_alive(DataRequest::ping(), stream(&peer, &header));
+    let streaming = Box::pin(peer.while_alive(DataRequest::ping(), stream(&peer, &header)));
     in_time(STALL_TIMEOUT, streaming).await
 }
 
