@@ -240,7 +240,7 @@ mod tests {
                     .iter()
                     .all(|known| pg_of(known.chunk, 64) == pg && known.len == 5)
             );
-            if let [_, second, ..] = chunks[..] {
+            if let [_, second, ..] = &chunks[..] {
                 let (rest, _) =
                     group_chunks(&*world.kv, POOL, (pg, 64), Some(second.chunk)).unwrap();
                 assert_eq!(rest, chunks[1..]);
