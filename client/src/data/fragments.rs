@@ -164,11 +164,14 @@ impl GroupSource<'_> {
         let mut disks: Vec<DiskId> = self.keeper(index).into_iter().collect();
         disks.extend(self.member(index, MemberState::Filling));
         disks.dedup();
-        // After several changes of the row, any former member may be the one that still has it.
+        // After several changes of the row, it may be on any holder, or on a member that has changed its position.
         if self.round > 0 && self.member(index, MemberState::Complete).is_none() {
             let holders = self.row.holders.iter().map(|holder| holder.disk);
-            let others: Vec<DiskId> = holders.filter(|disk| !disks.contains(disk)).collect();
-            disks.extend(others);
+            for disk in holders.chain(self.row.chain()) {
+                if !disks.contains(&disk) {
+                    disks.push(disk);
+                }
+            }
         }
         disks.sort_by_cached_key(|disk| self.is_avoided(*disk));
         disks
