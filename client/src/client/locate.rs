@@ -10,9 +10,8 @@ use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, ServerId};
 use quarry_common::map::backfill::fragment_disks;
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::token::Capability;
-use quarry_common::wire::data::{
-    DataReply, DataRequest, FragmentRequest, FragmentTarget, ReplicaInfo,
-};
+use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget};
+use quarry_common::wire::data::{DataReply, DataRequest, ReplicaInfo};
 use quarry_common::wire::meta::{Extent, ExtentSource, FileKind};
 use std::time::Duration;
 use tokio::task::JoinSet;
