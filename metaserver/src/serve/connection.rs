@@ -100,7 +100,10 @@ impl Router {
                     .ok_or_else(|| self.first.not_hosted(shard))?;
                 push(&service, &peer, send, reader).await
             }
-            StreamType::DataRequests | StreamType::WriteChunk | StreamType::ReadChunk => {
+            StreamType::DataRequests
+            | StreamType::WriteChunk
+            | StreamType::ReadChunk
+            | StreamType::WriteFragment => {
                 net::refuse_stream(send, receive);
                 Err(Error::malformed("a metaserver does not serve data streams"))
             }

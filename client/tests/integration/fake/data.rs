@@ -358,6 +358,8 @@ pub async fn ask(fake: Fake, request: DataRequest) -> Result<DataReply> {
         | DataRequest::Confirm { .. }
         | DataRequest::Merge(_)
         | DataRequest::TcpTicket
+        | DataRequest::Fragment(_)
+        | DataRequest::Convert(_)
         | DataRequest::Inspect(_) => Err(Error::malformed("a client asks no such thing")),
     }
 }
