@@ -164,7 +164,7 @@ async fn status(context: &Context) -> Result<()> {
         listed.sort_by(|a, b| a.0.cmp(&b.0));
         Ok((status, listed))
     };
-    let (status, listed) = context.ask(ask).await?;
+    let (status, listed) = Box::pin(context.ask(ask)).await?;
     match context.json {
         true => context.print_json(&to_json(&status, &listed)),
         false => context.print(&to_text(&status, &listed)),
@@ -248,7 +248,6 @@ fn to_json(status: &ConvertStatus, listed: &[Listed]) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use crate::args::Arguments;
     use clap::Parser;
 
