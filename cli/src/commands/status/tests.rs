@@ -612,7 +612,7 @@ fn an_erasure_pool_is_described_in_fragments() {
     };
     let summary = Summary::of(&with(5));
     assert!(summary.healthy, "{:?}", summary.problems);
-    assert_eq!(json(&with(5)).unwrap()["pools"][1]["erasure"], "12+4");
+    assert_eq!(json(&with(5))["pools"][1]["erasure"], "12+4");
     for (copies, problem, line) in [
         (4, "fewer than 16 fragments", "with 15 of 16 fragments up"),
         (1, "stop no others", "with 12 of 16 fragments up"),
