@@ -3,7 +3,7 @@
 //! Position i holds fragment i, so the members are not interchangeable, and replacing one costs the reads of k others.
 //! Hence the rules differ from those for replicas:
 //!
-//! - A member that is down keeps its position until it is out, or until the group's margin is down to one fragment.
+//! - A member that is down keeps its position until it is out or draining, or the group's margin is one fragment.
 //! - A position never becomes empty, and two members never share a host. Without a replacement the member stays.
 //! - A move replaces one member, and only while all are complete and up.
 //! - One position changes per epoch, so the holder that left at that epoch is known to have that position's fragments.
@@ -26,8 +26,10 @@ impl Group<'_> {
         let margin = intact.checked_sub(scheme.data());
         let must_go = |at: &usize| {
             self.row.members[*at].is_none_or(|member| {
+                let is_draining = self.has_state(member.disk, DiskState::Draining);
+                let is_due = margin.is_some_and(|margin| margin <= 1 || is_draining);
                 self.has_state(member.disk, DiskState::Out)
-                    || (!self.is_readable(member.disk) && matches!(margin, Some(0 | 1)))
+                    || (!self.is_readable(member.disk) && is_due)
             })
         };
         let mut failed = positions().filter(must_go);

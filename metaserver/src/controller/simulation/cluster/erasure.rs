@@ -230,6 +230,19 @@ fn a_disk_that_is_out_is_rebuilt_in_its_position() {
 }
 
 #[test]
+fn draining_a_disk_that_is_down_starts_the_rebuild_at_once() {
+    let (mut coded, dead) = (Coded::new(6, "3+3", (8, 1), &[4]), DiskId(3));
+    coded.cluster.down.insert(dead);
+    coded.control();
+    assert!(coded.members().concat().contains(&dead));
+    coded.cluster.drain(dead);
+    coded.control();
+    assert!(!coded.members().concat().contains(&dead));
+    coded.settle(|_| {});
+    coded.check_clean();
+}
+
+#[test]
 fn without_a_spare_host_members_stay_and_never_share_one() {
     let mut coded = Coded::new(3, "2+2", (4, 1), &[4, 4]);
     let (before, host) = (coded.members(), [DiskId(1), DiskId(2)]);
