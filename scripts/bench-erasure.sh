@@ -59,7 +59,9 @@ store() {
 }
 
 # Prints the MiB/s of 'quarry bench scan ARGUMENT...'.
-scan() { field '.figures[0].bytes_per_second / 1048576' bench scan "$@"; }
+scan() {
+  field '.figures[0].bytes_per_second / 1048576' bench scan "$@" 2>scan.log || fail "a read failed: $(cat scan.log)"
+}
 
 # Prints the median MiB/s of three passes over the files to read.
 read_rate() {
@@ -78,10 +80,9 @@ load_rate() {
   calc "3 * $1 * $file_mib / ($EPOCHREALTIME - $begun)"
 }
 
-# Prints the MiB that the fragments below a directory take on disk.
-fragment_mib() {
-  find "$1" -path '*/chunks/*' -name '*-f[0-9][0-9]' -printf '%b\n' | awk '{ sum += $1 } END { print sum / 2048 }'
-}
+# Prints the 512-byte blocks that each fragment below a directory takes on disk.
+fragments() { find "$1" -ignore_readdir_race -path '*/chunks/*' -name '*-f[0-9][0-9]' -printf '%b\n'; }
+fragment_mib() { fragments "$1" | awk '{ sum += $1 } END { print sum / 2048 }'; }
 
 step "Quarry: storing $files files"
 head -c "${file_mib}M" /dev/urandom >file
@@ -115,8 +116,14 @@ fi
 
 step "Quarry: rebuilding"
 wait_for '.[] | select(.server == 1) | .up | not' disk list
-begun=$EPOCHREALTIME
-run disk drain "$disk" --wait
+# The lost disk's files stay where they are.
+expected=$(($(fragments "$home" | wc -l) + $(fragments "$home/dataserver-1" | wc -l)))
+begun=$EPOCHREALTIME deadline=$((SECONDS + timeout_seconds))
+run disk remove "$disk" --force
+until [ "$(fragments "$home" | wc -l)" -ge "$expected" ]; do
+  [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting for the rebuild"
+  sleep 0.25
+done
 wait_until_clean
 rebuild=$(calc "$lost_mib / ($EPOCHREALTIME - $begun)")
 for i in $(seq "$files"); do "$quarry" cat "/cold/$i" | cmp - file; done
