@@ -119,13 +119,15 @@ wait_for '.[] | select(.server == 1) | .up | not' disk list
 # The lost disk's files stay where they are.
 expected=$(($(fragments "$home" | wc -l) + $(fragments "$home/dataserver-1" | wc -l)))
 begun=$EPOCHREALTIME deadline=$((SECONDS + timeout_seconds))
-run disk remove "$disk" --force
+# In the background, because the command may wait for the disks to report.
+run disk remove "$disk" --force &
 until [ "$(fragments "$home" | wc -l)" -ge "$expected" ]; do
   [ "$SECONDS" -lt "$deadline" ] || fail "timed out waiting for the rebuild"
   sleep 0.25
 done
 wait_until_clean
 rebuild=$(calc "$lost_mib / ($EPOCHREALTIME - $begun)")
+wait $!
 for i in $(seq "$files"); do "$quarry" cat "/cold/$i" | cmp - file; done
 
 step "Quarry: converting beside a client"
