@@ -2,10 +2,15 @@
 //! page cache.
 
 use crate::limits::{BLOCK_LEN, FRAME_LEN_MAX};
+use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// A buffer holds a frame of any alignment.
 const BUFFER_LEN: usize = FRAME_LEN_MAX + BLOCK_LEN;
+
+/// Buffers start at a page boundary. glibc places large allocations 16 bytes after one, and AMD processors then copy
+/// from the page cache at a fraction of their speed.
+const ALIGNMENT: usize = 4_096;
 
 /// Buffers kept: those of what a reader has on its way, and of what it is at. More are given back to
 /// the system.
@@ -18,7 +23,7 @@ pub struct ReadBuffers(Mutex<Vec<Vec<u8>>>);
 /// A buffer of a pool, to which it returns when it is dropped.
 pub struct ReadBuffer {
     bytes: Vec<u8>,
-    len: usize,
+    used: Range<usize>,
     pool: Arc<ReadBuffers>,
 }
 
@@ -34,10 +39,12 @@ impl ReadBuffers {
         } else {
             pool.kept().pop()
         };
-        let bytes = kept.unwrap_or_else(|| vec![0; len.max(BUFFER_LEN)]);
+        let bytes = kept.unwrap_or_else(|| vec![0; len.max(BUFFER_LEN) + ALIGNMENT]);
+        let address = bytes.as_ptr().addr();
+        let start = address.next_multiple_of(ALIGNMENT) - address;
         ReadBuffer {
             bytes,
-            len,
+            used: start..start + len,
             pool: Arc::clone(pool),
         }
     }
@@ -51,21 +58,38 @@ impl ReadBuffers {
 impl ReadBuffer {
     /// To read into.
     pub fn bytes_mut(&mut self) -> &mut [u8] {
-        &mut self.bytes[..self.len]
+        &mut self.bytes[self.used.clone()]
     }
 }
 
 impl AsRef<[u8]> for ReadBuffer {
     fn as_ref(&self) -> &[u8] {
-        &self.bytes[..self.len]
+        &self.bytes[self.used.clone()]
     }
 }
 
 impl Drop for ReadBuffer {
     fn drop(&mut self) {
         let mut kept = self.pool.kept();
-        if self.bytes.len() == BUFFER_LEN && kept.len() < BUFFERS_KEPT {
+        if self.bytes.len() == BUFFER_LEN + ALIGNMENT && kept.len() < BUFFERS_KEPT {
             kept.push(std::mem::take(&mut self.bytes));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn buffers_are_aligned_and_only_those_of_the_usual_length_are_kept() {
+        let pool = Arc::new(ReadBuffers::default());
+        for (len, kept) in [(BUFFER_LEN + 1, 0), (1, 1), (BUFFER_LEN, 1)] {
+            let mut buffer = ReadBuffers::take(&pool, len);
+            assert_eq!(buffer.bytes_mut().len(), len);
+            assert_eq!(buffer.as_ref().as_ptr().addr() % ALIGNMENT, 0);
+            drop(buffer);
+            assert_eq!(pool.kept().len(), kept);
         }
     }
 }
