@@ -20,6 +20,7 @@ use quarry_common::{Code, Result};
 use quarry_dataserver::Dataserver;
 use quarry_dataserver::disk::{ChunkName, fragment_pool};
 use std::os::unix::fs::FileExt;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// A 2+2 pool on four dataservers. Disk i + 1 has fragment i of every chunk.
@@ -306,6 +307,8 @@ async fn members_decode_around_two_bad_fragments_and_refuse_with_three() {
     coded.store(chunk, &data).await;
     let (filling, complete) = (MemberState::Filling, MemberState::Complete);
     let traded = [(2, filling), (1, filling), (3, complete), (4, complete)];
+    let state = &coded.cluster.meta.state;
+    state.keep_filling.store(true, Ordering::SeqCst);
     coded.cluster.place_as(&traded).await;
     coded.cluster.stop_server(4).await;
     let read = coded

@@ -34,6 +34,8 @@ pub struct State {
     map: Arc<Mutex<ClusterMap>>,
     /// Heartbeats get no answer.
     pub silent: AtomicBool,
+    /// Members that report a finished backfill stay incomplete.
+    pub keep_filling: AtomicBool,
     /// Registrations are refused.
     pub refuse: AtomicBool,
     /// So many introductions are not let in.
@@ -308,7 +310,9 @@ fn answer(state: &State, server: ServerId, body: MetaBody) -> Result<MetaReply> 
             Ok(MetaReply::Noted)
         }
         MetaBody::ReportComplete(reports) => {
-            reports.iter().for_each(|report| complete(&mut map, report));
+            if !state.keep_filling.load(Ordering::SeqCst) {
+                reports.iter().for_each(|report| complete(&mut map, report));
+            }
             Ok(MetaReply::Noted)
         }
         MetaBody::GroupChunks { pg, from, .. } => {
