@@ -100,10 +100,7 @@ impl Service {
             }
             AdminOp::RemoveMetaserver(id) => {
                 self.check_admin(peer)?;
-                self.consensus.read_barrier().await?;
-                self.check_hosts_no_shard(id)?;
-                self.consensus.remove_member(id).await?;
-                tracing::info!(metaserver = %id, "removed a metaserver");
+                self.remove_metaserver(id).await?;
                 Ok(AdminReply::Done)
             }
             AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,

@@ -87,6 +87,21 @@ impl Service {
         })))
     }
 
+    /// Removes a metaserver from the Raft group, and from the map that clients and dataservers read.
+    pub(super) async fn remove_metaserver(&self, id: ServerId) -> Result<()> {
+        self.consensus.read_barrier().await?;
+        self.check_hosts_no_shard(id)?;
+        self.consensus.remove_member(id).await?;
+        tracing::info!(metaserver = %id, "removed a metaserver");
+        // A leader that has removed itself leaves the map to its successor.
+        if id != self.identity.name().server_id()?
+            && let Err(error) = self.follow_members().await
+        {
+            tracing::debug!(%error, "cannot update the map's metaservers; will retry");
+        }
+        Ok(())
+    }
+
     /// Who the metaservers are, as far as this one knows, which may have been removed.
     pub(super) fn members_known(&self) -> AdminReply {
         AdminReply::Members(Members {

@@ -291,6 +291,10 @@ async fn clients_and_dataservers_find_a_replaced_set_of_metaservers() -> Result<
         cluster.ok(["metaserver", "add", address, "--out", out])?;
         cluster.start(&new)?;
         wait_until_whole(&cluster, 4).await?;
+        if old == 3 {
+            // Remove a follower last, so that no election refreshes the map.
+            cluster.ok(["metaserver", "transfer-leader", "4"])?;
+        }
         cluster.ok(["metaserver", "remove", &old.to_string()])?;
         wait_until_whole(&cluster, 3).await?;
     }
