@@ -14,12 +14,25 @@ use std::time::Duration;
 /// A schedule is overdue after two intervals and this long, which allows for writing a large checkpoint.
 const OVERDUE_MARGIN: Duration = Duration::from_secs(600);
 
+/// Disks keep the old copy of a converted chunk in their trash for a day. The margin allows for a daily schedule.
+const CONVERTING_AGE_MAX: Duration = Duration::from_secs(25 * 3_600);
+
 /// Fetches the section.
 ///
 /// # Errors
 /// The request fails.
 pub async fn status_section(client: &Client) -> Result<Section> {
-    Ok(section(&client.recovery_status().await?))
+    let status = client.recovery_status().await?;
+    let mut section = section(&status);
+    let map = client.map();
+    let mut pools = map.topology.pools.values();
+    if pools.any(|pool| pool.redundancy.scheme().is_some()) {
+        let age = status
+            .newest
+            .map(|newest| status.now.since(newest.taken_at));
+        section.problems.extend(age.and_then(conversion_problem));
+    }
+    Ok(section)
 }
 
 fn section(status: &RecoveryStatus) -> Section {
@@ -86,6 +99,17 @@ fn schedule_problem(status: &ScheduleStatus, now: Nanos) -> Option<String> {
     })
 }
 
+/// The problem of a cluster with erasure coding whose newest checkpoint has this age.
+fn conversion_problem(age: Duration) -> Option<String> {
+    (age > CONVERTING_AGE_MAX).then(|| {
+        format!(
+            "the newest checkpoint is {} old, and restoring it may lose files that were converted to or from \
+             erasure coding since: schedule checkpoints with 'quarry metaserver checkpoint DIR --every 1h'",
+            rounded(age)
+        )
+    })
+}
+
 /// A checkpoint in JSON.
 pub fn checkpoint_json(checkpoint: &Checkpoint) -> Value {
     json!({
@@ -125,6 +149,13 @@ pub fn restore_json(restore: &RestoreStatus) -> Value {
 mod tests {
     use super::*;
     use quarry_common::wire::meta::recovery::CheckpointSchedule;
+
+    #[test]
+    fn erasure_coding_needs_a_daily_checkpoint() {
+        let hours = |count: u64| Duration::from_secs(count * 3_600);
+        assert_eq!(conversion_problem(hours(24) + OVERDUE_MARGIN), None);
+        assert!(conversion_problem(hours(26)).is_some_and(|text| text.contains("--every")));
+    }
 
     #[test]
     fn a_schedule_is_a_problem_when_it_fails_or_is_overdue() {
