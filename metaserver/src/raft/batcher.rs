@@ -32,7 +32,7 @@ const ENOUGH_LEN: usize = 16 << 10;
 
 /// The longest that a small entry waits for the one in flight. Where a commit takes longer, entries are too rare for
 /// their CPU time to matter, and overlapping them matters more.
-const HOLD_MAX: Duration = Duration::from_millis(5);
+const HOLD_MAX: Duration = Duration::from_millis(50);
 
 /// How often a small entry lets other tasks run, as long as they add commands.
 const YIELDS_MAX: usize = 4;
@@ -128,6 +128,11 @@ impl InFlight {
         deliver(answer, self.0.pop_front()?.1);
         Some(())
     }
+
+    /// Whether an entry in flight has several commands.
+    fn has_shared_entry(&self) -> bool {
+        self.0.iter().any(|(_, callers)| callers.len() > 1)
+    }
 }
 
 async fn pack(
@@ -137,7 +142,7 @@ async fn pack(
     clock: Clock,
 ) {
     let mut in_flight = InFlight::default();
-    // The command that did not fit into the last entry, and whether that entry had several.
+    // The command that did not fit into the last entry, and whether that entry or the one ahead of it had several.
     let (mut left_over, mut is_busy) = (None, false);
     loop {
         if in_flight.0.len() >= IN_FLIGHT_MAX {
@@ -160,13 +165,13 @@ async fn pack(
         };
         let (commands, callers);
         (commands, callers, left_over) = gather(first, &mut waiting);
-        is_busy = commands.len() > 1;
         let time_us = clock();
         let entry = Entry { time_us, commands }.encode();
         match log.propose(entry).await {
             Ok(answer) => in_flight.0.push_back((answer, callers)),
             Err(error) => deliver(Err(error), callers),
         }
+        is_busy = in_flight.has_shared_entry();
     }
     while in_flight.finish_oldest().await.is_some() {}
 }
@@ -367,6 +372,22 @@ mod tests {
         sizes_after(&log, &batcher, 1).await;
         tokio::time::sleep(2 * HOLD_MAX).await;
         assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
+    }
+
+    #[tokio::test]
+    async fn one_small_entry_behind_a_shared_one_does_not_end_the_waiting() {
+        let (log, batcher) = recorder_holding_for(Duration::from_secs(3_600));
+        let batcher = Arc::new(batcher);
+        assert_eq!(sizes_after(&log, &batcher, 3).await, [3]);
+        // A long command is not held, so it gets its own entry.
+        let long = Arc::clone(&batcher);
+        tokio::spawn(async move { long.propose(vec![0; ENOUGH_LEN].into()).await });
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 1).await, [3, 1]);
+        assert_eq!(sizes_after(&log, &batcher, 2).await, [3, 1]);
+        log.let_through.add_permits(1);
+        assert_eq!(sizes_after(&log, &batcher, 0).await, [3, 1, 3]);
     }
 
     #[tokio::test]
