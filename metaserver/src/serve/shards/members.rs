@@ -132,7 +132,15 @@ impl Service {
         let since = before.map_or_else(Instant::now, |(_, since)| since);
         if since.elapsed() < HEALTHY_FOR {
             *successor = Some((preferred, since));
-        } else if let Err(error) = self.consensus.transfer_leader(preferred).await {
+            return Ok(());
+        }
+        // A transfer first stops this leader from serving, which cancels this worker. So it runs in its own task.
+        let consensus = Arc::clone(&self.consensus);
+        let transfer = tokio::spawn(async move { consensus.transfer_leader(preferred).await });
+        let outcome = transfer
+            .await
+            .map_err(|error| Error::bug(error.to_string()))?;
+        if let Err(error) = outcome {
             // The shard serves all the same, so this is not a failure of the worker.
             tracing::info!(shard = %self.shard(), %error, "the leader stays for now");
         }

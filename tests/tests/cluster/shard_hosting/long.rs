@@ -31,6 +31,32 @@ fn a_damaged_or_lost_replica_is_rebuilt_and_leads_again() -> Result<()> {
     })
 }
 
+/// An ordinary election may also choose the preferred metaserver, so the test looks for the transfer in the logs.
+#[test]
+fn a_leader_hands_its_shard_back_to_the_preferred_metaserver() -> Result<()> {
+    Site::start(3)?.run(|site| {
+        site.cluster.ok(["shard", "add"])?;
+        site.cluster.ok(["shard", "add"])?;
+        let preferred = site.wait_until_leaders_differ(3)?.remove(1);
+        let transfers = |site: &Site| -> Result<usize> {
+            let mut count = 0;
+            for id in 1..=3 {
+                let log = fs::read_to_string(site.cluster.folder(&metaserver(id)).join("log"))?;
+                count += log.matches("stepped down to transfer").count();
+            }
+            Ok(count)
+        };
+        site.cluster.kill(&metaserver(&preferred))?;
+        site.cluster.ok(["mkdir", "--shard", "1", "/one"])?;
+        let before = transfers(site)?;
+        site.cluster.start(&metaserver(&preferred))?;
+        wait_until("a leader has completed a transfer", || {
+            Ok(transfers(site)? > before)
+        })?;
+        site.wait_until_leaders_differ(3).map(drop)
+    })
+}
+
 #[test]
 fn a_shard_whose_only_replica_is_missing_does_not_start_empty() -> Result<()> {
     Site::start(1)?.run(|site| {
