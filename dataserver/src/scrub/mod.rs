@@ -18,8 +18,8 @@ use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply};
 use quarry_common::{Error, Result};
 use std::time::Duration;
 
-/// The timeout before trying another metaserver.
-const ANSWER_WAIT: Duration = Duration::from_secs(3);
+/// The timeout before trying another metaserver. It is longer than the leader's wait for another shard.
+const ANSWER_WAIT: Duration = Duration::from_secs(4);
 
 /// Sends a request about scrubbing to the leader.
 async fn ask(metaservers: &crate::metaservers::Metaservers, op: ScrubOp) -> Result<ScrubReply> {

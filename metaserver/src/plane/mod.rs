@@ -5,9 +5,11 @@
 //! question about chunks to that shard.
 
 mod copier;
+mod inventory;
 mod listing;
 
 pub use copier::Copier;
+pub use inventory::{InventoryPage, InventoryQuery, list_inventory, list_own_inventory};
 pub use listing::{
     GroupPage, GroupQuery, ShardCursor, group_chunks, list_group, list_own_chunks, listed,
 };
@@ -68,6 +70,8 @@ pub enum Request {
     MakeRoom(u64),
     /// A question about redundancy policies or conversion, which names its reply.
     Conversion(crate::state::policies::Query),
+    /// From shard 0: the referenced chunks in a range of orders. Reply: [`InventoryPage`].
+    Inventory(InventoryQuery),
 }
 
 /// Sends a request to the leader of a shard.

@@ -75,6 +75,7 @@ impl Service {
             }
             Request::MakeRoom(bytes) => reply(self.make_room(bytes).await),
             Request::Conversion(query) => self.answer_policy_query(query).await,
+            Request::Inventory(query) => reply(plane::list_own_inventory(self, query).await),
         }
     }
 

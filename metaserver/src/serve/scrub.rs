@@ -3,15 +3,13 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::kv::{Family, KvRead, after_prefix, try_scan};
-use crate::plane::listed;
-use crate::raft::blocking;
+use super::plane::if_silent;
+use crate::plane::list_inventory;
 use crate::state::command::Action;
-use crate::state::records::{ChunkRecord, Record};
-use crate::state::{keys, scrub};
+use crate::state::scrub;
 use quarry_common::identity::PeerName;
-use quarry_common::ids::{DiskId, PoolId, Version};
-use quarry_common::map::{DiskState, hash_of};
+use quarry_common::ids::{DiskId, Version};
+use quarry_common::map::DiskState;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::data::inspect::Inspect;
@@ -19,9 +17,8 @@ use quarry_common::wire::meta::scrub::{
     DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
 };
 use quarry_common::wire::meta::{CodedChunk, Liveness};
-use quarry_common::{Result, codec};
+use quarry_common::{Code, Result, codec};
 use std::collections::BTreeMap;
-use std::ops::{ControlFlow, RangeInclusive};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -34,9 +31,6 @@ const FIRST_REPORT_WAIT: Duration = Duration::from_millis(1_500);
 
 /// The timeout for telling a dataserver about new orders.
 const WAKE_WAIT: Duration = Duration::from_secs(1);
-
-/// The limit on the records scanned for one page of referenced chunks.
-const PAGE_LEN: usize = 4_096;
 
 /// The latest report of each disk, and when it arrived.
 #[derive(Default)]
@@ -79,8 +73,8 @@ impl Service {
             ScrubOp::Report(reports) => self.scrub_orders(peer, reports).map(ScrubReply::Orders),
             ScrubOp::Referenced { pool, first, last } => {
                 peer.dataserver()?;
-                let view = self.kv.view();
-                let (chunks, next) = blocking(|| referenced(&*view, pool, first..=last))?;
+                let page = list_inventory(self, pool, first..=last).await;
+                let (chunks, next) = page.map_err(if_silent(Code::Busy))?;
                 let map = self.map();
                 let found = map.topology.pools.get(&pool);
                 if found.is_some_and(|pool| pool.redundancy.scheme().is_some()) {
@@ -175,37 +169,4 @@ impl Service {
             disks: disks.collect(),
         })
     }
-}
-
-/// A page of the referenced chunks in a range of orders, and the first order of the next page.
-fn referenced(
-    state: &dyn KvRead,
-    pool: PoolId,
-    orders: RangeInclusive<u64>,
-) -> Result<(Vec<CodedChunk>, Option<u64>)> {
-    let prefix = pool.0.to_be_bytes();
-    let start = [&prefix[..], &orders.start().to_be_bytes()[..]].concat();
-    let end = after_prefix(&[&prefix[..], &orders.end().to_be_bytes()[..]].concat());
-    let (mut chunks, mut seen, mut next) = (Vec::new(), 0, None);
-    if orders.is_empty() {
-        return Ok((chunks, next));
-    }
-    try_scan(
-        state,
-        Family::Chunks,
-        &start,
-        end.as_deref(),
-        |key, value| {
-            let (_, chunk) = keys::parse_chunk(key)?;
-            if seen == PAGE_LEN {
-                next = Some(hash_of(chunk).reverse_bits());
-                return Ok(ControlFlow::Break(()));
-            }
-            seen += 1;
-            let record = ChunkRecord::from_bytes(value)?;
-            chunks.extend(listed(chunk, &record));
-            Ok(ControlFlow::Continue(()))
-        },
-    )?;
-    Ok((chunks, next))
 }

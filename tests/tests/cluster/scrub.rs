@@ -173,6 +173,35 @@ fn damage_is_found_and_repaired_and_what_is_lost_stays_known() -> Result<()> {
     sandbox.end()
 }
 
+#[test]
+fn a_missing_replica_is_found_in_every_shard() -> Result<()> {
+    let mut sandbox = Sandbox::start(3)?;
+    sandbox.dev.ok(["shard", "add"])?;
+    let mut files = Vec::new();
+    for (shard, len) in [("0", 200_000), ("1", 300_000)] {
+        let dir = format!("shard-{shard}");
+        fs::create_dir(sandbox.scratch.path().join(&dir))?;
+        sandbox
+            .dev
+            .ok(["mkdir", "--shard", shard, &format!("/{dir}")])?;
+        files.push(put(&sandbox, &format!("{dir}/file"), len)?);
+    }
+    ensure!(files[1].0.shard().0 == 1);
+    let dev = &mut sandbox.dev;
+    dev.kill()?;
+    for (chunk, _) in &files {
+        ensure!(Damage::Delete.apply(&replica(dev, 3, *chunk)?)?);
+    }
+    fs::remove_dir_all(disk(dev, 3).join("index"))?;
+    dev.start_again()?;
+    let (outcome, ok) = json(dev, &["scrub", "start", "--wait"])?;
+    ensure!(ok && outcome["found"] == 2, "{outcome:#}");
+    for (chunk, data) in &files {
+        replica(dev, 3, *chunk)?.expect(*chunk, data)?;
+    }
+    sandbox.end()
+}
+
 mod long {
     use super::*;
 

@@ -167,6 +167,12 @@ fn a_shard_moves_and_its_outage_is_reported(site: &mut Site) -> Result<()> {
     site.refused(&["shard", "status"], "shard 1 has no leader")?;
     let problems = site.json(&["status"])?["problems"].to_string();
     ensure!(problems.contains("shard 1 are unavailable"), "{problems}");
+    site.cluster.ok(["scrub", "start"])?;
+    wait_until("the scrub reports the missing shard", || {
+        let status = site.cluster.quarry(["scrub", "status"]).output()?;
+        let said = String::from_utf8_lossy(&status.stdout);
+        Ok(said.contains("stalled") && said.contains(": shard 1 "))
+    })?;
     site.cluster.start("metaserver-2")?;
 
     let moved = site.json(&["shard", "move", "1", "--on", "1,3"])?;
