@@ -20,7 +20,7 @@ while [ $# -gt 0 ]; do
   fi
   shift
 done
-[ ${#inputs[@]} -gt 0 ] || inputs=("$root"/docs/*.md)
+[ ${#inputs[@]} -gt 0 ] || inputs=("$root"/docs/*/*.md)
 
 scratch=$(mktemp -d)
 finish() {

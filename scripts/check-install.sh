@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Checks what Cargo alone makes of the last commit, outside the checkout and without the other scripts.
 #
-#   scripts/check-install.sh library   builds the first example of docs/library.md with its git dependencies
+#   scripts/check-install.sh library   builds the first example of docs/connect/library.md with its git dependencies
 #   scripts/check-install.sh binary    runs `cargo install`, checks the size, and stores a file; compiles RocksDB
 #   scripts/check-install.sh           both of these, and runs the example
 #   scripts/check-install.sh python    builds the Python wheel with pip, installs it and loads it through fsspec
@@ -39,7 +39,7 @@ if [ "$*" = python ]; then
 fi
 
 # Prints the first block of the library's page that is in the language $1.
-block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`\$/q;/^\`\`\`/!p}" "$repository/docs/library.md"; }
+block() { sed -n "/^\`\`\`$1/,/^\`\`\`\$/{/^\`\`\`\$/q;/^\`\`\`/!p}" "$repository/docs/connect/library.md"; }
 
 if [ "$*" != binary ]; then
   mkdir -p example/src

@@ -78,7 +78,7 @@ build_deb() {
   mv "$root/usr/lib/systemd" "$root/lib"
   for helper in mount.quarry mount.fuse.quarry umount.fuse.quarry; do ln -s /usr/bin/quarry "$root/sbin/$helper"; done
   install -m 644 packaging/debian/copyright "$doc"
-  printf '%s (%s) unstable; urgency=medium\n\n  * Quarry %s. See docs/upgrading.md.\n\n -- %s  %s\n' \
+  printf '%s (%s) unstable; urgency=medium\n\n  * Quarry %s. See docs/operate/upgrading.md.\n\n -- %s  %s\n' \
     "$name" "$version" "$version" "$maintainer" "$(date -uR -d "@$SOURCE_DATE_EPOCH")" | gzip -9n >"$doc/changelog.gz"
 
   depends=$(libraries)

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Restores a backup without quarry: all that it knows stands in docs/formats.md, "A backup repository".
+"""Restores a backup without quarry: all that it knows stands in docs/internals/formats.md, "A backup repository".
 
     pip install zstandard blake3 cryptography argon2-cffi
     scripts/restore-backup.py REPOSITORY DEST        # a local directory (copy it there first); its newest backup; a new directory

@@ -4,7 +4,7 @@
 #   scripts/test-package.sh [--binary FILE]
 #
 # The machines are containers that boot systemd from a debootstrap root, which is created once and kept in the cache.
-# They run the commands of docs/deploying.md. scripts/package/walkthrough.sh has the checks.
+# They run the commands of docs/operate/deploying.md. scripts/package/walkthrough.sh has the checks.
 set -euo pipefail
 scripts=$(realpath "$(dirname "$0")")
 # shellcheck source=scripts/env.sh

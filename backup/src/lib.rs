@@ -2,7 +2,7 @@
 //! compressed and optionally encrypted packs, kept in a [store].
 //!
 //! Data that the repository already holds is not stored again. A backup can be restored without the cluster, and even
-//! without this program by following docs/formats.md.
+//! without this program by following docs/internals/formats.md.
 //!
 //! ```text
 //! snapshot ─► create ─► repository::{stream, writer} ─► packs ─► store

@@ -68,7 +68,7 @@
 
 /// Compiles the examples of the manual as documentation tests.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/library.md")]
+#[doc = include_str!("../../docs/connect/library.md")]
 struct ManualExamples;
 
 mod client;

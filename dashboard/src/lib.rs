@@ -2,7 +2,7 @@
 //!
 //! A dashboard is a client of the cluster that holds the CA's key. It polls the leader for what all users may see, and
 //! reads everything else with a certificate of the user who has logged in, so the leader checks every permission.
-//! `docs/design/dashboard.md` has the reasons.
+//! `docs/internals/interfaces/dashboard.md` has the reasons.
 //!
 //! | Module | Responsibility |
 //! | --- | --- |

@@ -209,7 +209,7 @@ mod tests {
     fn the_manual_lists_exactly_these_metrics() {
         let names: BTreeSet<&str> = ALL.iter().map(|metric| metric.name).collect();
         assert_eq!(names.len(), ALL.len());
-        assert_eq!(names_in(&read("docs/monitoring.md")), names);
+        assert_eq!(names_in(&read("docs/operate/monitoring.md")), names);
     }
 
     #[test]

@@ -3,7 +3,7 @@
 import pathlib
 import re
 
-PAGE = pathlib.Path(__file__).parents[2] / "docs/python.md"
+PAGE = pathlib.Path(__file__).parents[2] / "docs/connect/python.md"
 
 
 def test_the_examples_run(tmp_path, monkeypatch) -> None:

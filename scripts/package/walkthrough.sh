@@ -49,7 +49,7 @@ cp "$packages"/*.deb "$work/node1/root"
 cp "$packages"/*.tar.gz "$work/node4/root"
 
 step "the deployment page leads to a stored file and a dashboard in under ten commands"
-commands=$(sed -n '/^```sh$/,/^```$/{/^```/!p}' docs/deploying.md)
+commands=$(sed -n '/^```sh$/,/^```$/{/^```/!p}' docs/operate/deploying.md)
 [ "$(wc -l <<<"$commands")" -lt 10 ]
 on node1 "set -x; $commands" | tee "$work/output"
 admin 'quarry cat /os-release | cmp - /etc/os-release'

@@ -12,7 +12,7 @@ import time
 
 ACCOUNTS, EACH, WORKERS = 100, 1000, 3
 
-# The locks of a mount that was killed stay as long if the metaserver that led died with it (docs/posix.md).
+# The locks of a mount that was killed stay as long if the metaserver that led died with it (docs/reference/posix.md).
 LOCKED_FOR = 90
 
 

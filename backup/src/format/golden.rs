@@ -1,5 +1,5 @@
 //! Golden bytes that every future version must read. The vectors for keys, encrypted records and packs were produced by
-//! an independent program written from docs/formats.md.
+//! an independent program written from docs/internals/formats.md.
 
 use super::configuration::Configuration;
 use super::contents::{Contents, SPAN_VERSION, Span};

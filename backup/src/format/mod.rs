@@ -1,4 +1,4 @@
-//! The stored format of a repository. "A backup repository" in docs/formats.md explains how to read it without this
+//! The stored format of a repository. "A backup repository" in docs/internals/formats.md explains how to read it without this
 //! program.
 
 pub mod configuration;

@@ -1,4 +1,4 @@
-//! Atomic commit of a transaction across shards. See `docs/design/commit.md`.
+//! Atomic commit of a transaction across shards. See `docs/internals/shards/commit.md`.
 //!
 //! [`protocol`] is the pure state machine, and [`crate::state::commit`] runs its participants in the shards' logs. The
 //! rest runs in the leaders: [`Driver`] coordinates and recovers transactions, and [`handle`] serves the other shards.

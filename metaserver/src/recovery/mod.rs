@@ -2,7 +2,7 @@
 //!
 //! `format` defines a checkpoint file, `export` turns a view of the state into its frames, and `store` keeps the files in
 //! a directory. `source` opens what is restored, and `restore` builds the new metaserver's directory from it. `markers`
-//! has the small files that tell incarnations apart. See `docs/design/restore.md`.
+//! has the small files that tell incarnations apart. See `docs/internals/metadata/restore.md`.
 
 pub(crate) mod export;
 mod format;

@@ -245,7 +245,7 @@ fn open_flags(random: &mut SmallRng) -> OFlags {
     flags
 }
 
-/// Not made: FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not have (docs/posix.md).
+/// Not made: FALLOC_FL_COLLAPSE_RANGE and INSERT_RANGE, which a mount does not have (docs/reference/posix.md).
 fn allocate_flags(random: &mut SmallRng) -> FallocateFlags {
     let (keep, punch) = (FallocateFlags::KEEP_SIZE, FallocateFlags::PUNCH_HOLE);
     let zero = FallocateFlags::ZERO_RANGE;

@@ -18,7 +18,7 @@ type Time = (i64, i64);
 
 /// The times of inodes when they were looked at last: of those that clocks tell it is compared whether they have changed since.
 ///
-/// Left out are access times: when reading changes them a mount decides otherwise than a local disk (docs/posix.md).
+/// Left out are access times: when reading changes them a mount decides otherwise than a local disk (docs/reference/posix.md).
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Times {
     before: HashMap<u64, (Time, Time)>,

@@ -63,52 +63,52 @@ fn the_readme_tour_runs() -> Result<()> {
 
 #[test]
 fn getting_started_runs() -> Result<()> {
-    run_examples("docs/getting-started.md")
+    run_examples("docs/start/getting-started.md")
 }
 
 #[test]
 fn adding_servers_runs() -> Result<()> {
-    run_examples("docs/adding-servers.md")
+    run_examples("docs/operate/adding-servers.md")
 }
 
 #[test]
 fn upgrading_runs() -> Result<()> {
-    run_examples("docs/upgrading.md")
+    run_examples("docs/operate/upgrading.md")
 }
 
 #[test]
 fn certificates_runs() -> Result<()> {
-    run_examples("docs/certificates.md")
+    run_examples("docs/operate/certificates.md")
 }
 
 #[test]
 fn sync_runs() -> Result<()> {
-    run_examples("docs/sync.md")
+    run_examples("docs/use/sync.md")
 }
 
 #[test]
 fn coordination_runs() -> Result<()> {
-    run_examples("docs/coordination.md")
+    run_examples("docs/use/coordination.md")
 }
 
 #[test]
 fn quotas_runs() -> Result<()> {
-    run_examples("docs/quotas.md")
+    run_examples("docs/use/quotas.md")
 }
 
 #[test]
 fn erasure_coding_runs() -> Result<()> {
-    run_examples("docs/erasure-coding.md")
+    run_examples("docs/operate/erasure-coding.md")
 }
 
 #[test]
 fn shards_runs() -> Result<()> {
-    run_examples("docs/shards.md")
+    run_examples("docs/operate/shards.md")
 }
 
 #[test]
 fn users_runs() -> Result<()> {
-    run_examples("docs/users.md")
+    run_examples("docs/operate/users.md")
 }
 
 fn pages(dir: &Path, found: &mut Vec<PathBuf>) -> Result<()> {

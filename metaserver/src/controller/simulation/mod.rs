@@ -1,5 +1,5 @@
 //! A seeded simulation of one placement group, with the real state machine and controller and minimal dataservers and
-//! clients. It models the data plane of docs/design.md, and runs the real `place`, `complete`, `covers`, planner and
+//! clients. It models the data plane of docs/internals/design.md, and runs the real `place`, `complete`, `covers`, planner and
 //! receipt checks.
 //!
 //! Two invariants are checked after every step. *Durable*: every committed chunk is on a disk that is not lost.

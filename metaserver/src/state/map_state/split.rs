@@ -2,7 +2,7 @@
 //!
 //! Group `p` of `n` becomes the groups `p` and `p + n`. Both inherit its row and its target, so every chunk stays on the
 //! same disks with the same coverage. The rows also keep their epoch, so writes and receipts in flight stay valid.
-//! `docs/design/splitting.md` explains why processes with maps from before and after a split can work together.
+//! `docs/internals/data/splitting.md` explains why processes with maps from before and after a split can work together.
 
 use super::{check_begun, next_epoch, put_row, put_topology, row, topology};
 use crate::state::command::Reply;

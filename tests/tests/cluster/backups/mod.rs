@@ -470,7 +470,7 @@ fn in_a_cluster(world: &World) -> Result<()> {
     Ok(())
 }
 
-/// One that knows nothing but docs/formats.md, with and without a password.
+/// One that knows nothing but docs/internals/formats.md, with and without a password.
 fn another_program_restores_it(world: &World) -> Result<()> {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/restore-backup.py");
     make(&world.scratch.join("plain"), 3, Scale::Small)?;

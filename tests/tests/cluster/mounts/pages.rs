@@ -149,7 +149,7 @@ pub fn a_log_that_grows_is_read_as_it_was_written(one: &Mount, other: &Mount) ->
             let from = least.saturating_sub(200);
             let mut len = file.read_at(&mut bytes, from)?;
             if bytes[..len].contains(&0) && !std::mem::replace(&mut was_held_up, true) {
-                // Its processor may have stood still between a page and the length (docs/posix.md). That is rare, and does not stay.
+                // Its processor may have stood still between a page and the length (docs/reference/posix.md). That is rare, and does not stay.
                 len = file.read_at(&mut bytes, from)?;
             }
             let end = from + len as u64;

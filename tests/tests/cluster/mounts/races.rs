@@ -145,7 +145,7 @@ pub fn names_are_seen_in_a_directory_that_is_busy(one: &Mount, other: &Mount) ->
         missed
     })?;
     println!("{missed} of {ROUNDS} names were seen late");
-    // On a machine that is too busy a mount does not wait long enough (docs/posix.md). One that does not wait misses one in seven.
+    // On a machine that is too busy a mount does not wait long enough (docs/reference/posix.md). One that does not wait misses one in seven.
     ensure!(missed <= ROUNDS / 20, "{missed} of {ROUNDS}");
     Ok(())
 }

@@ -50,5 +50,5 @@ fn standard_clients_use_volumes() -> Result<()> {
 
 #[test]
 fn the_manual_runs() -> Result<()> {
-    crate::manual::run_examples_with("docs/volumes.md", &[], &[])
+    crate::manual::run_examples_with("docs/connect/volumes.md", &[], &[])
 }
