@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Builds the binary for production with the profile 'dist', which adds link-time optimization, and prints its path.
-# RocksDB is the archive from scripts/rocksdb.sh, which that optimization does not cover.
+# RocksDB is the archive from scripts/setup/rocksdb.sh, which that optimization does not cover.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 # shellcheck source=scripts/env.sh

@@ -12,7 +12,7 @@ build() { scripts/at-fixed-path.sh cargo "$@"; }
 step format
 cargo fmt --all --check
 step "script lints"
-scripts/lint-scripts.sh
+scripts/gate/lint-scripts.sh
 step lints
 build clippy --locked --workspace --all-targets -- -D warnings
 step "the client alone"

@@ -1,7 +1,7 @@
 # To be sourced: where builds go and which RocksDB they link.
 #
 # One target folder outside the checkout serves tools, tests and benchmarks of every clone on this
-# machine (scripts/at-fixed-path.sh); RocksDB is compiled once (scripts/rocksdb.sh).
+# machine (scripts/at-fixed-path.sh); RocksDB is compiled once (scripts/setup/rocksdb.sh).
 quarry_cache=${XDG_CACHE_HOME:-$HOME/.cache}/quarry
 export CARGO_TARGET_DIR=${CARGO_TARGET_DIR:-$quarry_cache/target}
 if [ -f "$HOME/.cargo/env" ]; then . "$HOME/.cargo/env"; fi
@@ -37,7 +37,7 @@ quarry_rust() {
 quarry_build_setup() {
   quarry_install gcc g++ make libclang-dev git rsync ca-certificates
   quarry_rust
-  ROCKSDB_LIB_DIR=$(scripts/rocksdb.sh)
+  ROCKSDB_LIB_DIR=$(scripts/setup/rocksdb.sh)
   export ROCKSDB_LIB_DIR ROCKSDB_STATIC=1
 }
 

@@ -35,20 +35,20 @@ quarry_install iproute2 nftables xfsprogs btrfs-progs e2fsprogs util-linux procp
 quarry_tool cargo-nextest 0.9.132
 if $needs_binary; then
   # An S3 server, and a second implementation of restore.
-  scripts/backup-tools.sh >/dev/null
+  scripts/setup/backup-tools.sh >/dev/null
   # NBD clients.
   quarry_install qemu-utils libnbd-bin fio openssl
   scripts/hadoop.sh install
-  scripts/s3-clients.sh >/dev/null
-  scripts/web-tools.sh --browser >/dev/null
-  scripts/prometheus.sh >/dev/null
-  scripts/python.sh >/dev/null
+  scripts/setup/s3-clients.sh >/dev/null
+  scripts/setup/web-tools.sh --browser >/dev/null
+  scripts/setup/prometheus.sh >/dev/null
+  scripts/setup/python.sh >/dev/null
   # pjdfstest, fsx, Spark, and other HDFS and S3 clients, if their tests may be selected.
   if [ $profile = full ]; then
-    scripts/suites.sh >/dev/null
+    scripts/setup/suites.sh >/dev/null
     scripts/hadoop.sh clients >/dev/null
-    scripts/pyspark.sh >/dev/null
-    scripts/s3-clients.sh --all >/dev/null
+    scripts/setup/pyspark.sh >/dev/null
+    scripts/setup/s3-clients.sh --all >/dev/null
   fi
   # The binary, and the native module of the Python package.
   cargo build --locked --workspace
@@ -56,13 +56,13 @@ fi
 
 if $full; then export QUARRY_FUZZ_INPUTS=${QUARRY_FUZZ_INPUTS:-1000000}; fi
 export NEXTEST_PROFILE=$profile
-runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/isolate.sh'"
+runner="target.'cfg(target_os = \"linux\")'.runner = '$PWD/scripts/gate/isolate.sh'"
 selection=(--locked --config "$runner" "${packages[@]}" "${arguments[@]}")
 if $needs_binary && [ $profile = full ]; then
   cargo nextest run --no-run "${selection[@]}"
   # Tests in modules named `long` may run release 0.1.0. Listing fails on an option that only `run` accepts.
   if ! selected=$(cargo nextest list "${selection[@]}" 2>/dev/null) || [[ $selected == *::long::* ]]; then
-    scripts/first-release.sh >/dev/null
+    scripts/setup/first-release.sh >/dev/null
   fi
 fi
 cargo nextest run "${selection[@]}"

@@ -4,7 +4,7 @@ set -euo pipefail
 # shellcheck source=examples/common.sh
 . "$(dirname "$0")/../common.sh"
 
-SPARK_HOME=${SPARK_HOME:-$("$root/scripts/pyspark.sh")}
+SPARK_HOME=${SPARK_HOME:-$("$root/scripts/setup/pyspark.sh")}
 export SPARK_HOME SPARK_LOCAL_IP=127.0.0.1
 cd "$scratch"
 "$SPARK_HOME/bin/spark-submit" --master 'local[2]' --conf spark.hadoop.fs.defaultFS="$fs" \

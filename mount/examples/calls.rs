@@ -1,5 +1,5 @@
 //! Measures calls per second in a directory, or through the client library without FUSE. Used by
-//! `scripts/bench-mount.sh`.
+//! `scripts/bench/mount.sh`.
 //!
 //!     calls make DIR COUNT               creates empty files, 16 at a time
 //!     calls stat DIR SECONDS             stats one file repeatedly

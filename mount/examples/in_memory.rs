@@ -1,4 +1,4 @@
-//! An in-memory file system with a mount's FUSE settings. `scripts/bench-mount.sh` uses it to
+//! An in-memory file system with a mount's FUSE settings. `scripts/bench/mount.sh` uses it to
 //! measure the best that FUSE and the fuser library can do on this machine.
 //!
 //!     in_memory DIR      mounts at DIR and serves until it is unmounted

@@ -6,7 +6,7 @@ import { execFileSync } from "node:child_process";
 import { createRequire } from "node:module";
 import { join } from "node:path";
 
-// Unlike `import`, `require` searches NODE_PATH, which names the packages of scripts/web-tools.sh.
+// Unlike `import`, `require` searches NODE_PATH, which names the packages of scripts/setup/web-tools.sh.
 /** @type {typeof import("playwright-core")} */
 const { chromium } = createRequire(import.meta.url)("playwright-core");
 

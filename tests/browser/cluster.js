@@ -12,7 +12,7 @@ import { DEADLINE_MS } from "./browser.js";
 
 const QUARRY = process.env.QUARRY_BINARY ?? "quarry";
 
-/** Servers in a scratch directory. They use fixed ports and mounts, so they need scripts/isolate.sh and root. */
+/** Servers in a scratch directory. They use fixed ports and mounts, so they need scripts/gate/isolate.sh and root. */
 export class Cluster {
   dir = mkdtempSync(join(tmpdir(), "quarry-browser-"));
   /** @type {Map<string, ChildProcess>} */

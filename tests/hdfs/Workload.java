@@ -18,7 +18,7 @@ import org.apache.hadoop.fs.FileSystem;
 import org.apache.hadoop.fs.Path;
 
 /**
- * The work of scripts/bench/files.py through the HDFS client: Workload URI [KEY=VALUE...].
+ * The work of scripts/bench/harness/files.py through the HDFS client: Workload URI [KEY=VALUE...].
  *
  * <p>Reads one operation per line and answers with the bytes or files that it handled, so the JVM stays warm:
  * {@code write PATH MIB}, {@code read PATH PASSES}, and

@@ -24,7 +24,7 @@ pub fn quarry() -> PathBuf {
     binary
 }
 
-/// The binary of release 0.1.0, which `scripts/first-release.sh` builds.
+/// The binary of release 0.1.0, which `scripts/setup/first-release.sh` builds.
 pub fn first_release() -> Result<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| PathBuf::from(home).join(".cache"));
@@ -32,7 +32,7 @@ pub fn first_release() -> Result<PathBuf> {
     let binary = cache.join("quarry/releases/0.1.0/quarry");
     ensure!(
         binary.exists(),
-        "{} is missing: run scripts/first-release.sh first",
+        "{} is missing: run scripts/setup/first-release.sh first",
         binary.display()
     );
     Ok(binary)

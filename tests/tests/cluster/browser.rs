@@ -7,7 +7,7 @@ use std::process::Command;
 
 /// Runs one file of tests, which starts its own cluster and browser.
 fn run(file: &str) -> Result<()> {
-    let script = checkout().join("scripts/web-tools.sh");
+    let script = checkout().join("scripts/setup/web-tools.sh");
     let packages = tool(&script.to_string_lossy(), ["--browser"])?;
     ok(Command::new("node")
         .arg(checkout().join("tests/browser").join(file))

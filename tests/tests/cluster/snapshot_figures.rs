@@ -1,4 +1,4 @@
-//! Measures the cost of taking snapshots and of writing after one. Run by `scripts/bench-snapshots.sh`.
+//! Measures the cost of taking snapshots and of writing after one. Run by `scripts/bench/snapshots.sh`.
 
 use anyhow::Result;
 use quarry_client::{Client, ClientFile};
@@ -169,7 +169,7 @@ async fn snapshots(client: &Client, dir: &str, count: usize) -> Result<()> {
 }
 
 #[test]
-#[ignore = "makes a million files: scripts/bench-snapshots.sh"]
+#[ignore = "makes a million files: scripts/bench/snapshots.sh"]
 fn figures_of_snapshots() -> Result<()> {
     let files = match std::env::var("QUARRY_FILES") {
         Ok(files) => files.parse::<u64>()?.max(10 * SOME),

@@ -27,13 +27,13 @@ fn text(path: &Path) -> Result<&str> {
     path.to_str().context("utf-8")
 }
 
-/// A program that `scripts/backup-tools.sh` has installed.
+/// A program that `scripts/setup/backup-tools.sh` has installed.
 fn tool(name: &str) -> Result<Command> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = cache.or_else(home).context("there is a HOME")?;
     let program = cache.join("quarry/backup-tools/bin").join(name);
-    let missing = "run scripts/backup-tools.sh first";
+    let missing = "run scripts/setup/backup-tools.sh first";
     fs::metadata(&program).with_context(|| format!("{}: {missing}", program.display()))?;
     Ok(Command::new(program))
 }

@@ -24,13 +24,13 @@ const GATEWAY_ADDRESS: &str = "127.0.0.1:8020";
 
 const FILE_LEN: usize = 300_000;
 
-/// A program that `scripts/prometheus.sh` has unpacked.
+/// A program that `scripts/setup/prometheus.sh` has unpacked.
 fn tool(name: &str) -> Result<Command> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
     let cache = cache.or_else(home).context("HOME is not set")?;
     let program = cache.join("quarry/prometheus/usr/bin").join(name);
-    ensure!(program.exists(), "run scripts/prometheus.sh first");
+    ensure!(program.exists(), "run scripts/setup/prometheus.sh first");
     Ok(Command::new(program))
 }
 

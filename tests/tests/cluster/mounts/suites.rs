@@ -55,7 +55,7 @@ copy_file_range = 3.0
 const FSX_SEED: &str = "20261218";
 const FSX_OPERATIONS: &str = "4000";
 
-/// A program that `scripts/suites.sh` has installed.
+/// A program that `scripts/setup/suites.sh` has installed.
 fn program(name: &str) -> Result<Command> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
@@ -63,7 +63,7 @@ fn program(name: &str) -> Result<Command> {
     let program = cache.join("quarry/suites/bin").join(name);
     let missing = || {
         format!(
-            "{} is missing: run scripts/suites.sh first",
+            "{} is missing: run scripts/setup/suites.sh first",
             program.display()
         )
     };

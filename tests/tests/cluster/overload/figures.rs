@@ -1,4 +1,4 @@
-//! Measures goodput under overload, fairness, and what moves cost clients. Run by `scripts/bench-overload.sh`.
+//! Measures goodput under overload, fairness, and what moves cost clients. Run by `scripts/bench/overload.sh`.
 
 use super::crowd::{Crowd, Operation};
 use super::{refused, start, status};
@@ -28,7 +28,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[test]
-#[ignore = "a benchmark: scripts/bench-overload.sh"]
+#[ignore = "a benchmark: scripts/bench/overload.sh"]
 fn overload() -> Result<()> {
     let scratch = scratch()?;
     let (cluster, file) = start(scratch.path(), 3, 3, &[])?;
@@ -83,7 +83,7 @@ fn overload() -> Result<()> {
 }
 
 #[test]
-#[ignore = "a benchmark: scripts/bench-overload.sh"]
+#[ignore = "a benchmark: scripts/bench/overload.sh"]
 fn moves() -> Result<()> {
     let scratch = scratch()?;
     let (cluster, file) = start(scratch.path(), 1, 4, &[])?;

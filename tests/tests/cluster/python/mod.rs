@@ -6,7 +6,7 @@ use quarry_tests::run::{ok, quarry};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The interpreter that `scripts/python.sh` has installed.
+/// The interpreter that `scripts/setup/python.sh` has installed.
 fn interpreter() -> Result<PathBuf> {
     let cache = std::env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || std::env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
@@ -14,7 +14,7 @@ fn interpreter() -> Result<PathBuf> {
     let python = cache.join("quarry/python-tools/bin/python");
     ensure!(
         python.exists(),
-        "{} is missing: run scripts/python.sh first",
+        "{} is missing: run scripts/setup/python.sh first",
         python.display()
     );
     Ok(python)

@@ -12,7 +12,7 @@ use std::process::Command;
 /// Keeps clients from looking for credentials on the network.
 const NO_INSTANCE_METADATA: (&str, &str) = ("AWS_EC2_METADATA_DISABLED", "true");
 
-/// The directory of the programs that `scripts/s3-clients.sh` has installed.
+/// The directory of the programs that `scripts/setup/s3-clients.sh` has installed.
 fn clients() -> Result<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").map(PathBuf::from);
     let home = || env::var_os("HOME").map(|home| Path::new(&home).join(".cache"));
@@ -20,7 +20,7 @@ fn clients() -> Result<PathBuf> {
     let programs = cache.join("quarry/s3-clients/bin");
     ensure!(
         programs.exists(),
-        "{} is missing: run scripts/s3-clients.sh --all first",
+        "{} is missing: run scripts/setup/s3-clients.sh --all first",
         programs.display()
     );
     Ok(programs)

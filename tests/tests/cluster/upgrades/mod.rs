@@ -1,4 +1,4 @@
-//! Upgrades from release 0.1.0. The tests in `long` run that release, which `scripts/first-release.sh` builds.
+//! Upgrades from release 0.1.0. The tests in `long` run that release, which `scripts/setup/first-release.sh` builds.
 
 mod contents;
 mod fixture;

@@ -1,1 +1,0 @@
-"""The programs behind scripts/bench-peers.sh and scripts/bench-scale.sh."""

@@ -1,0 +1,1 @@
+"""The programs behind scripts/bench/peers.sh and scripts/bench/scale.sh."""

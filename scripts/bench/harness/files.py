@@ -1,0 +1,157 @@
+"""The work that runs on every mount: python3 -m harness.files OPERATION PATH ARGUMENT...
+
+It prints one sample as JSON. It is a program of its own so that a mount that hangs costs only one measurement.
+tests/hdfs/Workload.java does the same through the HDFS client.
+"""
+
+import dataclasses
+import filecmp
+import json
+import mmap
+import multiprocessing
+import os
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+
+from .meter import MIB, Sample, measure
+
+SMALL_FILE = random.Random(1).randbytes(4096)
+
+# Handles one file, and returns whether it existed.
+Operation = Callable[[str], bool]
+
+
+def create(path: str) -> bool:
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644))
+    return True
+
+
+def write_small(path: str) -> bool:
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644)
+    os.write(file, SMALL_FILE)
+    os.fsync(file)
+    os.close(file)
+    return True
+
+
+def read_small(path: str) -> bool:
+    try:
+        file = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        return False
+    data = os.read(file, len(SMALL_FILE))
+    os.close(file)
+    if data != SMALL_FILE:
+        sys.exit(f"{path} has the wrong contents")
+    return True
+
+
+def worker(operation: Operation, directory: str, parent: Connection) -> None:
+    if operation is not read_small:
+        os.mkdir(directory)
+    parent.send("ready")
+    deadline = parent.recv()
+    count = 0
+    while time.monotonic() < deadline and operation(f"{directory}/f{count}"):
+        count += 1
+    parent.send(count)
+    # The exit must not fall into the measurement.
+    parent.recv()
+
+
+def in_parallel(operation: Operation, directory: str, workers: int, seconds: float) -> Sample:
+    """Each worker has a directory of its own. They are processes because Python's threads take turns."""
+    os.makedirs(directory, exist_ok=True)
+    fork = multiprocessing.get_context("fork")
+    pipes = []
+    for number in range(workers):
+        ours, theirs = fork.Pipe()
+        fork.Process(target=worker, args=(operation, f"{directory}/d{number}", theirs), daemon=True).start()
+        theirs.close()
+        pipes.append(ours)
+    for pipe in pipes:
+        pipe.recv()
+
+    def work() -> int:
+        deadline = time.monotonic() + seconds
+        for pipe in pipes:
+            pipe.send(deadline)
+        return sum(pipe.recv() for pipe in pipes)
+
+    return measure(work)
+
+
+def write_stream(path: str, source: str) -> Sample:
+    # Some processors copy at a fifth of their speed to a buffer that is not page-aligned.
+    buffer = memoryview(mmap.mmap(-1, MIB))
+
+    def work() -> int:
+        total = 0
+        with open(source, "rb", buffering=0) as reader, open(path, "xb", buffering=0) as writer:
+            while length := reader.readinto(buffer):
+                if writer.write(buffer[:length]) != length:
+                    sys.exit(f"{path}: short write")
+                total += length
+            os.fsync(writer.fileno())
+        return total
+
+    return measure(work)
+
+
+def read_stream(path: str, source: str, passes: int) -> Sample:
+    if not filecmp.cmp(path, source, shallow=False):
+        sys.exit(f"{path} has the wrong contents")
+    buffer = mmap.mmap(-1, MIB)
+
+    def work() -> int:
+        with open(path, "rb", buffering=0) as reader:
+            return sum(iter(lambda: reader.readinto(buffer), 0))
+
+    total = Sample(0, 0, 0)
+    for _ in range(passes):
+        # Drops the mount's pages, so that the data comes from the servers.
+        with open(path, "rb") as cached:
+            os.posix_fadvise(cached.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        total += measure(work)
+    return total
+
+
+def untar(directory: str, archive: str) -> Sample:
+    """Ends with an fsync of the last file and of the tree, so that a write-back mount has to flush its queue."""
+    names = subprocess.check_output(["tar", "-tf", archive], text=True).splitlines()
+    files = [name for name in names if not name.endswith("/")]
+    os.mkdir(directory)
+
+    def work() -> int:
+        subprocess.run(["tar", "-C", directory, "-xf", archive], check=True)
+        for name in (files[-1], names[0]):
+            file = os.open(f"{directory}/{name}", os.O_RDONLY)
+            os.fsync(file)
+            os.close(file)
+        return len(files)
+
+    return measure(work)
+
+
+def main(operation: str, path: str, *rest: str) -> Sample:
+    match operation:
+        case "write":
+            return write_stream(path, rest[0])
+        case "read":
+            return read_stream(path, rest[0], int(rest[1]))
+        case "untar":
+            return untar(path, rest[0])
+    small = {"create": create, "write-small": write_small, "read-small": read_small}
+    return in_parallel(small[operation], path, int(rest[0]), float(rest[1]))
+
+
+if __name__ == "__main__":
+    try:
+        print(json.dumps(dataclasses.asdict(main(*sys.argv[1:]))))
+    except EOFError:
+        # A worker has failed, and has printed why.
+        sys.exit(1)

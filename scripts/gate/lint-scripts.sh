@@ -1,0 +1,44 @@
+#!/usr/bin/env bash
+# Runs shellcheck on shell scripts, ruff on Python files, mypy on Python files that are not tests, and Biome and tsc
+# on the dashboard's pages and their tests.
+set -euo pipefail
+cd "$(dirname "$0")/../.."
+# shellcheck source=scripts/env.sh
+. scripts/env.sh
+
+# These predate the checks and are exempt. Do not add to the list.
+exempt=(
+  scripts/{drills,env,fix,model,programs,quickstart,usr}.sh scripts/bench/{backup,mount,rebuild,snapshots}.sh
+  scripts/setup/{backup-tools,rocksdb,rocksdb-c++,suites}.sh
+  scripts/restore-backup.py scripts/programs/bank.py tests/tests/cluster/mounts/locks/program.py
+  third_party
+)
+files() { git ls-files --cached --others --exclude-standard -- "$@" "${exempt[@]/#/:!}"; }
+mapfile -t shell < <(files '*.sh' .ci/run 'packaging/debian/p*')
+mapfile -t python < <(files '*.py')
+mapfile -t python_source < <(files '*.py' ':!tests/' ':!*/tests/*')
+
+quarry_install shellcheck
+shellcheck --external-sources "${shell[@]}"
+
+web=$(scripts/setup/web-tools.sh)
+"$web/.bin/biome" check --error-on-warnings dashboard/assets tests/browser
+"$web/.bin/tsc" --project tests/browser --baseUrl "$web" --typeRoots "$web/@types"
+for pair in uplot.js:dist/uPlot.esm.js uplot.css:dist/uPlot.min.css uplot.d.ts:dist/uPlot.d.ts uplot-license.txt:LICENSE; do
+  cmp "dashboard/assets/vendor/${pair%:*}" "$web/uplot/${pair#*:}"
+done
+# The server embeds only the files that files.in lists.
+diff --label files.in <(sed -n 's/.*include_bytes!("\(.*\)").*/\1/p' dashboard/assets/files.in | sort) \
+  --label dashboard/assets <(find dashboard/assets -regex '.*\.\(html\|js\|css\|svg\|txt\)' -printf '%P\n' | sort) -u
+
+[ ${#python[@]} -gt 0 ] || exit 0
+linters=$quarry_cache/python-linters
+if ! [ -x "$linters/bin/mypy" ]; then
+  quarry_install python3-venv
+  python3 -m venv "$linters"
+  "$linters/bin/pip" install --quiet --disable-pip-version-check 'ruff~=0.14.0' 'mypy~=1.18'
+fi
+"$linters/bin/ruff" check --no-cache "${python[@]}"
+if [ ${#python_source[@]} -gt 0 ]; then
+  "$linters/bin/mypy" --strict --cache-dir "$linters/cache" "${python_source[@]}"
+fi
