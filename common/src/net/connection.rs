@@ -1,7 +1,7 @@
 //! An authenticated connection to one peer, and the types of its streams.
 
-use super::hello::Hello;
 use super::process_limits::ProcessLimits;
+use super::streams::hello::Hello;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Credential, PeerName, tls};
 use crate::ids::ProcessNumber;

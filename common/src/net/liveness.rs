@@ -13,9 +13,9 @@
 //! a round trip of seconds (RFC 9002 §5.3 attributes at most 25 ms of it to the peer). If a connection stays
 //! silent while probes return much faster than its RTT estimate, it is closed so that the caller reconnects.
 
+use super::connect::peers::Peer;
+use super::connect::probe::{Listener, who_listens};
 use super::connection::Connection;
-use super::peers::Peer;
-use super::probe::{Listener, who_listens};
 use crate::error::{Code, Error, Result};
 use bytes::Bytes;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! QUIC transport parameters for each kind of link. All values come from measurements: wrong ones cost up to
 //! a factor of four, or stall the connection.
 
-use super::route;
+use super::connect::route;
 use super::socket::{BATCH_LEN_MAX, TRANSMIT_SEGMENTS};
 use crate::identity::Role;
 use crate::limits::BULK_STREAMS_MAX;

@@ -1,43 +1,24 @@
 //! Requests from clients and dataservers to the metaservers, and their replies.
 
-pub mod account;
 pub mod admin;
-pub mod attr;
-pub mod balance;
-pub mod border;
-pub mod certificate;
-mod coded;
-pub mod convert;
-pub mod dashboard;
-pub mod delegation;
-pub mod files;
-pub mod fsck;
-pub mod gateway;
-pub mod join;
-pub mod key_listing;
-pub mod keys;
-mod leader;
-pub mod lock;
-pub mod object;
+mod cluster;
+mod history;
+mod namespace;
 pub mod op;
-pub mod pools;
-pub mod push;
-pub mod quota;
 pub mod read;
-pub mod read_encryption;
-pub mod recovery;
-mod removed;
-pub mod retirement;
 mod route;
-mod schedule;
-pub mod scrub;
-pub mod servers;
-pub mod shards;
-pub mod snapshot;
-pub mod transaction;
-pub mod txn;
-pub mod upgrade;
-pub mod workers;
+mod security;
+mod sessions;
+mod sharding;
+mod storage;
+
+pub use cluster::{recovery, servers, upgrade, workers};
+pub use history::snapshot;
+pub use namespace::{attr, files, key_listing, object, quota, transaction};
+pub use security::{account, certificate, dashboard, join, keys, read_encryption};
+pub use sessions::{delegation, gateway, lock, push};
+pub use sharding::{border, shards, txn};
+pub use storage::{balance, convert, fsck, pools, retirement, scrub};
 
 pub use crate::deprecated::admin::*;
 pub use admin::{
@@ -46,12 +27,13 @@ pub use admin::{
     ServerStatus, Settings, Status, User,
 };
 pub use attr::{Attr, FileKind, NewMode, SetAttr, SetTime};
-pub use coded::CodedChunk;
+pub use cluster::leader::{leader_named, no_leader_because, no_leader_reason, not_leader};
 pub use gateway::{
     CallKey, FileRange, GATEWAY_READS_MAX, GatewayAnswer, GatewayInfo, GatewayOp, GatewayRead,
     GatewayReply, LABEL_LEN_MAX, LAYOUT_XATTR, Layout, LeaseOp, SAMPLED_EXTENTS_MAX, WriteLease,
 };
-pub use leader::{leader_named, no_leader_because, no_leader_reason, not_leader};
+pub use history::removed::{Policy, Removed};
+pub use history::schedule::{Plan, Schedule, ScheduleChange, When};
 pub use lock::{HeldLock, Lock, LockWait};
 pub use op::{
     Caller, CloneRange, Contents, Expectation, NewExtent, NodeKind, Op, OpReply, PLACEMENT_SPREAD,
@@ -61,9 +43,8 @@ pub use push::{
     Changes, Push, PushReply, SEARCH_RIGHT, Shown, Watched, left_by_op, shown_by_op, shown_by_read,
 };
 pub use read::{DirEntry, Extent, ExtentPage, ExtentSource, Page, Read, ReadReply, Resolved, View};
-pub use removed::{Policy, Removed};
-pub use schedule::{Plan, Schedule, ScheduleChange, When};
 pub use snapshot::{Settled, Snapshot, SnapshotChange, SnapshotUsage, Touched};
+pub use storage::coded::CodedChunk;
 pub use transaction::{
     Condition, Destination, Expected, FileVersion, Outcome, Position, Removal, Staged, Step,
     Transaction,

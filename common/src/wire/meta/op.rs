@@ -5,9 +5,9 @@
 )]
 
 use super::attr::{Attr, NewMode, SetAttr};
+use super::history::schedule::{Plan, Schedule, ScheduleChange};
 use super::lock::Lock;
 use super::read::View;
-use super::schedule::{Plan, Schedule, ScheduleChange};
 use super::snapshot::{Snapshot, SnapshotChange};
 use super::transaction::{Outcome, Transaction};
 use crate::ids::{ChunkId, FileOffset, Gid, InodeId, LockOwner, PoolId, ShardId, Uid, Version};

@@ -6,9 +6,9 @@
 )]
 
 use super::attr::{Attr, FileKind};
+use super::history::removed::{Policy, Removed};
+use super::history::schedule::Schedule;
 use super::lock::{HeldLock, Lock};
-use super::removed::{Policy, Removed};
-use super::schedule::Schedule;
 use super::snapshot::{Settled, Snapshot, SnapshotUsage, Touched};
 use crate::checksum::Crc;
 use crate::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId, SessionId, Version};

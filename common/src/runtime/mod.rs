@@ -1,0 +1,8 @@
+//! The infrastructure of a process: tasks, workers, queues, buffers, logs and request timing.
+
+pub mod fair_queue;
+pub mod read_buffers;
+pub mod task;
+pub mod telemetry;
+pub mod trace;
+pub mod worker;

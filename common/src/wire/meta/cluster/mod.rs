@@ -1,0 +1,7 @@
+//! Messages about the servers, their upgrade and the recovery of the metadata.
+
+pub(super) mod leader;
+pub mod recovery;
+pub mod servers;
+pub mod upgrade;
+pub mod workers;

@@ -1,0 +1,181 @@
+//! Reports on background work and load, which every server sends to the leader for `quarry status`.
+
+use super::servers::ServerRole;
+use crate::ids::{DiskId, ServerId};
+use crate::wire::bounds;
+use crate::wire::meta::balance::MovePace;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// The interval between two reports of a server.
+pub const REPORT_EVERY: Duration = Duration::from_secs(2);
+
+/// Workers in one report: enough for a dataserver with several hundred disks.
+pub const WORKERS_MAX: usize = 2_048;
+
+/// The length of a worker's name or error text in a report, in bytes.
+pub const TEXT_LEN_MAX: usize = 512;
+
+/// Buckets in the latency histogram of a report.
+pub const LATENCY_BUCKETS_MAX: usize = 64;
+
+/// A request about background work.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkersOp {
+    /// From a dataserver or a follower: replaces its previous report. → `Noted`
+    Report(ServerReport),
+    /// A page of the latest reports, ordered by role and id. Open to all users. → `Page`
+    List {
+        /// The last server of the previous page.
+        after: Option<(ServerRole, ServerId)>,
+    },
+}
+
+/// The reply to a [`WorkersOp`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WorkersReply {
+    /// The report was stored.
+    Noted(ClusterActivity),
+    /// Some servers' reports.
+    Page {
+        /// The reports.
+        servers: Vec<ServerWorkers>,
+        /// Whether another page follows.
+        more: bool,
+    },
+}
+
+/// What a dataserver needs to know about the others to pace its copies.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterActivity {
+    /// The dataservers that are serving clients.
+    pub busy: Vec<ServerId>,
+    /// The disks that cannot be read.
+    pub down: Vec<DiskId>,
+    /// The pace of moves.
+    pub pace: MovePace,
+}
+
+/// What one server is doing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerReport {
+    /// Its workers.
+    #[serde(deserialize_with = "bounds::at_most::<_, _, WORKERS_MAX>")]
+    pub workers: Vec<WorkerReport>,
+    /// Whether clients are reading or writing chunks on it.
+    pub has_clients: bool,
+    /// The requests that it has refused as overloaded.
+    pub refusals: RefusalCount,
+    /// What a dataserver has served since its previous report.
+    pub traffic: Traffic,
+}
+
+/// What a dataserver has served in one interval.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Traffic {
+    /// The length of the interval.
+    pub interval_ms: u64,
+    /// Bytes that were read.
+    pub read_bytes: u64,
+    /// Bytes that were written.
+    pub written_bytes: u64,
+    /// Reads and writes of any size.
+    pub requests: u64,
+    /// The small ones among them, counted in the buckets of the request duration metric.
+    #[serde(deserialize_with = "bounds::at_most::<_, _, LATENCY_BUCKETS_MAX>")]
+    pub latency: Vec<u64>,
+}
+
+/// The requests that a server has refused as overloaded since it started.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusalCount {
+    /// Their number.
+    pub count: u64,
+    /// The age of the latest one.
+    pub last_ms_ago: Option<u64>,
+}
+
+/// A server's latest report. The ages in it are as of the time of the report.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerWorkers {
+    /// The server's role.
+    pub role: ServerRole,
+    /// Its number among the servers of that role.
+    pub id: ServerId,
+    /// The age of the report.
+    pub reported_ms_ago: u64,
+    /// The report.
+    pub report: ServerReport,
+}
+
+/// The state of one worker.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerReport {
+    /// What it does, such as `backfill`.
+    pub name: String,
+    /// The disk that it works on, if each disk has such a worker.
+    pub disk: Option<DiskId>,
+    /// How fast it works.
+    pub pace: Pace,
+    /// How long the current round has been running. `None` between rounds.
+    pub running_ms: Option<u64>,
+    /// The number of finished rounds, including failed ones.
+    pub rounds: u64,
+    /// How far its current job is, if it has one.
+    pub progress: Option<Progress>,
+    /// How long every round has failed. `None` if the latest round succeeded.
+    pub failing_ms: Option<u64>,
+    /// Its latest error, which stays after later rounds have succeeded.
+    pub last_error: Option<WorkerError>,
+}
+
+/// An error that ended a round.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WorkerError {
+    /// The message.
+    pub text: String,
+    /// Its age.
+    pub ms_ago: u64,
+}
+
+/// How fast a worker works.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Pace {
+    /// It pauses for this long between rounds.
+    Every(Duration),
+    /// It works whenever there is something to do.
+    OnDemand,
+    /// It is limited to this rate.
+    BytesPerSecond(u64),
+    /// It works for this percentage of the time.
+    PercentOfTime(u8),
+}
+
+/// How far a job is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Progress {
+    /// What is finished.
+    pub done: u64,
+    /// The size of the job, if it is known.
+    pub total: Option<u64>,
+    /// The unit of both numbers.
+    pub unit: Unit,
+}
+
+/// The unit of [`Progress`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Unit {
+    /// Bytes.
+    Bytes,
+    /// Chunks.
+    Chunks,
+    /// Placement groups.
+    Groups,
+    /// Anything else.
+    Items,
+}
+
+/// A duration in the milliseconds of a report.
+pub fn millis(duration: Duration) -> u64 {
+    u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
+}

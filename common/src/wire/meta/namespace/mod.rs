@@ -1,0 +1,8 @@
+//! Messages about files and directories.
+
+pub mod attr;
+pub mod files;
+pub mod key_listing;
+pub mod object;
+pub mod quota;
+pub mod transaction;

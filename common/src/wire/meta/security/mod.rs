@@ -1,0 +1,8 @@
+//! Messages about accounts, certificates, keys and logins.
+
+pub mod account;
+pub mod certificate;
+pub mod dashboard;
+pub mod join;
+pub mod keys;
+pub mod read_encryption;

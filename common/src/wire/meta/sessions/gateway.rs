@@ -1,0 +1,186 @@
+//! What lets several gateways serve one client without state of their own: write leases, calls that happen once,
+//! file layouts, shared secrets and the list of live gateways.
+#![expect(
+    missing_docs,
+    reason = "the doc of a variant or type explains its fields"
+)]
+
+use crate::ids::{ChunkId, InodeId, PoolId, Uid, Version};
+use crate::limits::EXTENTS_PER_COMMAND_MAX;
+use crate::time::Nanos;
+use crate::token::Receipt;
+use crate::wire::bounds;
+use crate::wire::meta::key_listing::{KeyPage, KeyQuery};
+use crate::wire::meta::{NewExtent, NewMode};
+use serde::{Deserialize, Serialize};
+
+/// The longest name of a lease holder, a protocol or a host, in bytes.
+pub const LABEL_LEN_MAX: usize = 512;
+
+/// Files or ranges in one [`GatewayRead`].
+pub const GATEWAY_READS_MAX: usize = 1_024;
+
+/// Extents that are reported for one range. A longer range is represented by its first ones.
+pub const SAMPLED_EXTENTS_MAX: usize = 32;
+
+/// The extended attribute that holds a file's [`Layout`].
+pub const LAYOUT_XATTR: &[u8] = b"user.quarry.layout";
+
+/// Identifies a call of a gateway's client across retries. Each user has a key space of their own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct CallKey(pub [u8; 20]);
+
+/// The block size and replication that a file's creator asked for. They are reported back and do not affect storage.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Layout {
+    pub block_size: u64,
+    pub replication: u16,
+}
+
+impl Layout {
+    /// The value of [`LAYOUT_XATTR`]: both numbers in decimal, with a space between them.
+    pub fn to_bytes(self) -> Vec<u8> {
+        format!("{} {}", self.block_size, self.replication).into_bytes()
+    }
+
+    /// Parses the value of [`LAYOUT_XATTR`], which users can also write.
+    pub fn parse(value: &[u8]) -> Option<Layout> {
+        let (block_size, replication) = std::str::from_utf8(value).ok()?.split_once(' ')?;
+        Some(Layout {
+            block_size: block_size.parse().ok().filter(|size| *size > 0)?,
+            replication: replication.parse().ok()?,
+        })
+    }
+}
+
+/// The right to be the only leased writer of a file. It belongs to no session, and ends only when it is released or
+/// revoked. It does not keep out writers that ask for no lease.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteLease {
+    /// The name under which it is renewed.
+    pub holder: String,
+    pub uid: Uid,
+    /// The fencing number: greater than that of every earlier lease.
+    pub generation: Version,
+    pub acquired_at: Nanos,
+    /// The file's length after the holder's last write.
+    pub length: u64,
+    /// The call that acquired it. Repeating that call returns this lease.
+    pub call: CallKey,
+}
+
+/// A change that involves a [`WriteLease`]. Without the lease of that generation, `Write` and `Release` fail with
+/// `Stale`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum LeaseOp {
+    /// Creates an empty file and leases it. With `replace`, an existing file is unlinked first. → `Leased`
+    Create {
+        parent: InodeId,
+        name: Vec<u8>,
+        mode: NewMode,
+        replace: bool,
+        layout: Option<Layout>,
+        holder: String,
+        call: CallKey,
+    },
+    /// Leases an existing file. Fails with `Busy` if it is leased. → `Leased`
+    Acquire {
+        inode: InodeId,
+        holder: String,
+        call: CallKey,
+    },
+    /// Commits consecutive extents that start at or before the end of the file. Fails with `Busy` if the length was
+    /// changed without the lease. → `Attr`
+    Write {
+        inode: InodeId,
+        generation: Version,
+        #[serde(deserialize_with = "bounds::at_most::<_, _, EXTENTS_PER_COMMAND_MAX>")]
+        extents: Vec<NewExtent>,
+        #[serde(deserialize_with = "bounds::at_most::<_, _, EXTENTS_PER_COMMAND_MAX>")]
+        receipts: Vec<Receipt>,
+    },
+    /// Ends the lease for its holder. → `Attr`
+    Release { inode: InodeId, generation: Version },
+    /// Ends the lease for anybody who may write the file, if there is one of this generation, or of any. → `Attr`
+    Revoke {
+        inode: InodeId,
+        generation: Option<Version>,
+    },
+}
+
+/// A byte range of a file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileRange {
+    pub inode: InodeId,
+    pub offset: u64,
+    pub len: u64,
+}
+
+/// A read for a gateway. Its answer is the [`GatewayAnswer`] of the same name.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum GatewayRead {
+    /// The write lease of a file.
+    Lease(InodeId),
+    /// Whether the caller's [`Op::Once`](crate::wire::meta::Op::Once) with this key was applied.
+    Applied(CallKey),
+    /// The layouts of files. Like `Stat`, this needs no permission on the file.
+    Layouts(#[serde(deserialize_with = "bounds::at_most::<_, _, GATEWAY_READS_MAX>")] Vec<InodeId>),
+    /// The chunks of ranges, each with the number of bytes that it contributes. Needs read permission.
+    Chunks(
+        #[serde(deserialize_with = "bounds::at_most::<_, _, GATEWAY_READS_MAX>")] Vec<FileRange>,
+    ),
+    /// A page of a tree, in the order of an object store.
+    Keys(Box<KeyQuery>),
+    /// Like `Lease`, and answered alike, before the holder starts a block. Fails with `QuotaExceeded` unless a whole
+    /// block fits. A file without a [`Layout`] has blocks of `default_len` bytes.
+    LeaseForBlock { inode: InodeId, default_len: u64 },
+}
+
+/// The answer to a [`GatewayRead`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum GatewayAnswer {
+    Lease(Option<WriteLease>),
+    Applied(bool),
+    Layouts(Vec<Option<Layout>>),
+    Chunks(Vec<crate::Result<Vec<(PoolId, ChunkId, u64)>>>),
+    Keys(Box<KeyPage>),
+}
+
+/// A running gateway.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct GatewayInfo {
+    /// Such as `hdfs`.
+    pub protocol: String,
+    /// The `HOST:PORT` at which its clients reach it.
+    pub address: String,
+    /// The failure domain of its machine, as dataservers there name it.
+    pub host: String,
+}
+
+/// A request that the leader answers from its memory. Only gateways and admins may send one, except as noted.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum GatewayOp {
+    /// Reports that a gateway is alive. → `Gateways`
+    Announce(GatewayInfo),
+    /// Reports that a gateway stops. → `Gateways`
+    Withdraw(GatewayInfo),
+    /// Lists the gateways that were announced recently; for every user. → `Gateways`
+    List,
+    /// Reports that a lease holder is alive. → `Done`
+    Renew { uid: Uid, holder: String },
+    /// How long the holder of a lease has been silent, as far as this leader knows. → `Idle`
+    Idle(WriteLease),
+    /// The secret that gateways share. It changes when the cluster's keys are rotated. → `Secret`
+    Secret,
+    /// A MAC of a message for a user, who may also ask for it. It changes when the user is revoked. → `Secret`
+    Sign { user: String, message: Vec<u8> },
+}
+
+/// The reply to a [`GatewayOp`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum GatewayReply {
+    Gateways(Vec<GatewayInfo>),
+    Done,
+    Idle { milliseconds: u64 },
+    Secret([u8; 32]),
+}

@@ -1,0 +1,308 @@
+//! Cache invalidations that the leader pushes to clients.
+//!
+//! A client opens a `Push` stream to the leader: its invalidation stream. From then on, the leader tracks
+//! every inode and every name that a reply on the same connection exposes, until it has sent one invalidation
+//! for it. [`shown_by_read`] and [`shown_by_op`] define what a reply exposes, both for the leader, which
+//! tracks it, and for the client, which caches it.
+
+use super::delegation::{DelegationOp, DelegationReply};
+use crate::error::{Code, Error};
+use crate::ids::InodeId;
+use crate::limits::PUSHED_AT_ONCE_MAX;
+use crate::wire::meta::border::{Border, BorderRead};
+use crate::wire::meta::files::{FileRead, FileReply};
+use crate::wire::meta::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
+use serde::{Deserialize, Serialize};
+
+/// The name that stands for the right to search its directory, and leads to nothing. It is shown to who asks for that right and has it, and
+/// changes with the mode, the owners and the access list of the directory: far less often than its inode.
+pub const SEARCH_RIGHT: &[u8] = b"";
+
+/// What changed: who has any of it cached forgets it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes {
+    /// Inodes: their attributes, extended attributes, contents.
+    pub inodes: Vec<InodeId>,
+    /// Names in directories: what they lead to, if to anything.
+    pub names: Vec<(InodeId, Vec<u8>)>,
+}
+
+impl Changes {
+    /// Inodes and names.
+    pub fn len(&self) -> usize {
+        self.inodes.len() + self.names.len()
+    }
+
+    /// Whether nothing changed.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Takes as many as fit into one message.
+    pub fn take_some(&mut self) -> Changes {
+        let names = self.names.len().min(PUSHED_AT_ONCE_MAX);
+        let inodes = self.inodes.len().min(PUSHED_AT_ONCE_MAX - names);
+        Changes {
+            inodes: self.inodes.drain(..inodes).collect(),
+            names: self.names.drain(..names).collect(),
+        }
+    }
+}
+
+/// From the leader to a client, on a `Push` stream.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Push {
+    /// To `Ping`, with its number: when that came the metaserver led, and knew the watch.
+    Pong(u64),
+    /// Somebody else changed something that the client was shown. It is answered to who did it when the client has said
+    /// `Told`, or its watch has ended.
+    Changed {
+        /// Counts up from 1.
+        number: u64,
+        /// What it was.
+        changes: Changes,
+    },
+}
+
+/// From a client to the leader, on a `Push` stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PushReply {
+    /// Asks for a `Pong` with this number.
+    Ping(u64),
+    /// Nothing of what was told up to this number is cached any more.
+    Told(u64),
+}
+
+/// What an answer says to a client that has a watch.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Watched {
+    /// What the request itself changed, of what the client was shown before: nobody has changed that in between.
+    pub here: Changes,
+    /// What others have changed of what the answer shows, after the state that it shows.
+    pub since: Changes,
+    /// The inodes in `here` as they are afterwards, but for those without a name: whoever changes one looks at it next.
+    pub after: Vec<Attr>,
+}
+
+/// Something of the namespace that an answer shows.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub enum Shown<'a> {
+    /// An inode; its attributes if they are in the answer.
+    Inode(InodeId, Option<&'a Attr>),
+    /// A name in a directory, and what it leads to: nothing if `None`.
+    Name(InodeId, &'a [u8], Option<InodeId>),
+    /// A name that leads now to what another one led to.
+    Moved {
+        /// The one before.
+        from: (InodeId, &'a [u8]),
+        /// The one now.
+        to: (InodeId, &'a [u8]),
+    },
+    /// A name that leads to nothing now if the request has changed it: a file that is moved to another name of its own stays.
+    Left(InodeId, &'a [u8]),
+}
+
+/// What the answer to a read shows of the tree as it is: a snapshot never changes, and has the same inodes.
+pub fn shown_by_read<'a>(read: &'a Read, reply: Result<&'a ReadReply, &Error>) -> Vec<Shown<'a>> {
+    if read.view() != View::Live {
+        return Vec::new();
+    }
+    match (read, reply) {
+        (Read::Lookup { parent, name, .. }, Ok(ReadReply::Attr(attr))) => {
+            named(*parent, name, attr).into()
+        }
+        (Read::Lookup { parent, name, .. }, Err(error)) if error.code == Code::NotFound => {
+            vec![Shown::Name(*parent, name, None)]
+        }
+        (_, Ok(ReadReply::Files(FileReply::File { attr, .. })))
+        | (
+            Read::Border {
+                read: BorderRead::Path(_),
+                ..
+            },
+            Ok(ReadReply::Attr(attr)),
+        ) => vec![of_attr(attr)],
+        (_, Ok(ReadReply::Border(border))) => shown_at_border(read, border),
+        (Read::Stat { .. }, Ok(ReadReply::Attrs(attrs))) => {
+            attrs.iter().flatten().map(of_attr).collect()
+        }
+        (Read::Open { inode, want, .. }, Ok(ReadReply::Opened { attr, .. }))
+            if attr.kind == FileKind::Directory && want & 1 != 0 =>
+        {
+            vec![Shown::Name(*inode, SEARCH_RIGHT, None), of_attr(attr)]
+        }
+        // Names alone are read anew each time.
+        (Read::List { dir, .. }, Ok(ReadReply::Page(page)))
+        | (
+            Read::Files {
+                read: FileRead::List { dir, .. },
+                ..
+            },
+            Ok(ReadReply::Files(FileReply::Page { page, .. })),
+        ) => page
+            .entries
+            .iter()
+            .filter_map(|entry| Some((&entry.name, entry.attr.as_ref()?)))
+            .flat_map(|(name, attr)| named(*dir, name, attr))
+            .collect(),
+        (
+            Read::Extents { inode, .. }
+            | Read::GetXattr { inode, .. }
+            | Read::ListXattr { inode, .. }
+            | Read::Snapshots { dir: inode, .. },
+            _,
+        ) => vec![Shown::Inode(*inode, None)],
+        _ => Vec::new(),
+    }
+}
+
+/// A shard shows the names of its remote entries, and the shards of the inodes show their attributes.
+fn shown_at_border<'a>(read: &'a Read, border: &'a Border) -> Vec<Shown<'a>> {
+    match (read, border) {
+        (Read::Lookup { parent, name, .. }, Border::Path(cursor)) => {
+            vec![Shown::Name(*parent, name, Some(cursor.at))]
+        }
+        (
+            Read::List { dir, .. }
+            | Read::Files {
+                read: FileRead::List { dir, .. },
+                ..
+            },
+            Border::Page { page, .. },
+        ) => {
+            let mut shown = Vec::new();
+            for entry in &page.entries {
+                shown.push(Shown::Name(*dir, &entry.name, Some(entry.inode)));
+                shown.extend(entry.attr.as_ref().map(of_attr));
+            }
+            shown
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// What the answer to an operation shows.
+pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
+    match (op, reply) {
+        (Op::List { ops, .. } | Op::Once { ops, .. }, OpReply::List(replies)) => {
+            let each = ops.iter().zip(replies);
+            each.flat_map(|(op, reply)| shown_by_op(op, reply))
+                .collect()
+        }
+        (
+            Op::Create { parent, name, .. }
+            | Op::Mkdir { parent, name, .. }
+            | Op::MkdirInShard { parent, name, .. }
+            | Op::MakeNode { parent, name, .. }
+            | Op::Symlink { parent, name, .. }
+            | Op::Link { parent, name, .. }
+            | Op::Undelete {
+                to: parent,
+                to_name: name,
+                ..
+            },
+            OpReply::Attr(attr) | OpReply::Made { attr, .. },
+        ) => named(*parent, name, attr).into(),
+        (
+            Op::Delegation(DelegationOp::Mkdir { parent, name, .. }),
+            OpReply::Delegation(DelegationReply::Made { attr, .. }),
+        ) => named(*parent, name, attr).into(),
+        (Op::Publish(publish), OpReply::Attr(attr)) => {
+            named(publish.parent, &publish.name, attr).into()
+        }
+        (
+            Op::Rename {
+                from,
+                from_name,
+                to,
+                to_name,
+                mode,
+            },
+            OpReply::Nothing,
+        ) => {
+            let (from, to) = ((*from, &from_name[..]), (*to, &to_name[..]));
+            let there = Shown::Moved { from, to };
+            match mode {
+                RenameMode::Exchange => vec![there, Shown::Moved { from: to, to: from }],
+                RenameMode::Replace | RenameMode::NoReplace => {
+                    vec![there, Shown::Left(from.0, from.1)]
+                }
+            }
+        }
+        (
+            Op::Unlink { parent, name }
+            | Op::Rmdir { parent, name }
+            | Op::RemoveTree { parent, name, .. },
+            OpReply::Nothing,
+        ) => vec![Shown::Name(*parent, name, None)],
+        (_, OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. }) => {
+            vec![of_attr(attr)]
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// The directories that an operation takes a name from.
+pub fn left_by_op(op: &Op) -> Vec<InodeId> {
+    match op {
+        Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().flat_map(left_by_op).collect(),
+        Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } | Op::RemoveTree { parent, .. } => {
+            vec![*parent]
+        }
+        Op::Rename { from, .. } => vec![*from],
+        _ => Vec::new(),
+    }
+}
+
+fn of_attr(attr: &Attr) -> Shown<'_> {
+    Shown::Inode(attr.inode, Some(attr))
+}
+
+fn named<'a>(parent: InodeId, name: &'a [u8], attr: &'a Attr) -> [Shown<'a>; 2] {
+    [Shown::Name(parent, name, Some(attr.inode)), of_attr(attr)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+    use crate::limits::NAME_LEN_MAX;
+
+    #[test]
+    fn what_is_pushed_at_once_fits_a_message_and_nothing_is_left_out() {
+        let names = (0..500).map(|inode| (InodeId(inode), vec![7; NAME_LEN_MAX]));
+        let mut changes = Changes {
+            inodes: (0..500).map(|inode| InodeId(u64::MAX - inode)).collect(),
+            names: names.collect(),
+        };
+        let (whole, mut parts) = (changes.clone(), Changes::default());
+        while !changes.is_empty() {
+            let some = changes.take_some();
+            let push = Push::Changed {
+                number: u64::MAX,
+                changes: some.clone(),
+            };
+            assert!(codec::encode(&push).len() <= usize::from(u16::MAX));
+            parts.inodes.extend(some.inodes);
+            parts.names.extend(some.names);
+        }
+        assert_eq!(parts, whole);
+    }
+
+    #[test]
+    fn an_exchange_shows_both_names() {
+        let op = Op::Rename {
+            from: InodeId(1),
+            from_name: b"a".to_vec(),
+            to: InodeId(2),
+            to_name: b"b".to_vec(),
+            mode: RenameMode::Exchange,
+        };
+        let (a, b) = ((InodeId(1), &b"a"[..]), (InodeId(2), &b"b"[..]));
+        let both = [
+            Shown::Moved { from: a, to: b },
+            Shown::Moved { from: b, to: a },
+        ];
+        assert_eq!(shown_by_op(&op, &OpReply::Nothing), both);
+    }
+}

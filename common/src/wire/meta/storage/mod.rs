@@ -1,0 +1,9 @@
+//! Messages about disks, pools and the integrity of chunks.
+
+pub mod balance;
+pub(super) mod coded;
+pub mod convert;
+pub mod fsck;
+pub mod pools;
+pub mod retirement;
+pub mod scrub;

@@ -1,0 +1,186 @@
+//! Requests about scrubbing, from admins and dataservers.
+
+use crate::error::{Code, Error, Result};
+use crate::ids::{DiskId, PoolId, ServerId, Version};
+use crate::time::Nanos;
+use crate::wire::meta::{CodedChunk, CommittedChunk, Liveness};
+use serde::{Deserialize, Serialize};
+
+/// The default time within which every chunk is verified, in seconds: 14 days.
+pub const DEFAULT_INTERVAL_SECONDS: u32 = 14 * 24 * 3600;
+
+/// A disk is scrubbed in this many slices, each an equal range of chunk hashes.
+pub const SLICES: u16 = 256;
+
+/// Checks an interval that an admin has chosen.
+///
+/// # Errors
+/// `Invalid` outside of one minute to one year.
+pub fn check_interval(seconds: u32) -> Result<()> {
+    if (60..=366 * 24 * 3600).contains(&seconds) {
+        return Ok(());
+    }
+    let text = "invalid scrub interval: expected one minute to one year, such as 14d";
+    Err(Error::new(Code::Invalid, text))
+}
+
+/// A request about scrubbing.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum ScrubOp {
+    /// Reports the state of every disk. Open to all users. → `Status`
+    Status,
+    /// An admin's change. → `Status`
+    Change(ScrubChange),
+    /// From a dataserver: the state of its disks. → `Orders`
+    Report(Vec<ScrubReport>),
+    /// From a dataserver: lists the referenced chunks in a range of orders. A chunk's order is its hash with the bits
+    /// reversed, which a split of the placement groups does not change. → `Referenced`, or `Coded` for an erasure
+    /// pool
+    Referenced {
+        /// The pool.
+        pool: PoolId,
+        /// The first order.
+        first: u64,
+        /// The last order, inclusive.
+        last: u64,
+    },
+}
+
+/// A change to what is scrubbed and when.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum ScrubChange {
+    /// Verifies everything on one disk, or on all, from now on.
+    Start(Option<DiskId>),
+    /// Withdraws the request for one disk, or for all. Automatic scrubbing continues.
+    Stop(Option<DiskId>),
+    /// Sets the time within which every chunk is verified, in seconds.
+    SetInterval(u32),
+}
+
+/// The reply to a [`ScrubOp`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum ScrubReply {
+    /// The state of every disk.
+    Status(ScrubStatus),
+    /// What the dataserver's disks are to do. `None` below feature level 2, where nothing is scrubbed.
+    Orders(Option<ScrubOrders>),
+    /// A page of referenced chunks.
+    Referenced {
+        /// The chunks, by order.
+        chunks: Vec<CommittedChunk>,
+        /// The `first` of the next page, if there is one.
+        next: Option<u64>,
+    },
+    /// A page of the referenced chunks of an erasure pool.
+    Coded {
+        /// The chunks, by order.
+        chunks: Vec<CodedChunk>,
+        /// The `first` of the next page, if there is one.
+        next: Option<u64>,
+    },
+}
+
+/// What the disks of a dataserver are to do.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubOrders {
+    /// The cluster's time.
+    pub now: Nanos,
+    /// The time within which every chunk is verified, in seconds.
+    pub interval_seconds: u32,
+    /// The latest request for each disk that has one, whether it is finished or not.
+    pub requests: Vec<(DiskId, Version)>,
+}
+
+/// What a disk reports about scrubbing.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubReport {
+    /// The disk.
+    pub disk: DiskId,
+    /// Everything on the disk was verified at this time or later. `None` until the first pass is complete.
+    pub verified_since: Option<Nanos>,
+    /// How many of the [`SLICES`] were ever verified.
+    pub slices_verified: u16,
+    /// Whether some slice has not been verified within the interval.
+    pub is_overdue: bool,
+    /// The pass for the latest request.
+    pub run: Option<ScrubRun>,
+    /// Bad replicas that scrubbing has ever found on this disk.
+    pub found: u64,
+    /// Replicas that are known to be bad or missing now, whoever found them.
+    pub bad: u64,
+    /// Those of `bad` for which no disk has a good replica.
+    pub lost: u64,
+    /// Why the latest step failed. It is retried.
+    pub error: Option<String>,
+}
+
+/// A pass over a disk that an admin has requested. Disks store it, so a change needs a new version of their record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubRun {
+    /// The request.
+    pub request: Version,
+    /// When the pass began.
+    pub started_at: Nanos,
+    /// When its latest step ended.
+    pub updated_at: Nanos,
+    /// How many of the [`SLICES`] remain.
+    pub slices_left: u16,
+    /// Chunks verified.
+    pub chunks: u64,
+    /// Bytes read from the device.
+    pub bytes: u64,
+    /// Bad replicas found.
+    pub found: u64,
+}
+
+/// The state of scrubbing in the cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScrubStatus {
+    /// The cluster's time.
+    pub now: Nanos,
+    /// Whether the feature level allows scrubbing.
+    pub is_enabled: bool,
+    /// The time within which every chunk is verified, in seconds.
+    pub interval_seconds: u32,
+    /// The disks that are not out.
+    pub disks: Vec<DiskScrub>,
+}
+
+/// The state of scrubbing on one disk, as the leader knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskScrub {
+    /// The disk.
+    pub disk: DiskId,
+    /// Its dataserver.
+    pub server: ServerId,
+    /// Whether it is up.
+    pub serves: Liveness,
+    /// The latest request for it, unless that was withdrawn.
+    pub request: Option<Version>,
+    /// Its latest report. `None` if this leader has never had one.
+    pub report: Option<ScrubReport>,
+    /// Whether that report is at most a few seconds old.
+    pub is_reporting: bool,
+}
+
+impl DiskScrub {
+    /// The pass for the latest request, once the disk has begun it.
+    pub fn run(&self) -> Option<ScrubRun> {
+        let run = self.report.as_ref()?.run?;
+        (Some(run.request) == self.request).then_some(run)
+    }
+
+    /// Whether a request is not known to be finished.
+    pub fn is_pending(&self) -> bool {
+        self.request.is_some() && self.run().is_none_or(|run| run.slices_left > 0)
+    }
+}
+
+impl ScrubStatus {
+    /// Everything in the cluster was verified at this time or later. `None` if some disk has not completed a pass, or
+    /// has not reported.
+    pub fn verified_since(&self) -> Option<Nanos> {
+        let since = |disk: &DiskScrub| disk.report.as_ref()?.verified_since;
+        self.disks.iter().map(since).min().flatten()
+    }
+}
