@@ -32,3 +32,5 @@ pub use values::{counter, duration, retention, size, time, typed};
 #[allow(deprecated)]
 pub use deprecated::given_file;
 pub use error::{Code, Error, Kind, Result};
+#[doc(hidden)]
+pub use {posix::byte_path, runtime::sync};

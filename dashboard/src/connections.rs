@@ -1,10 +1,10 @@
 //! Connects to the cluster on behalf of users, each with a short-lived certificate of that user.
 
-use crate::lock;
 use quarry_client::{Client, ClientFile, MetaAddress, Options};
 use quarry_common::Result;
 use quarry_common::identity::{Authority, Credential, PeerName};
 use quarry_common::ids::ServerId;
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};

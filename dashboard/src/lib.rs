@@ -26,11 +26,6 @@ pub use server::{Access, Config, Dashboard, Reporter};
 pub use tls::{CertificateFiles, CertificateSource};
 
 use quarry_common::time::Nanos;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Milliseconds since 1970, which is how the API states times.
 fn unix_millis(time: Nanos) -> i64 {

@@ -4,10 +4,11 @@
 use crate::connections::{Connections, Principal};
 use crate::overview::{Event, Events, Overview, Polled, Progress};
 use crate::server::Reporter;
-use crate::{lock, unix_millis};
+use crate::unix_millis;
 use bytes::Bytes;
 use quarry_client::{Client, Diagnosis, Role};
 use quarry_common::ids::DiskId;
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::account::Accounts;
 use quarry_common::wire::meta::dashboard::{DashboardOp, DashboardReply, SAMPLES_MAX, Sample};

@@ -2,7 +2,6 @@
 
 use crate::api;
 use crate::connections::{Connections, Principal};
-use crate::lock;
 use crate::logins::{LINK_LIFE, Logins};
 use crate::observer::Observer;
 use crate::overview::Report;
@@ -10,6 +9,7 @@ use crate::tls::{self, CertificateSource, Certificates};
 use quarry_client::Client;
 use quarry_common::identity::{Authority, Credential};
 use quarry_common::ids::{ClusterId, ServerId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::dashboard::{Link, LinkIssuer};
 use quarry_common::{Code, Error, Result};
 use quarry_monitor::http::{Limits, Listener};

@@ -1,9 +1,9 @@
 //! The certificate that browsers see: the operator's, or one from the cluster's CA. It is replaced without a restart.
 
-use crate::lock;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quarry_common::identity::Authority;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, input_file};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;

@@ -11,6 +11,7 @@ use crate::{fault_point, merge};
 use quarry_common::checksum::{self, Crc};
 use quarry_common::erasure::{self, Fragment, Scheme};
 use quarry_common::ids::DiskId;
+use quarry_common::task;
 use quarry_common::token::fragment::{FragmentReceipt, SignedFragment};
 use quarry_common::token::{Capability, DurableFragment};
 use quarry_common::wire::data::fragment::ConvertChunk;
@@ -72,7 +73,7 @@ async fn encode(node: &Arc<Node>, wanted: &ConvertChunk, scheme: Scheme) -> Resu
     merge::checked_len(&whole)?;
     let capabilities: Arc<[Capability]> = wanted.capabilities.as_slice().into();
     let data = merge::gather(node, &whole, &capabilities).await?;
-    let encoding = tokio::task::spawn_blocking(move || erasure::encode(scheme, &[data]));
+    let encoding = task::spawn_blocking(move || erasure::encode(scheme, &[data]));
     let mut encoded = encoding.await.map_err(task_failed)??;
     if encoded.trailer.chunk_crc() != wanted.crc {
         let text = "its replicas do not have the committed CRC: run 'quarry fsck'";

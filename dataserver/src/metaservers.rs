@@ -5,10 +5,11 @@ use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerAddress, ServerId};
 use quarry_common::net::{Dial, MetaCall};
 use quarry_common::retry::LeaderTracker;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// A client for the metaservers that stays with the last leader it found. Clones share their state.
@@ -43,7 +44,7 @@ impl Metaservers {
     }
 
     fn tracker(&self) -> MutexGuard<'_, LeaderTracker> {
-        self.tracker.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tracker)
     }
 
     /// Merges in the addresses from the cluster map. Servers that the map does not list are kept.

@@ -4,7 +4,8 @@
 //! would keep a metaserver's database open during a restart, and a server that hangs cannot block the exporter.
 
 use crate::{BoxFuture, Samples};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use quarry_common::sync::lock;
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
@@ -128,7 +129,7 @@ impl Registry {
 
     /// The links of the sources that still run.
     fn links(&self) -> MutexGuard<'_, Vec<Link>> {
-        let mut links = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.0);
         links.retain(|link| !link.scrapes.is_closed());
         links
     }

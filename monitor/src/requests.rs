@@ -2,9 +2,10 @@
 
 use crate::catalog::Metric;
 use crate::{Histogram, Series};
+use quarry_common::sync::lock;
 use quarry_common::trace::{Class, Finished};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// The name of an operation, and that of its class if the role has classes.
@@ -73,7 +74,7 @@ impl RequestMetrics {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<Key, Operation>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 

@@ -1,10 +1,11 @@
 //! A mount's Prometheus metrics and readiness. Neither contacts the cluster, so an idle mount stays disconnected.
 
 use fuser::Errno;
+use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A mount is not ready while a request has waited this long. It outlasts an election and the failover of a write.
@@ -69,7 +70,7 @@ impl Metrics {
     }
 
     fn waiting(&self) -> MutexGuard<'_, WaitingRequests> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 }
 

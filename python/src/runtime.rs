@@ -6,9 +6,10 @@
 use crate::convert::exception;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use quarry_common::sync::lock;
 use quarry_common::{Error, Result};
 use std::num::NonZero;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
 
@@ -31,7 +32,7 @@ impl ProcessRuntime {
     fn current(_gil: Python<'_>) -> PyResult<ProcessRuntime> {
         // Only locked under the GIL, which `os.fork` holds too, so a child never inherits it locked.
         static CURRENT: Mutex<Option<ProcessRuntime>> = Mutex::new(None);
-        let mut current = CURRENT.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = lock(&CURRENT);
         if let Some(found) = *current
             && !found.is_inherited()
         {

@@ -13,10 +13,11 @@ use quarry_client::local::Xattrs;
 use quarry_client::{Client, Piece, Progress, Reader, SequentialReader, escaped};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 /// Files longer than this take part in the limit of long files: each reads ahead and has a blob in the making.
@@ -82,7 +83,7 @@ impl Jobs {
     }
 
     fn unread_so_far(&self) -> MutexGuard<'_, Vec<Unread>> {
-        self.unread.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unread)
     }
 
     /// Takes the unreadable entries, sorted by path.

@@ -12,9 +12,11 @@ use bytes::Bytes;
 use quarry_client::{Piece, Source};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::FILE_LEN_MAX;
+use quarry_common::sync::{lock, read_lock, write_lock};
+use quarry_common::task;
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use tokio::sync::OnceCell;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -118,8 +120,7 @@ impl Blobs {
 
     /// Their locations.
     pub fn index(&self) -> Arc<Index> {
-        let index = self.index.read();
-        index.unwrap_or_else(PoisonError::into_inner).clone()
+        read_lock(&self.index).clone()
     }
 
     /// All bytes of a blob.
@@ -166,7 +167,7 @@ impl Blobs {
         if is_old && gone.insert(pack) {
             let inventory = Inventory::load(&self.repository).await?;
             let now = Arc::new(inventory.index(&HashSet::new())?);
-            *self.index.write().unwrap_or_else(PoisonError::into_inner) = now;
+            *write_lock(&self.index) = now;
         }
         Ok(self.index().locate(id)?.filter(|(home, _)| *home != pack))
     }
@@ -200,13 +201,12 @@ impl Blobs {
     async fn read_short(&self, pack: PackObject, range: Range<u64>) -> Result<Bytes> {
         let first = range.start / WINDOW_LEN * WINDOW_LEN;
         let (window, next) = {
-            let windows = self.windows.lock();
-            let mut windows = windows.unwrap_or_else(PoisonError::into_inner);
+            let mut windows = lock(&self.windows);
             (windows.get((pack, first)), windows.next((pack, first)))
         };
         if let Some((next, window)) = next {
             let repository = self.repository.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 // Whoever wants it asks again, and hears why it cannot be had. There may be no more.
                 let fetched = window.get_or_try_init(|| fetch(&repository, pack, whole(next)));
                 fetched.await.map(drop).ok();
@@ -359,7 +359,7 @@ impl Source for FileReader {
                 Span::Hole(len) => Queued::Piece(Piece::Zeros(len)),
                 Span::Blob { id, .. } => {
                     let blobs = self.blobs.clone();
-                    let read = tokio::spawn(async move { blobs.read(&id).await });
+                    let read = task::spawn(async move { blobs.read(&id).await });
                     Queued::Blob(AbortOnDropHandle::new(read))
                 }
             });

@@ -9,6 +9,7 @@ use crate::format::pack::{self, HEAD_LEN, SLOT_LEN_MAX, SLOTS_FULL, Slot};
 use crate::format::record;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
@@ -224,7 +225,7 @@ async fn check_pack(repository: &Arc<Repository>, mut pack: Pack) -> Result<Pack
         Err(error) => return Err(error),
     };
     let repository = repository.clone();
-    let checked = tokio::task::spawn_blocking(move || check(&repository, pack, &bytes));
+    let checked = task::spawn_blocking(move || check(&repository, pack, &bytes));
     checked.await.map_err(failed_task)
 }
 

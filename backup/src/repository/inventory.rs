@@ -12,9 +12,10 @@ use crate::format::ids::{BlobId, PackId};
 use crate::format::pack::Slot;
 use crate::store::Object;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Index objects that are read at a time. Each takes up to 15 MB while it is decoded.
 const INDEXES_AT_ONCE: usize = 6;
@@ -123,7 +124,7 @@ impl Loading {
 }
 
 fn lock(loading: &Mutex<Loading>) -> MutexGuard<'_, Loading> {
-    loading.lock().unwrap_or_else(PoisonError::into_inner)
+    lock(&loading)
 }
 
 async fn list_packs(repository: &Repository, folder: &str) -> Result<HashMap<PackId, Object>> {

@@ -9,6 +9,7 @@ use crate::format::running::{GARBAGE_VERSION, Garbage, RUNNING_VERSION, Running,
 use crate::process;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -104,7 +105,7 @@ impl Run {
                     id,
                     since,
                     lists,
-                    _renewing: AbortOnDropHandle::new(tokio::spawn(renewing)),
+                    _renewing: AbortOnDropHandle::new(task::spawn(renewing)),
                 })
             }
             Err(error) => {
@@ -236,7 +237,7 @@ impl Run {
 async fn withdraw(repository: &Arc<Repository>, name: String) {
     let repository = repository.clone();
     // It goes on though nobody waits for it any more.
-    let removing = tokio::spawn(async move {
+    let removing = task::spawn(async move {
         if let Err(error) = repository.store.remove(&name).await {
             tracing::info!("cannot remove {name}: {error}");
         }

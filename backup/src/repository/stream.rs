@@ -8,6 +8,7 @@ use crate::format::ids::BlobId;
 use crate::format::record;
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};
+use quarry_common::task;
 use std::sync::Arc;
 use tokio::task::JoinHandle;
 
@@ -88,7 +89,7 @@ impl Stream {
         let turn =
             turn.map_err(|error| Error::bug("the blob semaphore is closed").with_source(error))?;
         let (writer, kind) = (self.writer.clone(), self.kind);
-        let stored = tokio::spawn(async move {
+        let stored = task::spawn(async move {
             let _turn = turn;
             writer.store(kind, bytes).await
         });

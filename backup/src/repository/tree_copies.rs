@@ -13,6 +13,7 @@ use crate::format::entry::{Entry, Node};
 use crate::format::ids::{BlobId, PackId};
 use bytes::Bytes;
 use quarry_common::error::{Code, Result};
+use quarry_common::task;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ async fn read_intact(repository: &Repository, folder: &str, id: PackId) -> Resul
         read => read?,
     };
     let check = move || (blake3::hash(&bytes) == id.0).then_some(bytes);
-    let checked = tokio::task::spawn_blocking(check).await;
+    let checked = task::spawn_blocking(check).await;
     checked.map_err(failed_task)
 }
 

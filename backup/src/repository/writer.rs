@@ -10,7 +10,9 @@ use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, PackBuilder, Slot};
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use quarry_common::sync::lock;
+use quarry_common::task;
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinSet;
 
@@ -110,7 +112,7 @@ impl State {
 
 impl Shared {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     fn fail(&self, error: Error) -> Error {
@@ -141,7 +143,7 @@ impl Shared {
     async fn upload(self: Arc<Self>, kind: Kind, builder: PackBuilder) -> Result<()> {
         let shared = self.clone();
         let finish = move || builder.finish(&shared.repository.keys);
-        let full = tokio::task::spawn_blocking(finish);
+        let full = task::spawn_blocking(finish);
         let full = full.await.map_err(failed_task)??;
         let store = &self.repository.store;
         // The copy goes first, so that a run that finds the pack finds the copy.
@@ -186,7 +188,7 @@ impl Writer {
             true => self.shared.put(kind, bytes)?,
             false => {
                 let shared = self.shared.clone();
-                let put = tokio::task::spawn_blocking(move || shared.put(kind, bytes));
+                let put = task::spawn_blocking(move || shared.put(kind, bytes));
                 put.await.map_err(failed_task)??
             }
         };
@@ -199,8 +201,7 @@ impl Writer {
 
     fn upload(&self, kind: Kind, builder: PackBuilder, turn: Option<OwnedSemaphorePermit>) {
         let shared = self.shared.clone();
-        let uploading = self.uploading.lock();
-        let mut uploading = uploading.unwrap_or_else(PoisonError::into_inner);
+        let mut uploading = lock(&self.uploading);
         // What became of them is in the state.
         while uploading.try_join_next().is_some() {}
         uploading.spawn(async move {
@@ -251,10 +252,7 @@ impl Writer {
                 self.upload(kind, builder, None);
             }
         }
-        let uploading = {
-            let uploading = self.uploading.lock();
-            std::mem::take(&mut *uploading.unwrap_or_else(PoisonError::into_inner))
-        };
+        let uploading = { std::mem::take(&mut *lock(&self.uploading)) };
         uploading.join_all().await;
         let mut state = self.shared.state();
         state.check()?;

@@ -11,6 +11,7 @@ use crate::repository::blobs::Blobs;
 use quarry_client::Source;
 use quarry_client::local::{self, Aspect, Copied, LocalFile, Mismatch, Names, NewFile, Saved};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{Metadata, Permissions};
@@ -18,7 +19,7 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 const OWNER_READS: u32 = 0o400;
 
@@ -81,8 +82,7 @@ impl Disk {
     }
 
     fn ambiguous(&self) -> MutexGuard<'_, HashMap<PathBuf, Arc<Names>>> {
-        let ambiguous = self.ambiguous.lock();
-        ambiguous.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ambiguous)
     }
 
     /// Returns the file named like `entry`. Fails with `Exists` if that is another entry of the backup, whose name the

@@ -6,9 +6,10 @@ use quarry_client::{Client, escaped};
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, Uid};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr, SetTime, XattrMode};
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 const SET_UID: u16 = 0o4000;
 const SET_GID: u16 = 0o2000;
@@ -55,7 +56,7 @@ impl Settler {
     }
 
     fn denied(&self) -> MutexGuard<'_, HashSet<Chown>> {
-        self.denied.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.denied)
     }
 
     /// Changes what differs between the inode `now` and `entry`. The owner comes first, because changing it clears

@@ -2,8 +2,9 @@
 
 use quarry_client::local::{Aspect, Mismatch};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use std::fmt::Display;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The warning for an existing file whose other names may lie outside the destination.
 pub(super) const SHARED_INODE: &str =
@@ -23,7 +24,7 @@ pub struct Warnings(Mutex<Vec<Tally>>);
 
 impl Warnings {
     fn tallies(&self) -> MutexGuard<'_, Vec<Tally>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Records a difference of the entry `name`.

@@ -28,12 +28,13 @@ use object_store::{
     GetOptions, GetRange, ObjectStore, ObjectStoreExt, PutMode, PutOptions, PutPayload,
 };
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use retry::{RETRY_FOR, Retry};
 use settings::{Settings, Workaround};
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use transport::Upload;
 
@@ -88,7 +89,7 @@ impl Cloud {
     }
 
     fn lock(&self) -> MutexGuard<'_, (Settings, Arc<dyn ObjectStore>)> {
-        self.client.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.client)
     }
 
     fn remote(&self) -> Arc<dyn ObjectStore> {

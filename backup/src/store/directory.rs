@@ -10,6 +10,7 @@ use bytes::Bytes;
 use quarry_client::local::{rename_no_replace, write_all};
 use quarry_common::durable;
 use quarry_common::error::{Code, Error};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use std::fs::{self, File};
 use std::io;
@@ -46,7 +47,7 @@ impl Directory {
     ) -> Pending<'a, T> {
         let (root, path) = (self.0.clone(), self.0.join(name));
         Box::pin(async move {
-            let done = tokio::task::spawn_blocking(move || {
+            let done = task::spawn_blocking(move || {
                 work(&root, &path).map_err(|error| failed(&path, what, error))
             });
             done.await

@@ -7,10 +7,11 @@ use crate::os::account;
 use anyhow::{Context as _, Result};
 use quarry_client::Client;
 use quarry_common::ids::{Gid, Uid};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, User};
 use serde_json::Value;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The names of a cluster's users and groups.
 pub struct Owners {
@@ -27,7 +28,7 @@ struct Names(Mutex<HashMap<u32, Option<String>>>);
 
 impl Names {
     fn get(&self, id: u32, find: impl FnOnce() -> Option<String>) -> Option<String> {
-        let mut names = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut names = lock(&self.0);
         let is_not_a_number = |name: &String| name.parse::<u32>().is_err();
         names
             .entry(id)

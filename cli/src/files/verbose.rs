@@ -3,9 +3,10 @@
 use crate::context::Context;
 use crate::parse::path::{escaped, json_object};
 use anyhow::Result;
+use quarry_common::sync::lock;
 use serde_json::json;
 use std::io::Write;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Prints the actions of a command as they happen.
 ///
@@ -42,7 +43,7 @@ impl Verbose {
         if !self.is_on {
             return;
         }
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         let text = match self.json {
             true => {
                 let separator = if state.has_printed { ',' } else { '[' };
@@ -59,7 +60,7 @@ impl Verbose {
     /// # Errors
     /// The error in `done`, or else the first failure to print.
     pub fn end(&self, done: Result<()>) -> Result<()> {
-        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.state);
         if self.is_on && self.json {
             let end = if state.has_printed { "\n]\n" } else { "[]\n" };
             state.print(end);

@@ -4,6 +4,7 @@
 use crate::output::format::{counted, human};
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use quarry_client::Progress;
+use quarry_common::task;
 use std::io::IsTerminal;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -33,7 +34,7 @@ impl ProgressDisplay {
         if wanted && std::io::stderr().is_terminal() {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::hidden());
             bar.set_prefix(word);
-            display.task = Some(tokio::spawn(draw(bar.clone(), progress)));
+            display.task = Some(task::spawn(draw(bar.clone(), progress)));
             display.bar = Some(bar);
         }
         display

@@ -6,17 +6,18 @@ use jiff::tz::TimeZone;
 use quarry_common::duration::{self, format_duration};
 use quarry_common::retention::Retention;
 use quarry_common::size::{self, Kilobyte};
+use quarry_common::sync::lock;
 use quarry_common::time::{Direction, Nanos, parse_time, parse_zone};
 use quarry_common::typed::{Typed, clean};
 use std::collections::BTreeSet;
 use std::io::Write;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Prints a note on standard error, once per process.
 pub fn note(text: &str) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = lock(&PRINTED);
     if printed.insert(text.to_owned()) {
         // A closed standard error must not stop the command.
         writeln!(std::io::stderr(), "quarry: note: {text}").ok();

@@ -8,6 +8,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::renewal::{Issuer, RenewalStatus, Renewer};
 use quarry_common::identity::{Credential, Identity};
 use quarry_common::net::Endpoint;
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::certificate::{CertificateOp, CertificateReply, Certificates};
 use quarry_common::wire::meta::{AdminOp, MetaBody, MetaReply, admin::AdminReply};
@@ -126,7 +127,7 @@ impl Renewal {
         publish(&renewer);
         let mut epochs = meta.newest_epoch();
         let closed = async move { while epochs.changed().await.is_ok() {} };
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 () = closed => {}
                 () = Box::pin(renewer.run_with(publish)) => {}

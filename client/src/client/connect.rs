@@ -19,6 +19,7 @@ use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
+use quarry_common::task;
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -124,7 +125,7 @@ impl Client {
 fn spawn_follower(map: Weak<MapCache>, shards: &Arc<Shards>) {
     let mut newest = shards.get(ShardId::FIRST).meta.newest_epoch();
     let shards = Arc::downgrade(shards);
-    tokio::spawn(async move {
+    task::spawn(async move {
         while newest.changed().await.is_ok() {
             let wanted = *newest.borrow_and_update();
             let (Some(map), Some(shards)) = (map.upgrade(), shards.upgrade()) else {
@@ -142,7 +143,7 @@ fn spawn_follower(map: Weak<MapCache>, shards: &Arc<Shards>) {
 
 /// Starts the task that sends recorded access times periodically. It ends with the connection.
 fn spawn_atime_flusher(shared: Weak<Shared>) {
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             tokio::time::sleep(FLUSH_EVERY).await;
             let Some(shared) = shared.upgrade() else {

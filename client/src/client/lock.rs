@@ -10,6 +10,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::locks::{END, LockKind, LockMode};
+use quarry_common::task;
 use quarry_common::wire::meta::{
     Condition, Expected, Lock, LockWait, MetaBody, MetaReply, NewMode, Op, Outcome, Transaction,
 };
@@ -196,7 +197,7 @@ impl Client {
         };
         let stop = keeper.stop.clone().drop_guard();
         let (granted, grant) = oneshot::channel();
-        let keeper = tokio::spawn(keeper.run(granted));
+        let keeper = task::spawn(keeper.run(granted));
         match grant.await {
             Ok(grant) => Ok(PathLock {
                 fence: grant.fence,

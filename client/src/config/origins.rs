@@ -6,8 +6,9 @@
 
 use quarry_common::identity::Identity;
 use quarry_common::identity::renewal::{IdentityFile, RenewalStatus};
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 #[derive(Default)]
 struct Origin {
@@ -19,7 +20,7 @@ struct Origin {
 
 fn with_origin<T>(identity: &Identity, access: impl FnOnce(&mut Origin) -> T) -> T {
     static ORIGINS: Mutex<BTreeMap<[u8; 32], Origin>> = Mutex::new(BTreeMap::new());
-    let mut origins = ORIGINS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut origins = lock(&ORIGINS);
     let origin = origins.entry(identity.hash()).or_default();
     let result = access(origin);
     // A dashboard connects with ever new identities, of which there is nothing to remember.

@@ -10,10 +10,12 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::limits::{INLINE_LEN_MAX, LIST_OPS_MAX, MUTATION_LEN_MAX, PATH_LEN_MAX};
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::wire::meta::object::ObjectOp;
 use quarry_common::wire::meta::{Caller, Contents, Op, OpReply};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 
@@ -70,10 +72,6 @@ struct Group {
 struct Member {
     op: Op,
     reply: oneshot::Sender<Result<OpReply>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn has_few_extents(contents: &Contents) -> bool {
@@ -143,7 +141,7 @@ impl RequestContext {
         }
         drop((members, open));
         if count == 1 {
-            tokio::spawn(Box::pin(self.clone().lead(shard, group)));
+            task::spawn(Box::pin(self.clone().lead(shard, group)));
         }
     }
 
@@ -208,7 +206,7 @@ impl RequestContext {
 
     fn spawn_alone(&self, Member { op, mut reply }: Member) {
         let context = self.clone();
-        tokio::spawn(Box::pin(async move {
+        task::spawn(Box::pin(async move {
             let result = tokio::select! {
                 biased;
                 () = reply.closed() => return,

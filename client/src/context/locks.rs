@@ -10,6 +10,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::locks::LockKind;
+use quarry_common::task;
 use quarry_common::wire::meta::{Attr, Expectation, Lock, Op, OpReply};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -201,7 +202,7 @@ impl RequestContext {
         let handler = &self.shared.lock_loss_handler;
         let fail_file = handler.fail_open_file(locked.inode(), lost.clone());
         let again = self.shared.locks.find(locked.inode());
-        tokio::spawn(async move {
+        task::spawn(async move {
             fail_file.await;
             if let Some(locked) = again {
                 locked.forget();

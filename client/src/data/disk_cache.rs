@@ -19,6 +19,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ClusterId, PoolId};
 use quarry_common::limits::BLOCK_LEN;
+use quarry_common::task;
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
@@ -164,7 +165,7 @@ impl DiskCache {
     /// Returns a range if all of it is cached.
     pub async fn get(self: &Arc<Self>, range: &ChunkRange) -> Option<Bytes> {
         let (cache, wanted) = (self.clone(), range.clone());
-        let reading = tokio::task::spawn_blocking(move || cache.read(&wanted));
+        let reading = task::spawn_blocking(move || cache.read(&wanted));
         let found = reading.await.ok().flatten()?;
         let is_whole = range.offset == 0 && range.len == range.chunk_len;
         if is_whole && Crc::of(&found) != range.chunk_crc {
@@ -198,7 +199,7 @@ impl DiskCache {
             return;
         };
         let (cache, range, pieces) = (self.clone(), range.clone(), pieces.to_vec());
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             let _turn = turn;
             cache.write(&range, &pieces);
         });

@@ -16,6 +16,7 @@ use quarry_common::ids::DiskId;
 use quarry_common::limits::BLOCK_LEN;
 use quarry_common::map::{ClusterMap, MemberState};
 use quarry_common::retry::Backoff;
+use quarry_common::task;
 use quarry_common::wire::data::frame::check_crcs;
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, ReadReply, SMALL_READ_LEN_MAX};
 use std::collections::BTreeMap;
@@ -217,7 +218,7 @@ impl DataLink {
                 capability: (*range.capability).clone(),
             };
             let transport = Arc::clone(&self.transport);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Err(error) = transport.data(&peer, &request, STALL_TIMEOUT).await {
                     tracing::debug!(%error, "cannot report a bad replica");
                 }

@@ -18,10 +18,12 @@ use quarry_common::limits::{BLOCK_LEN, FRAGMENTS_MAX, FRAME_LEN_MAX};
 use quarry_common::map::backfill::predecessor;
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row};
 use quarry_common::retry::Backoff;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget};
 use quarry_common::wire::data::frame::check_crcs;
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk, ReadReply};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A longer fetch uses a bulk stream or TCP, as a read from a replica does.
@@ -136,9 +138,7 @@ struct GroupSource<'a> {
 
 impl GroupSource<'_> {
     fn last_asked(&self) -> MutexGuard<'_, [Option<DiskId>; FRAGMENTS_MAX]> {
-        self.last_asked
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.last_asked)
     }
 
     /// Returns the member at the fragment's position, if it is in that state.
@@ -299,7 +299,7 @@ impl GroupSource<'_> {
             capability: (*self.range.capability).clone(),
         }));
         let transport = Arc::clone(&self.link.transport);
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Err(error) = transport.data(&peer, &request, stall_timeout_in(0)).await {
                 tracing::debug!(%error, "cannot report a bad fragment");
             }

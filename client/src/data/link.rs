@@ -16,6 +16,7 @@ use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, ShardId};
 use quarry_common::map::ClusterMap;
+use quarry_common::task;
 use quarry_common::wire::data::WriteTarget;
 use quarry_common::wire::meta::MetaBody;
 use std::sync::Arc;
@@ -145,7 +146,7 @@ impl DataLink {
         );
         if silent && self.health.handle_silence(peer.server, now) {
             let meta = Arc::clone(&self.meta);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let body = MetaBody::Suspect(peer.server);
                 if let Err(error) = meta.call(None, body, now + REPORT_WITHIN).await {
                     tracing::debug!(%error, "cannot report an unresponsive dataserver");

@@ -15,6 +15,7 @@ use quarry_common::limits::{
 };
 use quarry_common::map::Server;
 use quarry_common::read_buffers::ReadBuffers;
+use quarry_common::task;
 use quarry_common::wire::data::ticket::FileTicket;
 use quarry_common::wire::data::{DataReply, DataRequest, SMALL_READ_LEN_MAX};
 use std::collections::{HashMap, VecDeque};
@@ -83,7 +84,7 @@ impl SameHost {
         });
         if enabled {
             let weak = Arc::downgrade(&same_host);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 while let Some(same_host) = weak.upgrade() {
                     same_host.sweep(Instant::now());
                     drop(same_host);
@@ -211,7 +212,7 @@ impl SameHost {
     ) -> (Vec<Bytes>, Result<()>) {
         let (server, replica) = (file.server, file.replica);
         let buffers = self.buffers.clone();
-        let reading = tokio::task::spawn_blocking(move || {
+        let reading = task::spawn_blocking(move || {
             let mut pieces = Vec::new();
             let done = file.read(&buffers, (from, to), &mut pieces);
             (pieces, done)

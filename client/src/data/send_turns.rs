@@ -7,8 +7,9 @@
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
 use quarry_common::ids::ServerId;
 use quarry_common::limits::{FRAME_LEN_MAX, STREAM_SILENCE_MAX};
+use quarry_common::sync::lock;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Five long chunks are sent at once, and a short one beside them.
@@ -44,7 +45,7 @@ impl Default for SendTurns {
 impl SendTurns {
     /// The turn of a stream of up to `capacity` bytes to `head`. It is not held yet.
     pub fn of(&self, head: ServerId, capacity: u32) -> SendTurn {
-        let mut heads = self.heads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut heads = lock(&self.heads);
         let new = || FairQueue::new("the client", "chunks", CAPACITY, &Refusals::default());
         SendTurn {
             queue: heads.entry(head).or_insert_with(new).clone(),

@@ -4,8 +4,9 @@ use crate::data::chunk_range::ChunkRange;
 use quarry_common::checksum::Crc;
 use quarry_common::erasure::Trailer;
 use quarry_common::ids::ChunkId;
+use quarry_common::sync::lock;
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The trailers of up to 32 GiB of data, in about 2 MiB.
 const TRAILERS_MAX: usize = 512;
@@ -29,7 +30,7 @@ struct Entries {
 
 impl TrailerCache {
     fn entries(&self) -> MutexGuard<'_, Entries> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Returns the trailer of the range's chunk.

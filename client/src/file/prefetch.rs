@@ -5,6 +5,7 @@ use super::reader::Reader;
 use crate::context::RequestContext;
 use bytes::Bytes;
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::task;
 use quarry_common::wire::meta::{DirEntry, FileKind};
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -154,7 +155,7 @@ impl Prefetcher {
                 state.fetched.pop_front();
             }
             let reader = Arc::new(Reader::unpinned(context.clone(), Arc::clone(self), *next));
-            tokio::spawn(async move {
+            task::spawn(async move {
                 match reader.read_small(SMALL).await {
                     Ok(found) => *slot = found,
                     // The actual read will report the error.

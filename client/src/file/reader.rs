@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::task;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -297,7 +298,7 @@ fn unit_len(scheme: Option<Scheme>, offset: u32) -> u32 {
 /// Drops a window once it expires, unless it was replaced. A file may stay open for years.
 fn drop_later(cache: &Arc<Mutex<ExtentCache>>, window: &Arc<Window>) {
     let (cache, window) = (Arc::downgrade(cache), Arc::downgrade(window));
-    tokio::spawn(async move {
+    task::spawn(async move {
         tokio::time::sleep(TTL).await;
         if let (Some(cache), Some(window)) = (cache.upgrade(), window.upgrade()) {
             let mut cache = cache.lock().expect("no holder of this lock panics");
@@ -368,7 +369,7 @@ impl SequentialReader {
                     if len == left && self.in_flight.is_empty() {
                         (len, len, ReadAhead::Last(offset, segment))
                     } else {
-                        let load = tokio::spawn(self.reader.clone().load(offset, segment));
+                        let load = task::spawn(self.reader.clone().load(offset, segment));
                         (len, len, ReadAhead::Loading(AbortOnDropHandle::new(load)))
                     }
                 }

@@ -6,6 +6,7 @@ use super::cache::{InvalidationHandler, Phase, SharedCache};
 use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
+use quarry_common::task;
 use quarry_common::wire::meta::{Push, PushReply};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -197,7 +198,7 @@ async fn follow(
                     // Invalidate this cache first, so that the handler's cache cannot be refilled from stale entries.
                     meta.cache.entries_mut().handle_changed(&changes);
                     let handler = Arc::clone(handler);
-                    let task = tokio::spawn(async move { handler.changed(changes).await });
+                    let task = task::spawn(async move { handler.changed(changes).await });
                     let dispatched = dispatch.send((number, task)).await;
                     dispatched.map_err(|_| lost("the invalidation queue was closed"))?;
                 }

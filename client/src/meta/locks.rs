@@ -5,6 +5,7 @@ use crate::meta::tokens::OpenFileTokens;
 use quarry_common::error::Error;
 use quarry_common::ids::{InodeId, LockOwner, SessionId, Version};
 use quarry_common::locks::{LockKind, Ranges};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Caller, Lock, Op, OpReply};
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Range;
@@ -128,10 +129,6 @@ impl Drop for InUse {
             files.remove(&self.inode);
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().expect("no holder of this lock panics")
 }
 
 /// Returns the file whose contents an operation changes.

@@ -1,6 +1,7 @@
 //! Remembers that the leader has refused a newer request, so that not every file pays for finding that out.
 
-use std::sync::{Mutex, PoisonError};
+use quarry_common::sync::lock;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// After this long the newer request is tried again, because the cluster may have been upgraded.
@@ -15,14 +16,12 @@ pub(crate) struct Support {
 impl Support {
     /// Whether the request is worth trying.
     pub fn is_likely(&self) -> bool {
-        let refused_at = self.refused_at.lock();
-        let refused_at = *refused_at.unwrap_or_else(PoisonError::into_inner);
+        let refused_at = *lock(&self.refused_at);
         refused_at.is_none_or(|at| at.elapsed() >= REMEMBERED_FOR)
     }
 
     /// Records that the leader answered `NotSupported`.
     pub fn handle_refused(&self) {
-        let refused_at = self.refused_at.lock();
-        *refused_at.unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *lock(&self.refused_at) = Some(Instant::now());
     }
 }

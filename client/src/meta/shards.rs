@@ -9,6 +9,7 @@ use crate::meta::{MetaLink, invalidation};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::map::ClusterMap;
+use quarry_common::task;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
@@ -48,7 +49,7 @@ impl Shard {
     fn start_invalidations(&self, handler: &Arc<dyn InvalidationHandler>) {
         self.invalidation_task.get_or_init(|| {
             let maintained = invalidation::maintain(self.meta.clone(), handler.clone());
-            AbortOnDropHandle::new(tokio::spawn(maintained))
+            AbortOnDropHandle::new(task::spawn(maintained))
         });
     }
 }

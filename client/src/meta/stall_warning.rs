@@ -1,6 +1,7 @@
 //! Logs one warning when operations stall, however many of them are waiting.
 
-use std::sync::{Mutex, PoisonError};
+use quarry_common::sync::lock;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long an operation stalls before the first warning.
@@ -33,7 +34,7 @@ impl StallWarning {
         if now.saturating_duration_since(since) < WARN_AFTER {
             return false;
         }
-        let mut warned_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut warned_at = lock(&self.0);
         let is_due = warned_at.is_none_or(|at| now.saturating_duration_since(at) >= WARN_INTERVAL);
         if is_due {
             *warned_at = Some(now);

@@ -6,6 +6,7 @@ use super::{Exclude, Location, top};
 use crate::client::namespace::not_found;
 use crate::client::walk::{Step, Walk};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task;
 use quarry_common::wire::meta::FileKind;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -114,7 +115,7 @@ pub async fn check(
                 Err(error) => waiting.push_back((path, Verdict::Known(Err(error)))),
             }
         } else if mismatch.is_none() {
-            let task = tokio::spawn(checker.clone().by_contents(pair));
+            let task = task::spawn(checker.clone().by_contents(pair));
             waiting.push_back((path, Verdict::Pending(AbortOnDropHandle::new(task))));
         }
     }

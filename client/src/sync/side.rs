@@ -8,6 +8,7 @@ use crate::tree::local::{self, Xattrs};
 use crate::tree::{Transfer, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, FileKind, SetAttr};
 use std::ffi::OsStr;
@@ -148,7 +149,7 @@ impl Side {
     pub(super) async fn list(&self, directory: &Node, detail: Detail) -> Result<Vec<Node>> {
         let Side::Cluster(client) = self else {
             let place = directory.place.clone();
-            let listed = tokio::task::spawn_blocking(move || list_local(&place)).await;
+            let listed = task::spawn_blocking(move || list_local(&place)).await;
             return listed.map_err(|error| {
                 Error::bug("a directory listing task failed").with_source(error)
             })?;

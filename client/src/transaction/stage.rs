@@ -9,13 +9,14 @@ use crate::tree::local::{LocalFile, Opened};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::INLINE_LEN_MAX;
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{FileKind, NewMode, Op, Staged, XattrMode};
 use std::collections::VecDeque;
 use std::io::{Cursor, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::io::AsyncRead;
 
 /// A file that is ready to get its name.
@@ -122,7 +123,7 @@ impl Staging {
     }
 
     fn unnamed(&self) -> MutexGuard<'_, Vec<InodeId>> {
-        self.unnamed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.unnamed)
     }
 
     /// Records that all files have got their names.

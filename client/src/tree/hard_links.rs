@@ -1,8 +1,9 @@
 //! Remembers the copies of files with several names, so that further names become hard links to them.
 
+use quarry_common::sync::lock;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::OwnedMutexGuard;
 
 type Slot<V> = Arc<tokio::sync::Mutex<Option<V>>>;
@@ -29,7 +30,7 @@ impl<K: Hash + Eq, V: Clone> HardLinks<K, V> {
     /// Waits until no other name of the file is being copied.
     pub(super) async fn turn(&self, key: K) -> Turn<V> {
         let slot = {
-            let mut slots = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut slots = lock(&self.0);
             slots.entry(key).or_default().clone()
         };
         let guard = slot.lock_owned().await;

@@ -5,7 +5,8 @@ use crate::file::source::{Piece, Source};
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::limits::BLOCK_LEN;
-use std::sync::{Mutex, PoisonError};
+use quarry_common::sync::lock;
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -40,7 +41,7 @@ impl Transfer {
             return;
         };
         let until = {
-            let mut next = limit.next.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut next = lock(&limit.next);
             let now = Instant::now();
             let cost = Duration::from_secs_f64(len as f64 / limit.bytes_per_second as f64);
             *next = (*next).max(now.checked_sub(BURST).unwrap_or(now)) + cost;

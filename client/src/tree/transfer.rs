@@ -13,11 +13,12 @@ use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::View;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// What uploads may hold together: bytes that no dataserver has acknowledged.
@@ -93,10 +94,6 @@ pub struct Transfer {
 
 /// What a copy was made from: an inode as it was in a snapshot of that version, or as it is.
 pub(super) type Source = (Option<Version>, InodeId);
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 pub(super) fn source_of(view: View, file: InodeId) -> Source {
     match view {

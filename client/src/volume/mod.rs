@@ -19,6 +19,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner};
 use quarry_common::locks::{END, LockKind, LockMode};
+use quarry_common::task;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, FileKind, Lock, View};
 use std::ops::Range;
@@ -288,7 +289,7 @@ impl Volume {
     pub async fn zero(&self, offset: u64, len: u64) -> Result<()> {
         let volume = self.clone();
         // In a task, so that cancellation cannot separate the change from the invalidation.
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let _open = volume.begin_change().await?;
             let range = volume.range(offset, len)?;
             let hole = VolumeExtent {

@@ -7,6 +7,7 @@ use crate::data::budget::MemoryPermit;
 use crate::file::SharedFile;
 use crate::file::extents::TTL;
 use bytes::Bytes;
+use quarry_common::task;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -84,7 +85,7 @@ struct Unit {
 impl Unit {
     fn load(file: Arc<SharedFile>, offset: u64, len: usize) -> Arc<Unit> {
         let (sender, data) = watch::channel(None);
-        let loading = tokio::spawn(async move {
+        let loading = task::spawn(async move {
             // After a failure, each request reads its own range and gets its own error.
             let bytes: Bytes = match file.read_at(offset, len).await.as_deref() {
                 Ok([one]) => one.clone(),
@@ -129,7 +130,7 @@ impl ReadAhead {
             size,
             streams: Mutex::default(),
         });
-        tokio::spawn(evict_idle(Arc::downgrade(&read_ahead)));
+        task::spawn(evict_idle(Arc::downgrade(&read_ahead)));
         read_ahead
     }
 

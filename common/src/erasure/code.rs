@@ -3,11 +3,12 @@
 use super::{CELL_LEN, FragmentIndex, Scheme};
 use crate::error::{Error, Result};
 use crate::limits::FRAGMENTS_MAX;
+use crate::sync::lock;
 use bytes::Bytes;
 use reed_solomon_simd::engine::{DefaultEngine, Engine, GfElement, tables, utils};
 use reed_solomon_simd::{ReedSolomonDecoder, ReedSolomonEncoder};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The library works on units of 32 symbols of GF(2^16): their low bytes, followed by their high bytes.
 const UNIT_LEN: usize = 64;
@@ -61,7 +62,7 @@ const CACHED_MAX: usize = 1_024;
 fn coefficients(scheme: Scheme, inputs: &[FragmentIndex]) -> Result<Arc<Coefficients>> {
     type Cache = BTreeMap<(Scheme, Vec<FragmentIndex>), Arc<Coefficients>>;
     static CACHE: Mutex<Cache> = Mutex::new(BTreeMap::new());
-    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    let cache = || lock(&CACHE);
     let key = (scheme, inputs.to_vec());
     if let Some(found) = cache().get(&key) {
         return Ok(Arc::clone(found));

@@ -3,9 +3,10 @@
 use super::connection::{Connection, WeakConnection};
 use crate::error::{Code, Result};
 use crate::identity::{PeerName, Revocations, Role};
+use crate::sync::lock;
 use crate::version::FeatureLevel;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long a server that was refused for its version is reported, unless it is admitted earlier.
@@ -53,7 +54,7 @@ struct State {
 impl Gate {
     /// Checks a new connection. A refused one is closed with the reason.
     pub(super) fn admit(&self, connection: &Connection) -> Result<()> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         let peer = connection.peer();
         match state.rules.check_level(connection) {
             Ok(()) => state.incompatible.remove(peer),
@@ -81,7 +82,7 @@ impl Gate {
 
     /// Why servers were recently refused for their version.
     pub(super) fn incompatible_servers(&self) -> Vec<String> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         let refused = &mut state.incompatible;
         refused.retain(|_, (at, _)| at.elapsed() < REPORTED_FOR);
         refused.values().map(|(_, why)| why.clone()).collect()
@@ -89,14 +90,14 @@ impl Gate {
 
     /// Whether any open connection passes `test`.
     pub(super) fn any_open(&self, test: impl Fn(&Connection) -> bool) -> bool {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = lock(&self.0);
         let mut open = state.open.iter().filter_map(WeakConnection::upgrade);
         open.any(|connection| !connection.is_closed() && test(&connection))
     }
 
     /// Closes all open connections. The peers may connect again.
     pub(super) fn close_all(&self, reason: &str) {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = lock(&self.0);
         for connection in state.open.iter().filter_map(WeakConnection::upgrade) {
             connection.close(reason);
         }
@@ -104,7 +105,7 @@ impl Gate {
 
     /// Replaces the rules, and closes the connections that the new ones refuse.
     pub(super) fn set(&self, rules: Admission) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         if state.rules == rules {
             return;
         }

@@ -10,6 +10,7 @@
 
 use super::connection::Connection;
 use super::profile::BUFFER_LEN;
+use crate::task;
 use quinn::ConnectionId;
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,7 +69,7 @@ pub(super) fn grow_send_window(connection: &Connection) {
         return;
     }
     let weak = connection.downgrade();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let mut window = BUFFER_LEN as u32;
         while window < WINDOW_MAX {
             let is_wanted = |open: &Connection| !open.is_closed() && is_distant(open);

@@ -11,11 +11,12 @@
 mod tests;
 
 use crate::error::{Code, Error, Result};
+use crate::sync::lock;
 use crate::trace::{self, Phase};
 use crate::wire::meta::workers::{RefusalCount, millis};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -113,10 +114,6 @@ pub struct Permit {
     cost: usize,
     /// Set if the request had to wait. It is still waiting while its client lists the ticket.
     ticket: Option<u64>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl FairQueue {

@@ -2,6 +2,8 @@
 
 pub mod fair_queue;
 pub mod read_buffers;
+#[doc(hidden)]
+pub mod sync;
 pub mod task;
 pub mod telemetry;
 pub mod trace;

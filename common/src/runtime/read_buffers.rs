@@ -2,8 +2,9 @@
 //! page cache.
 
 use crate::limits::{BLOCK_LEN, FRAME_LEN_MAX};
+use crate::sync::lock;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// A buffer holds a frame of any alignment.
 const BUFFER_LEN: usize = FRAME_LEN_MAX + BLOCK_LEN;
@@ -29,7 +30,7 @@ pub struct ReadBuffer {
 
 impl ReadBuffers {
     fn kept(&self) -> MutexGuard<'_, Vec<Vec<u8>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// A buffer of `len` bytes, with whatever was in it. One longer than a frame is made afresh.

@@ -1,11 +1,33 @@
 //! Named background tasks that stop together, and the panic handler.
+//!
+//! Tokio compiles its task machinery again for each type that it spawns, so every function here first boxes
+//! its argument as a trait object.
 
 use std::future::Future;
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+
+/// A future whose type is erased, so that its code is compiled only in the crate that creates it.
+#[doc(hidden)]
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Starts a task like [`tokio::spawn`].
+#[doc(hidden)]
+pub fn spawn<T: Send + 'static>(future: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
+    tokio::spawn(Box::pin(future) as BoxFuture<'static, T>)
+}
+
+/// Runs a function that may block, like [`tokio::task::spawn_blocking`].
+#[doc(hidden)]
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    tokio::task::spawn_blocking(Box::new(work) as Box<dyn FnOnce() -> T + Send>)
+}
 
 /// Starts tasks, and stops them all. Cheap to clone.
 ///
@@ -36,18 +58,25 @@ impl Stop {
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.spawn_boxed(name, Box::pin(future));
+    }
+
+    fn spawn_boxed(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         self.tasks.spawn(async move {
             future.await;
             tracing::trace!(task = name, "task ended");
         });
     }
 
-    /// Starts a task that is dropped wherever it waits once all is stopped: only for work that may be
-    /// cut off at any wait.
+    /// Starts a task that is dropped at its current await point on a stop. The future must be cancel-safe.
     pub fn spawn_cancellable<F>(&self, name: &'static str, future: F)
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        self.spawn_cancellable_boxed(name, Box::pin(future));
+    }
+
+    fn spawn_cancellable_boxed(&self, name: &'static str, future: BoxFuture<'static, ()>) {
         let token = self.token.clone();
         self.spawn(name, async move {
             token.run_until_cancelled(future).await;

@@ -6,8 +6,9 @@
 
 use crate::error::{Code, Error, Result};
 use crate::ids::DiskId;
+use crate::sync::lock;
 use crate::wire::meta::workers::{TEXT_LEN_MAX, WORKERS_MAX, WorkerError, WorkerReport, millis};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 pub use crate::wire::meta::workers::{Pace, Progress, Unit};
@@ -38,10 +39,6 @@ struct State {
     last_error: Option<(Instant, String)>,
     /// When the current run of failures was last logged.
     logged_at: Option<Instant>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Workers {

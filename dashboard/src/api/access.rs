@@ -3,7 +3,6 @@
 use super::BODY_LEN_MAX;
 use super::reply::{JSON, Refusal, Reply, json_response};
 use crate::connections::Principal;
-use crate::lock;
 use crate::logins::SESSION_LIFE;
 use crate::server::{Gate, LoginGate, Shared};
 use crate::tls::random_token;
@@ -12,6 +11,7 @@ use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::Response;
 use quarry_common::Error;
 use quarry_common::identity::Role;
+use quarry_common::sync::lock;
 use serde_json::{Value, json};
 use std::net::IpAddr;
 use std::time::Instant;

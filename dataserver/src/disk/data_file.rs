@@ -4,13 +4,14 @@ use super::health::Health;
 use super::layout::SECTOR_LEN;
 use bytes::Bytes;
 use quarry_common::limits::FRAME_LEN_MAX;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use rustix::fs::OFlags;
 use std::fs::{File, OpenOptions};
 use std::io::{ErrorKind, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The maximum size of one write. Direct writes of 1 MiB measured fastest.
 pub const BUFFER_LEN: usize = FRAME_LEN_MAX;
@@ -86,17 +87,13 @@ const BUFFERS_KEPT: usize = 16;
 impl Buffers {
     /// An empty buffer.
     pub fn take(&self) -> Buffer {
-        self.0
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .pop()
-            .unwrap_or_else(Buffer::new)
+        lock(&self.0).pop().unwrap_or_else(Buffer::new)
     }
 
     /// Takes a buffer back.
     pub fn give(&self, mut buffer: Buffer) {
         buffer.clear();
-        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut kept = lock(&self.0);
         if kept.len() < BUFFERS_KEPT {
             kept.push(buffer);
         }

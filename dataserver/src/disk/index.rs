@@ -34,12 +34,13 @@ use super::identity::DiskIdentity;
 use super::name::ChunkName;
 use super::segment_format::{RecordHead, SegmentId};
 use quarry_common::checksum::Crc;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use rocksdb::{DB, IteratorMode, Options, WriteBatch, WriteOptions};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 
 /// The format of keys and values. An index with another format is rebuilt.
 const FORMAT: u8 = 2;
@@ -338,7 +339,7 @@ impl Index {
         entries: &[(ChunkName, Entry)],
         position: Option<(SegmentId, u64)>,
     ) -> Result<()> {
-        let mut counts = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = lock(&self.counts);
         let mut segments = self.segments_locked();
         let mut touched = BTreeMap::new();
         let state_of = |id: &SegmentId| segments.get(id).copied().unwrap_or_default();
@@ -405,11 +406,11 @@ impl Index {
     }
 
     fn removed_locked(&self) -> MutexGuard<'_, Removed> {
-        self.removed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.removed)
     }
 
     fn segments_locked(&self) -> MutexGuard<'_, BTreeMap<SegmentId, SegmentState>> {
-        self.segments.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.segments)
     }
 
     /// What is known of each segment.
@@ -425,7 +426,7 @@ impl Index {
 
     /// Forgets a segment to which no entry leads; durable when it returns, with all that was changed before.
     pub fn forget_segment(&self, segment: SegmentId) -> Result<()> {
-        let _no_change_meanwhile = self.counts.lock().unwrap_or_else(PoisonError::into_inner);
+        let _no_change_meanwhile = lock(&self.counts);
         let mut segments = self.segments_locked();
         if segments.get(&segment).is_some_and(|state| state.live > 0) {
             let text = format!("segment {:08x} holds live chunks", segment.0);
@@ -449,7 +450,7 @@ impl Index {
 
     /// How much there is.
     pub fn counts(&self) -> Counts {
-        *self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.counts)
     }
 
     /// Makes everything durable, so that the next start need not read it again.

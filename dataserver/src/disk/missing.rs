@@ -5,8 +5,9 @@
 //! until each is repaired or deleted.
 
 use super::name::ChunkName;
+use quarry_common::sync::lock;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The missing chunks of a disk.
 pub struct Missing(Mutex<State>);
@@ -27,7 +28,7 @@ impl Missing {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Whether a chunk is one of them.

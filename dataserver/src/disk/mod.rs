@@ -80,13 +80,14 @@ use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, OpenNumber, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, CLIENT_FREE_PERCENT};
 use quarry_common::read_buffers::ReadBuffers;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Kind, Result};
 use segment::SmallWrite;
 use shared::Shared;
 use std::fs::File;
 use std::path::Path;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc};
@@ -430,25 +431,16 @@ fn is_of_chunk(error: &Error) -> bool {
 
 impl DiskInner {
     fn volume(&self) -> MutexGuard<'_, Option<Volume>> {
-        self.volume.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.volume)
     }
 
     fn stuck(&self) -> MutexGuard<'_, Stuck> {
-        self.stuck.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.stuck)
     }
 
     fn end_segment_writer(&self) {
-        drop(
-            self.small_writes
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .take(),
-        );
-        if let Some(thread) = self
-            .segment_writer
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take()
+        drop(lock(&self.small_writes).take());
+        if let Some(thread) = lock(&self.segment_writer).take()
             && thread.join().is_err()
         {
             tracing::error!(

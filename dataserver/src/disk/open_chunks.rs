@@ -4,8 +4,9 @@
 use super::entry::Entry;
 use super::name::ChunkName;
 use quarry_common::Result;
+use quarry_common::sync::lock;
 use std::collections::{HashMap, HashSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Limit on remembered ids of abandoned writes. An older id could be reused, which is harmless: it
 /// left no data, and the client that owns it never reuses it.
@@ -30,7 +31,7 @@ struct State {
 
 impl OpenChunks {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Takes a chunk for a writer, or `None` if it is or was another's. It is open once it is known that the disk does not

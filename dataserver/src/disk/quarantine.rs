@@ -8,11 +8,12 @@ use super::data_file::sync_directory;
 use super::health::{Health, io_error};
 use super::name::ChunkName;
 use quarry_common::Result;
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The quarantine markers of a disk.
 pub struct Quarantine {
@@ -51,7 +52,7 @@ impl Quarantine {
 
     /// Sets a chunk aside; durable when it returns.
     pub fn put(&self, name: ChunkName, reason: &str, health: &Health) -> Result<()> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&self.changing);
         if self.marks().contains_key(&name) {
             return Ok(());
         }
@@ -71,7 +72,7 @@ impl Quarantine {
     /// Forgets the mark of a chunk whose bad copy is gone, durably; durable when it returns. What took its
     /// place is durable before: without the mark, the bad copy would be served again.
     pub fn remove(&self, name: ChunkName, health: &Health) -> Result<()> {
-        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _changing = lock(&self.changing);
         if !self.marks().contains_key(&name) {
             return Ok(());
         }
@@ -97,6 +98,6 @@ impl Quarantine {
     }
 
     fn marks(&self) -> MutexGuard<'_, BTreeMap<ChunkName, String>> {
-        self.marks.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.marks)
     }
 }

@@ -29,12 +29,13 @@ use super::quarantine::Quarantine;
 use super::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
 use super::shared::{COPY_SUFFIX, chunk_path, owner, parse_segment, segment_path};
 use super::trash::Trash;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Limits how many segments are read at once, because each is read into memory.
 static READING: [Mutex<()>; 4] = [const { Mutex::new(()) }; 4];
@@ -262,7 +263,7 @@ impl Recovery<'_> {
         let from = from.max(BATCHES_AT);
         // All disks of a server are opened at once, and a segment may have 256 MiB.
         let turn = &READING[self.identity.disk.0 as usize % READING.len()];
-        let _turn = turn.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = lock(&turn);
         let mut bytes = vec![0; len.saturating_sub(from) as usize];
         read(&mut bytes, from)?;
         // A copy that took the place of another, and one that a compaction has moved, stands further on: the last

@@ -14,6 +14,7 @@ use bytes::{Bytes, BytesMut};
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::limits::{CHUNK_LEN_MAX, SMALL_CHUNK_LEN_MAX};
+use quarry_common::task;
 use quarry_common::{Code, Error, Kind as ErrorKind, Result};
 use std::path::Path;
 use std::sync::Arc;
@@ -158,7 +159,7 @@ impl CopyWriter {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work)
+    task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

@@ -14,11 +14,12 @@ use super::quarantine::Quarantine;
 use super::segment_format::SegmentId;
 use super::space::{COLLECT_FREE_PERMILLE, REPAIR_FREE_PERMILLE, Space};
 use super::trash::Trash;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::fs::File;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The retry interval for an index write that failed for lack of space.
@@ -209,12 +210,12 @@ impl Shared {
 
     /// The segment that is being written.
     pub fn active_segment(&self) -> Option<SegmentId> {
-        *self.active.lock().unwrap_or_else(PoisonError::into_inner)
+        *lock(&self.active)
     }
 
     /// Another segment is being written from now on, or none.
     pub fn set_active_segment(&self, segment: Option<SegmentId>) {
-        *self.active.lock().unwrap_or_else(PoisonError::into_inner) = segment;
+        *lock(&self.active) = segment;
     }
 }
 

@@ -8,8 +8,8 @@ use bytes::Bytes;
 use quarry_common::checksum::Crc;
 use quarry_common::ids::{ChunkId, PoolId};
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
-use std::sync::PoisonError;
 use tokio::sync::{SemaphorePermit, mpsc, oneshot};
 
 /// A new small chunk.
@@ -126,8 +126,7 @@ impl Disk {
 
     /// The queue of the segment writer.
     pub(super) fn small_writes(&self) -> Result<mpsc::Sender<Vec<SmallWrite>>> {
-        let queue = self.0.small_writes.lock();
-        let queue = queue.unwrap_or_else(PoisonError::into_inner);
+        let queue = lock(&self.0.small_writes);
         queue.clone().ok_or_else(segment::stopped)
     }
 }

@@ -9,11 +9,12 @@ use super::health::io_error;
 use super::hold::Hold;
 use quarry_common::Result;
 use quarry_common::ids::OpenNumber;
+use quarry_common::sync::lock;
 use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime};
 
 /// How long the trash keeps files while there is enough space.
@@ -87,7 +88,7 @@ impl Trash {
     }
 
     fn state(&self) -> MutexGuard<'_, Contents> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Moves a file or directory of the same file system here. The move need not be durable: after a

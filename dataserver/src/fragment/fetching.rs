@@ -9,6 +9,7 @@ use quarry_common::erasure::Fetched;
 use quarry_common::identity::PeerName;
 use quarry_common::map::ClusterMap;
 use quarry_common::net::{BulkReader, BulkWriter, Peer, StreamType};
+use quarry_common::task;
 use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget, ReadHeader};
 use quarry_common::wire::data::{
     DataReply, DataRequest, ReadChunk, ReadReply, SMALL_READ_LEN_MAX, frame,
@@ -144,7 +145,7 @@ pub(super) fn report(node: &Node, map: &ClusterMap, target: FragmentTarget) {
         return;
     };
     let request = codec::encode(&DataRequest::Fragment(FragmentRequest::Verify(target)));
-    tokio::spawn(async move {
+    task::spawn(async move {
         if let Err(error) = peer.requests.call(request.into(), STALL_TIMEOUT).await {
             tracing::debug!("cannot report a bad fragment to disk {id}: {error}");
         }

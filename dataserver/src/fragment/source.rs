@@ -8,11 +8,12 @@ use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::limits::FRAGMENTS_MAX;
 use quarry_common::map::backfill::predecessor;
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row};
+use quarry_common::sync::lock;
 use quarry_common::token::Capability;
 use quarry_common::wire::data::fragment::FragmentTarget;
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A reader decodes around a fetch that takes longer. This is a quarter of a client's shortest timeout.
@@ -27,7 +28,7 @@ pub struct SuspectDisks(Mutex<BTreeMap<DiskId, Instant>>);
 
 impl SuspectDisks {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn insert(&self, disk: DiskId) {
@@ -114,7 +115,7 @@ impl<'a> GroupSource<'a> {
     }
 
     fn found_on(&self) -> MutexGuard<'_, [Option<DiskId>; FRAGMENTS_MAX]> {
-        self.found_on.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.found_on)
     }
 
     fn last_source(&self, index: FragmentIndex) -> Option<DiskId> {

@@ -14,6 +14,7 @@ use crate::node::Node;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId};
 use quarry_common::limits::GC_CHUNKS_MAX;
 use quarry_common::map::pg_of;
+use quarry_common::task;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
 use quarry_common::worker::{Pace, Worker};
 use quarry_common::{Code, Error, Result};
@@ -101,7 +102,7 @@ async fn blocking<T: Send + 'static>(
     work: impl FnOnce(Disk) -> Result<T> + Send + 'static,
 ) -> Result<T> {
     let disk = disk.clone();
-    tokio::task::spawn_blocking(move || work(disk))
+    task::spawn_blocking(move || work(disk))
         .await
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

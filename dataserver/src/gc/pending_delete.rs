@@ -4,8 +4,9 @@
 //! it again.
 
 use quarry_common::ids::{ChunkId, PoolId};
+use quarry_common::sync::lock;
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// Limit on remembered chunks. A forgotten one may be fetched and deleted once more.
 const REMEMBERED_MAX: usize = 65_536;
@@ -22,7 +23,7 @@ struct State {
 
 impl PendingDeletes {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// These are doomed.

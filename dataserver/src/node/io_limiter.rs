@@ -5,6 +5,7 @@ use super::overload::{REQUEST_WAIT, Requester, WAITING_MAX};
 use crate::disk::Disk;
 use quarry_common::fair_queue::{Capacity, FairQueue, Refusals};
 use quarry_common::ids::DiskId;
+use quarry_common::task;
 use quarry_common::trace::{self, Phase};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -86,7 +87,7 @@ impl DiskIoLimiter {
                 work()
             };
             let _timer = trace::phase(Phase::Disk);
-            let done = tokio::task::spawn_blocking(work).await;
+            let done = task::spawn_blocking(work).await;
             done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
         };
         in_time(wait, disk, working).await

@@ -3,10 +3,11 @@
 use quarry_common::ids::{ChunkId, Epoch, KeyNumber, PoolId};
 use quarry_common::limits::WRITE_LEASE;
 use quarry_common::map::{ClusterMap, Row};
+use quarry_common::sync::lock;
 use quarry_common::token::Key;
 use quarry_common::wire::meta::admin::Keys;
 use quarry_common::{Code, Error, Result};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -83,7 +84,7 @@ impl Membership {
 
     /// The newest keys.
     pub fn keys(&self) -> Arc<Keys> {
-        Arc::clone(&self.keys.lock().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&lock(&self.keys))
     }
 
     /// The capability key with this number. A number that is newer than all known ones triggers a heartbeat, so the
@@ -102,12 +103,12 @@ impl Membership {
     /// Takes over what a heartbeat brought that was sent at `sent_at` (of [`boot_time`]). The map is complete
     /// before the lease begins: with a lease and an old map, writes of an old epoch would be acknowledged.
     pub fn take_over(&self, map: Option<ClusterMap>, keys: Keys, sent_at: Duration) {
-        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        *lock(&self.keys) = Arc::new(keys);
         self.map.send_modify(|ours| {
             if let Some(map) = map {
                 *ours = Arc::new(map);
             }
-            let mut lease = self.lease.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut lease = lock(&self.lease);
             lease.renew(sent_at);
         });
     }
@@ -117,7 +118,7 @@ impl Membership {
     /// # Errors
     /// `NoLease`.
     pub fn check_lease(&self) -> Result<()> {
-        let lease = *self.lease.lock().unwrap_or_else(PoisonError::into_inner);
+        let lease = *lock(&self.lease);
         lease.check(boot_time())
     }
 

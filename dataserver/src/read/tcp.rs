@@ -11,6 +11,8 @@ use crate::node::overload::Requester;
 use quarry_common::limits::TICKET_LIFE;
 use quarry_common::net::tcp::{self, TcpSender};
 use quarry_common::net::{CONNECT_TIMEOUT, Connection};
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::wire::data::tcp::{CONNECTIONS_PER_CLIENT_MAX, IDLE_TIMEOUT, TcpTicket};
 use quarry_common::wire::data::ticket::Secret;
 use quarry_common::{Code, Error, Result, trace};
@@ -19,7 +21,7 @@ use std::collections::{HashMap, VecDeque};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -71,7 +73,7 @@ impl TcpPort {
     }
 
     fn tickets(&self) -> MutexGuard<'_, HashMap<Secret, oneshot::Sender<TcpStream>>> {
-        self.tickets.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tickets)
     }
 }
 
@@ -114,7 +116,7 @@ async fn accept(port: &Arc<TcpPort>, listener: &TcpListener) {
         if anonymous.len() >= ANONYMOUS_MAX {
             anonymous.pop_front();
         }
-        let task = tokio::spawn(redeem(Arc::clone(port), stream));
+        let task = task::spawn(redeem(Arc::clone(port), stream));
         anonymous.push_back(AbortOnDropHandle::new(task));
     }
 }

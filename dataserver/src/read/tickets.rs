@@ -2,9 +2,10 @@
 
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::limits::{TICKET_LIFE, TICKETS_MAX};
+use quarry_common::sync::lock;
 use quarry_common::wire::data::ticket::Secret;
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Instant;
 
 /// What a ticket grants.
@@ -28,7 +29,7 @@ impl Tickets {
     /// Gives out a ticket under a secret that nobody can guess; whether there was room for it.
     #[must_use]
     pub fn issue(&self, secret: Secret, granted: Granted, now: Instant) -> bool {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         if open.len() >= TICKETS_MAX {
             open.retain(|_, (_, until)| *until > now);
         }
@@ -41,13 +42,13 @@ impl Tickets {
 
     /// Invalidates all tickets.
     pub fn clear(&self) {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         open.clear();
     }
 
     /// Takes a ticket back; `None` if it was never given out, was redeemed, or is too old.
     pub fn redeem(&self, secret: &Secret, now: Instant) -> Option<Granted> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.0);
         let (granted, until) = open.remove(secret)?;
         (until > now).then_some(granted)
     }

@@ -3,11 +3,12 @@
 use crate::disk::{Disk, Hold};
 use quarry_common::ids::DiskId;
 use quarry_common::net::{MetaCall, Peer};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
 use quarry_common::wire::meta::{AdminOp, MetaAnswer, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 /// A dataserver's view of the last restore.
@@ -38,7 +39,7 @@ fn rank(incarnation: &Incarnation) -> impl Ord + use<> {
 
 impl Follower {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Starts with the latest of the incarnations that the disks have saved.

@@ -12,6 +12,7 @@ pub(crate) use follower::Follower;
 use crate::disk::Disk;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
+use quarry_common::task;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::recovery::{Incarnation, Orders, RecoveryOp, RecoveryReply};
 use quarry_common::wire::meta::{AdminOp, DiskReport, MetaBody, MetaReply, Registration};
@@ -162,6 +163,6 @@ async fn call(metaservers: &Metaservers, op: RecoveryOp) -> Result<RecoveryReply
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    let done = tokio::task::spawn_blocking(work).await;
+    let done = task::spawn_blocking(work).await;
     done.unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

@@ -3,8 +3,9 @@
 use crate::disk::ChunkName;
 use quarry_common::ids::DiskId;
 use quarry_common::retry::Backoff;
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -51,7 +52,7 @@ impl Backlog {
         disk: DiskId,
         work: impl FnOnce(&mut BTreeMap<ChunkName, Waiting>) -> T,
     ) -> T {
-        let mut disks = self.disks.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disks = lock(&self.disks);
         work(disks.entry(disk).or_default())
     }
 

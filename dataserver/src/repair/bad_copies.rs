@@ -15,6 +15,7 @@ use crate::node::Node;
 use crate::read::replica_info;
 use quarry_common::ids::{ChunkId, DiskId, ServerId};
 use quarry_common::map::{ClusterMap, MemberState, Row};
+use quarry_common::task;
 use quarry_common::wire::data::{ReplicaInfo, ReplicaState};
 use quarry_common::worker::{Pace, Progress, Unit};
 use quarry_common::{Code, Error, Result};
@@ -154,7 +155,7 @@ async fn suspects(node: &Node, disk: &Disk) -> Vec<ChunkName> {
         let bad = names.into_iter().filter(is_bad);
         bad.map(|(name, _)| name).collect()
     };
-    tokio::task::spawn_blocking(look).await.unwrap_or_default()
+    task::spawn_blocking(look).await.unwrap_or_default()
 }
 
 /// Whether a copy is good, and has the bytes up to `end`.

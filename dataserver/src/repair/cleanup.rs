@@ -20,6 +20,7 @@ use quarry_common::checksum::Crc;
 use quarry_common::erasure::FragmentIndex;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId};
 use quarry_common::map::{ClusterMap, DiskState, MemberState, Row, pg_of, placement};
+use quarry_common::task;
 use quarry_common::wire::data::{ListChunks, ListedChunk, ReplicaInfo, ReplicaState};
 use quarry_common::{Error, Result};
 use std::collections::{BTreeMap, VecDeque};
@@ -254,7 +255,7 @@ async fn clean_up_group(
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work)
+    task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

@@ -10,11 +10,12 @@ use crate::node::Node;
 use quarry_common::ids::{DiskId, Epoch, PgId};
 use quarry_common::map::backfill::{all_before, covers, may_backfill};
 use quarry_common::map::{ClusterMap, DiskState, Member, MemberState, Row};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::balance::MovePace;
 use quarry_common::wire::meta::workers::ClusterActivity;
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A burst starts copies for this long, or until it has this many bytes. Small chunks share their syncs.
@@ -118,7 +119,7 @@ impl Drop for InBurst<'_> {
 
 impl MoveThrottle {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The disks that were down in the leader's latest view.

@@ -1,9 +1,10 @@
 //! Per-disk repair statistics for status reports.
 
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::DiskReport;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// Repair statistics for each disk.
 #[derive(Default)]
@@ -19,7 +20,7 @@ struct OfDisk {
 
 impl RepairStats {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, OfDisk>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// What a disk should have and nobody has, all of it.

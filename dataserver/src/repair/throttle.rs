@@ -1,8 +1,9 @@
 //! Throttles repair traffic while the dataserver is serving clients. Otherwise repair runs at full
 //! speed.
 
+use quarry_common::sync::lock;
 use quarry_common::worker::Pace;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The repair rate while clients read or write. It is an eighth of one disk's bandwidth, so clients
@@ -45,7 +46,7 @@ impl State {
 impl RepairThrottle {
     /// Whether a client has read or written in the last two seconds.
     pub fn has_clients(&self) -> bool {
-        let state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let state = lock(&self.0);
         state.has_clients(Instant::now())
     }
 
@@ -59,14 +60,14 @@ impl RepairThrottle {
 
     /// Records that a client reads or writes.
     pub fn note_client(&self) {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = lock(&self.0);
         state.client_at = Some(Instant::now());
     }
 
     /// Waits until `len` bytes may be copied.
     pub async fn take(&self, len: usize) {
         let wait = {
-            let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = lock(&self.0);
             state.take(len, Instant::now())
         };
         if !wait.is_zero() {

@@ -2,8 +2,9 @@
 
 use crate::disk::ChunkName;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use tokio::sync::watch;
 
 /// Limit on queued chunks. Others are dropped, and the next failed read queues them again.
@@ -19,7 +20,7 @@ pub struct VerifyQueue {
 
 impl VerifyQueue {
     fn lock(&self) -> MutexGuard<'_, BTreeMap<(DiskId, ChunkName), u32>> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     /// A chunk of a disk could not be read, or not be had. Whether there was room for it.

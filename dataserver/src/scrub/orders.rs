@@ -4,10 +4,11 @@ use super::ask;
 use crate::metaservers::Metaservers;
 use crate::node::Node;
 use quarry_common::ids::{DiskId, Version};
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::scrub::{ScrubOp, ScrubOrders, ScrubReply, ScrubReport};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
@@ -48,7 +49,7 @@ pub struct ScrubLink {
 
 impl ScrubLink {
     fn reports(&self) -> MutexGuard<'_, BTreeMap<DiskId, ScrubReport>> {
-        self.reports.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reports)
     }
 
     /// Follows the orders. There are none until a leader at feature level 2 has answered.

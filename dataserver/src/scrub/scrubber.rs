@@ -9,6 +9,7 @@ use crate::metaservers::Metaservers;
 use crate::node::Node;
 use crate::repair::fragments::stored_pools;
 use quarry_common::ids::{DiskId, PoolId};
+use quarry_common::task;
 use quarry_common::wire::meta::scrub::{SLICES, ScrubReport};
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Error, Result};
@@ -44,7 +45,7 @@ pub async fn run(node: Arc<Node>, disk: Disk, metaservers: Metaservers, stop: Ca
     let id = disk.identity().disk;
     let worker = node.workers.register_for_disk("scrub", id, Pace::OnDemand);
     let loading = disk.clone();
-    let load = tokio::task::spawn_blocking(move || loading.load_scrub_progress::<Cursor>());
+    let load = task::spawn_blocking(move || loading.load_scrub_progress::<Cursor>());
     let saved = load.await.ok().flatten().filter(Cursor::is_valid);
     for &(pool, chunk) in saved.iter().flat_map(|cursor| &cursor.unrepaired) {
         node.backlog.add(id, ChunkName { pool, chunk });

@@ -9,6 +9,7 @@ use crate::node::membership::boot_time;
 use quarry_common::ids::{Epoch, ServerId};
 use quarry_common::limits::HEARTBEAT_EVERY;
 use quarry_common::map::{ClusterMap, MapUpdate};
+use quarry_common::task;
 use quarry_common::wire::meta::{Heartbeat, HeartbeatReply, MetaBody, MetaReply};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
@@ -86,7 +87,7 @@ fn note_metaservers(node: &Node, noted: &mut Option<BTreeMap<ServerId, String>>)
     *noted = Some(named.clone());
     for disk in node.disks.all() {
         let (path, named) = (disk.path().to_owned(), named.clone());
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             if let Err(error) = contacts::write(&path, &named) {
                 tracing::warn!("cannot save the metaserver addresses: {error}");
             }
@@ -144,7 +145,7 @@ impl Prober {
     fn begin(&mut self) {
         if self.running.is_none() {
             let work = Arc::clone(&self.work);
-            self.running = Some(tokio::task::spawn_blocking(move || work()));
+            self.running = Some(task::spawn_blocking(move || work()));
         }
     }
 

@@ -25,6 +25,7 @@ use quarry_common::identity::{Identity, PeerName, Role};
 use quarry_common::ids::{DiskId, Epoch, ProcessNumber};
 use quarry_common::net::Dial;
 use quarry_common::net::Endpoint;
+use quarry_common::task;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::{DiskReport, MetaBody, MetaReply, Registered, Registration};
 use quarry_common::{Code, Error, Kind, Result};
@@ -412,7 +413,7 @@ async fn insist(metaservers: &Metaservers, body: MetaBody) -> Result<MetaReply> 
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T> + Send + 'static,
 ) -> Result<T> {
-    tokio::task::spawn_blocking(work)
+    task::spawn_blocking(work)
         .await
         .unwrap_or_else(|error| Err(Error::bug(format!("a disk task failed: {error}"))))
 }

@@ -3,9 +3,10 @@
 use quarry_client::Client;
 use quarry_common::Result;
 use quarry_common::map::ClusterMap;
+use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::wire::meta::GatewayInfo;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 
 /// The [`GatewayInfo::protocol`] of HDFS gateways.
@@ -92,7 +93,7 @@ impl Peers {
 
     /// Returns the live gateways in a stable order, this one among them.
     pub fn live(&self) -> Arc<[Peer]> {
-        Arc::clone(&self.live.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&read_lock(&self.live))
     }
 
     pub fn own(&self) -> Peer {
@@ -114,11 +115,11 @@ impl Peers {
     }
 
     fn update(&self, listed: Vec<GatewayInfo>) {
-        let mut roster = self.roster.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut roster = lock(&self.roster);
         roster.update(&self.own, listed, Instant::now());
         let map = self.client.map();
         let live = roster.known.iter().filter_map(|info| Peer::of(info, &map));
-        *self.live.write().unwrap_or_else(PoisonError::into_inner) = live.collect();
+        *write_lock(&self.live) = live.collect();
     }
 }
 

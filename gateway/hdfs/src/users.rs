@@ -4,12 +4,13 @@ use crate::error::{Class, Result};
 use crate::reload::Reloader;
 use quarry_client::Client;
 use quarry_common::ids::{Gid, Uid};
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::Accounts;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::str::FromStr;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 /// A one-to-one map between ids and names.
 #[derive(Debug, Default)]
@@ -117,8 +118,7 @@ impl Users {
 
     /// Returns the same allocation until an account, a group or a revocation changes.
     pub fn directory(&self) -> Arc<Directory> {
-        let directory = self.directory.read();
-        Arc::clone(&directory.unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&read_lock(&self.directory))
     }
 
     pub async fn reload(&self) -> quarry_common::Result<()> {
@@ -126,8 +126,7 @@ impl Users {
             let accounts = self.client.accounts().await?;
             if accounts != self.directory().accounts {
                 let new = Arc::new(Directory::new(accounts));
-                let directory = self.directory.write();
-                *directory.unwrap_or_else(PoisonError::into_inner) = new;
+                *write_lock(&self.directory) = new;
             }
             Ok(())
         };

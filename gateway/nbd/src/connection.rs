@@ -5,10 +5,11 @@ use crate::gateway::Gateway;
 use crate::handshake::{self, Attachment};
 use crate::listener::{Admission, Listener, Stream};
 use crate::transmission::Session;
+use quarry_common::sync::lock;
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{sleep, timeout};
@@ -40,7 +41,7 @@ pub(crate) async fn accept(gateway: Arc<Gateway>, mut listener: Listener) {
 
 fn warn_refused(peer: &str, why: impl Display) {
     static WARNED_AT: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut warned_at = WARNED_AT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut warned_at = lock(&WARNED_AT);
     if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
         *warned_at = Some(Instant::now());
         tracing::warn!("refused {peer}: {why}");

@@ -1,7 +1,8 @@
 //! A gateway's Prometheus metrics and readiness.
 
+use quarry_common::sync::lock;
 use quarry_monitor::{BoxFuture, Counter, RequestMetrics, Samples, Source, catalog};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A gateway is not ready after this long without an answer from the cluster. It outlasts an election.
@@ -41,8 +42,7 @@ impl Metrics {
     }
 
     fn reached_at(&self) -> MutexGuard<'_, Instant> {
-        let locked = self.reached_at.lock();
-        locked.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reached_at)
     }
 }
 

@@ -1,6 +1,7 @@
 //! TLS with client certificates, from files that are reloaded without a restart.
 
 use quarry_common::identity::Identity;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, input_file};
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
@@ -9,7 +10,7 @@ use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
 use rustls::{RootCertStore, ServerConfig};
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio_rustls::TlsAcceptor;
 
 /// The PEM files of a gateway that requires TLS.
@@ -114,6 +115,6 @@ impl Tls {
     }
 
     fn current(&self) -> MutexGuard<'_, Arc<ServerConfig>> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current)
     }
 }

@@ -11,7 +11,7 @@ use crate::listener::Stream;
 use crate::protocol::commands::{Answer, Command, Failure, HEADER_LEN, Request};
 use bytes::{BufMut, Bytes};
 use quarry_common::Error;
-use quarry_common::task::{Stop, poll_once};
+use quarry_common::task::{self, Stop, poll_once};
 use std::io::{self, ErrorKind, IoSlice};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -177,7 +177,7 @@ impl Session {
         });
         // The volume then sees reads in their order of arrival, which its read-ahead needs.
         if poll_once(rest.as_mut()).is_pending() {
-            tokio::spawn(rest);
+            task::spawn(rest);
         }
     }
 

@@ -4,6 +4,7 @@ use super::AuditStats;
 use super::notice::{Gap, Notice, Reason};
 use crate::state::audit::{Position, Records, Sink};
 use quarry_common::ids::Version;
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::{Code, Error, Result};
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -85,7 +86,7 @@ impl Queue {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Moves everything that is queued into `empty`, and reuses its buffer.

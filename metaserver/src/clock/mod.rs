@@ -16,9 +16,10 @@ use crate::state::records::NumberRecord;
 use crate::state::txn::load;
 use quarry_common::Result;
 use quarry_common::ids::Version;
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 
 /// One metaserver's view of the cluster's time. Followers maintain it too, so it is right when they are elected.
@@ -132,11 +133,11 @@ impl ClusterClock {
 }
 
 fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    lock.read().unwrap_or_else(PoisonError::into_inner)
+    read_lock(&lock)
 }
 
 fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
+    write_lock(&lock)
 }
 
 fn nanos(duration: Duration) -> i64 {

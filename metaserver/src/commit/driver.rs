@@ -5,10 +5,11 @@ use super::protocol::{Horizon, Protocol, TxnId};
 use crate::intershard::Host;
 use crate::state::commit::{Command, RESERVED_AT_ONCE, Response};
 use quarry_common::ids::Version;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
 use std::ops::Range;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The most transactions that a leader coordinates at once.
 const RUNNING_MAX: usize = 1_024;
@@ -92,7 +93,7 @@ impl Driver {
     }
 
     pub(super) fn numbers(&self) -> MutexGuard<'_, Numbers> {
-        self.numbers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.numbers)
     }
 
     /// Numbers a new transaction.

@@ -5,11 +5,12 @@ use super::overlay::is_empty_range;
 use super::{Batch, Family, Kv, KvRead, Visit};
 use bytes::Bytes;
 use quarry_common::checksum::Crc;
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 type Map = BTreeMap<Bytes, Bytes>;
 
@@ -37,11 +38,7 @@ impl Memory {
 
     /// What would be found after a power cut: the state as of the last flush.
     pub fn after_power_cut(&self) -> Memory {
-        let flushed = self
-            .flushed
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let flushed = read_lock(&self.flushed).clone();
         Memory {
             now: RwLock::new(flushed.clone()),
             flushed: RwLock::new(flushed),
@@ -49,10 +46,7 @@ impl Memory {
     }
 
     fn image(&self) -> Image {
-        self.now
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        read_lock(&self.now).clone()
     }
 }
 
@@ -93,10 +87,7 @@ impl KvRead for Image {
 
 impl KvRead for Memory {
     fn get(&self, family: Family, key: &[u8]) -> Result<Option<Bytes>> {
-        self.now
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(family, key)
+        read_lock(&self.now).get(family, key)
     }
 
     fn scan(&self, family: Family, from: &[u8], to: Option<&[u8]>, visit: Visit<'_>) -> Result<()> {
@@ -110,10 +101,7 @@ impl KvRead for Memory {
         low: &[u8],
         high: Bound<&[u8]>,
     ) -> Result<Option<(Bytes, Bytes)>> {
-        self.now
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .last_before(family, low, high)
+        read_lock(&self.now).last_before(family, low, high)
     }
 }
 
@@ -123,7 +111,7 @@ impl Kv for Memory {
     }
 
     fn write(&self, batch: &Batch) -> Result<()> {
-        let mut now = self.now.write().unwrap_or_else(PoisonError::into_inner);
+        let mut now = write_lock(&self.now);
         for change in &batch.changes {
             let map = Arc::make_mut(&mut now.0[change.family.index()]);
             match &change.value {
@@ -136,7 +124,7 @@ impl Kv for Memory {
 
     fn flush(&self) -> Result<()> {
         let image = self.image();
-        *self.flushed.write().unwrap_or_else(PoisonError::into_inner) = image;
+        *write_lock(&self.flushed) = image;
         Ok(())
     }
 
@@ -162,8 +150,8 @@ impl Kv for Memory {
 
     fn import(&self, from: &Path) -> Result<()> {
         let image = read_dump(from)?;
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = image.clone();
-        *self.flushed.write().unwrap_or_else(PoisonError::into_inner) = image;
+        *write_lock(&self.now) = image.clone();
+        *write_lock(&self.flushed) = image;
         Ok(())
     }
 

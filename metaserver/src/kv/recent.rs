@@ -14,10 +14,11 @@ mod tests;
 use super::{Batch, Family, Kv, KvRead, Visit};
 use bytes::Bytes;
 use quarry_common::Result;
+use quarry_common::sync::{read_lock, write_lock};
 use records::Records;
 use std::ops::Bound;
 use std::path::Path;
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 /// A store with a cache of its recent reads and writes. Code that writes to the underlying store directly must call
 /// [`Recent::forget`].
@@ -42,7 +43,7 @@ struct Current {
 
 impl Cache {
     fn current(&self) -> RwLockReadGuard<'_, Current> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.0)
     }
 
     fn revision(&self) -> Arc<Revision> {
@@ -70,7 +71,7 @@ impl Cache {
 
     /// Makes `view` the newest revision. It differs from the previous one by `batch`, or by anything if there is none.
     fn advance(&self, view: Box<dyn KvRead>, batch: Option<&Batch>) {
-        let mut current = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = write_lock(&self.0);
         let number = current.revision.number + 1;
         let previous =
             std::mem::replace(&mut current.revision, Arc::new(Revision { number, view }));

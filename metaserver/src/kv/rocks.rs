@@ -9,6 +9,7 @@ pub(super) mod read_only;
 use super::{Batch, Family, Kv, KvRead, Visit, blocking, io_error, rocks_error};
 use bytes::Bytes;
 use quarry_common::durable::sync_directory;
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::{Code, Error, Result};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{
@@ -20,7 +21,7 @@ use std::fs;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{Arc, RwLock, RwLockReadGuard};
 
 /// The tunable options of the RocksDB backend.
 #[derive(Clone, Debug)]
@@ -121,7 +122,7 @@ impl Rocks {
     }
 
     fn current(&self) -> RwLockReadGuard<'_, Arc<Generation>> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.current)
     }
 }
 
@@ -500,7 +501,7 @@ impl Kv for Rocks {
             .map_err(|error| io_error(&place, "cannot be created", error))?;
         sync_parent(&place)?;
         let imported = Arc::new(Generation::open(&self.dir, number, &self.options)?);
-        let mut current = self.current.write().unwrap_or_else(PoisonError::into_inner);
+        let mut current = write_lock(&self.current);
         let replaced = std::mem::replace(&mut *current, imported);
         drop(current);
         replaced.dir.replaced.store(true, Ordering::Release);

@@ -7,8 +7,9 @@ use super::key_map::KeyMap;
 use super::{Batch, Change, Family, Kv, KvRead, Visit};
 use bytes::Bytes;
 use quarry_common::Result;
+use quarry_common::sync::lock;
 use std::ops::Bound;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The limits on the changes and bytes that were added since the last write, not counting the last batch.
 const CHANGES_MAX: usize = 16 << 10;
@@ -58,7 +59,7 @@ impl<'a> WriteBuffer<'a> {
     }
 
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pending)
     }
 
     /// Adds a batch. It reaches the store whole, and not before the earlier ones.

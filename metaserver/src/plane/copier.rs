@@ -7,10 +7,11 @@ use crate::state::command::Action;
 use crate::state::copies::{self, Change, Page, Stamp, Update};
 use quarry_common::ids::{ShardId, Version};
 use quarry_common::limits::SHARDS_MAX;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// A leader's in-memory state for sending or receiving copies.
 #[derive(Debug, Default)]
@@ -88,7 +89,7 @@ impl Copier {
     }
 
     fn sending(&self) -> MutexGuard<'_, BTreeMap<ShardId, Update>> {
-        self.sending.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.sending)
     }
 }
 

@@ -2,8 +2,9 @@
 
 use super::types::{LogId, NodeId};
 use openraft::Vote;
+use quarry_common::sync::lock;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// The log is not kept for a member that has acknowledged nothing for this long. A restart takes less.
@@ -106,10 +107,6 @@ impl Acknowledged {
         }
         needed
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -9,6 +9,7 @@ use super::group::failed;
 use super::types::{NodeId, Pending, Types};
 use openraft::BasicNode;
 use openraft::error::{CheckIsLeaderError, RaftError};
+use quarry_common::task;
 use quarry_common::{Code, Error, Result};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -30,7 +31,7 @@ impl Barrier {
         pass: impl Fn() -> Pending<'static, ()> + Send + Sync + 'static,
     ) -> Barrier {
         let (queue, mut waiting) = mpsc::channel::<oneshot::Sender<Result<()>>>(WAITING_MAX);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut readers = Vec::new();
             while waiting.recv_many(&mut readers, WAITING_MAX).await > 0 {
                 let passed = pass().await;

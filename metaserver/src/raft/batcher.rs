@@ -9,6 +9,7 @@
 use super::entry::{COMMAND_LEN_MAX, ENTRY_COMMANDS_MAX, Entry, decode_answers};
 use super::types::Pending;
 use bytes::Bytes;
+use quarry_common::task;
 use quarry_common::{Code, Error, Result};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -70,7 +71,7 @@ impl Batcher {
 
     fn holding_for(hold: Duration, log: Arc<dyn Propose>, clock: Clock) -> Batcher {
         let (queue, waiting) = mpsc::channel(WAITING_MAX);
-        tokio::spawn(pack(waiting, hold, log, clock));
+        task::spawn(pack(waiting, hold, log, clock));
         Batcher {
             queue,
             room: Arc::new(Semaphore::new(WAITING_LEN_MAX)),

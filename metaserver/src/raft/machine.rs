@@ -12,10 +12,11 @@ use crate::kv::{Batch, Family, Kv, KvRead, WriteBuffer};
 use bytes::Bytes;
 use openraft::storage::RaftStateMachine;
 use openraft::{BasicNode, EntryPayload, OptionalSend, RaftSnapshotBuilder, StorageIOError};
+use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Serialize, de::DeserializeOwned};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 const VERSION: u8 = 1;
 /// Key in [`Family::System`]: the id of the last applied entry. Its format version is the feature level. Every release
@@ -144,7 +145,7 @@ impl Machine {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, ()> {
-        self.applying.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.applying)
     }
 
     /// Applies entries and returns their replies.

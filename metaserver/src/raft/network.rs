@@ -19,11 +19,12 @@ use openraft::{BasicNode, EntryPayload, OptionalSend, Vote};
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ClusterId, ServerId, ShardId};
 use quarry_common::net::{Dial, Endpoint, Peer, Peers, StreamType};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
 use std::future::Future;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The limit on the bytes of one append request: enough to amortize a sync. A longer entry is sent alone.
@@ -160,7 +161,7 @@ impl Link {
     /// leader that cannot commit anything until the connection times out, many election timeouts later. So the
     /// connection is closed, and a new one needs both directions to work.
     fn handle_late(&self, to: ServerId, peer: &Peer, deaf_after: Duration) {
-        let mut late = self.late.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut late = lock(&self.late);
         if peer.is_closed() {
             late.remove(&to);
             return;

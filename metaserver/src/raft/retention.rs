@@ -12,8 +12,9 @@ use super::types::Types;
 use crate::kv::DiskSpace;
 use openraft::ServerState;
 use quarry_common::Result;
+use quarry_common::sync::lock;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch::error::RecvError;
 
@@ -135,7 +136,7 @@ impl Retention {
     /// Raft has stopped.
     pub(super) async fn purge(&self) -> Result<()> {
         let last = {
-            let mut policy = self.policy.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut policy = lock(&self.policy);
             policy.purge_through(&self.log_state())
         };
         match last {

@@ -9,12 +9,13 @@ use super::types::{SnapshotMeta, Types};
 use crate::kv::{Kv, io_error};
 use quarry_common::checksum::Crc;
 use quarry_common::durable::sync_directory;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use std::fs;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 const VERSION: u8 = 1;
 const BUILDING: &str = "building";
@@ -267,8 +268,4 @@ fn remove(path: &Path) -> Result<()> {
         }
         _ => Ok(()),
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -9,6 +9,7 @@ use crate::state::command::Action;
 use crate::state::map_state::balance::{Change, is_paused, pace};
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::map::{ClusterMap, DiskState};
+use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::balance::{
@@ -17,7 +18,7 @@ use quarry_common::wire::meta::balance::{
 use quarry_common::worker::{Pace, Progress, Unit, Worker};
 use quarry_common::{Code, Result};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The interval between updates of the progress, and between attempts after an error.
@@ -39,7 +40,7 @@ struct State {
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// The distribution of the pools. It visits every group, so it is kept until the map changes.

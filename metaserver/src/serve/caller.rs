@@ -10,11 +10,12 @@ use quarry_common::identity::{PeerName, Revocations, Role};
 use quarry_common::ids::{InodeId, ServerId, SessionId};
 use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
 use quarry_common::net::Connection;
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::token::{CertificateHash, OpenFileToken};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Code, Error, Result};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 /// The other end of a connection, from its certificate.
 #[derive(Debug)]
@@ -154,7 +155,7 @@ impl Service {
     /// The current account of a peer. This costs one point read unless the accounts have changed.
     fn account_of(&self, peer: &Peer) -> Result<Arc<Account>> {
         let changes = accounts::changes(&*self.kv)?;
-        let cached = peer.account.read().unwrap_or_else(PoisonError::into_inner);
+        let cached = read_lock(&peer.account);
         if let Some(account) = cached.as_ref().filter(|known| known.changes == changes) {
             return Ok(Arc::clone(account));
         }
@@ -177,7 +178,7 @@ impl Service {
             user,
             protected,
         });
-        *peer.account.write().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&account));
+        *write_lock(&peer.account) = Some(Arc::clone(&account));
         Ok(account)
     }
 

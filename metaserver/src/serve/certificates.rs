@@ -8,6 +8,7 @@ use crate::state::command::Action;
 use crate::state::map_state::users;
 use quarry_common::identity::{Credential, Role, Stage, Validity};
 use quarry_common::ids::Version;
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::Revision;
@@ -88,7 +89,7 @@ impl Service {
     pub(super) fn note_certificate(self: &Arc<Self>, peer: &Peer) -> Result<()> {
         if let Some(action) = self.recording(peer.connection.peer_credential())? {
             let service = Arc::clone(self);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Err(error) = service.propose(Version::default(), action).await {
                     tracing::debug!(%error, "cannot record a certificate");
                 }

@@ -9,10 +9,11 @@ use quarry_common::limits::{INVALIDATION_TIMEOUT, REQUESTS_IN_FLIGHT_MAX};
 use quarry_common::net::{
     self, BulkReader, Connection, Endpoint, RecvStream, SendStream, StreamType,
 };
+use quarry_common::sync::lock;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result, trace};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 
 /// Accepts connections until the endpoint is closed. `serving` and `raft` are those of shard 0.
 pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
@@ -41,7 +42,7 @@ impl Router {
     /// The destination in a shard other than shard 0, if that runs in this process.
     fn other(&self, shard: ShardId) -> Option<Destination> {
         let service = self.first.replica(shard)?;
-        let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut others = lock(&self.others);
         if let Some((of, peer)) = others.get(&shard)
             && of.as_ptr() == Arc::as_ptr(&service)
         {

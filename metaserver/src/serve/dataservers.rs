@@ -8,12 +8,13 @@ use crate::state::command::{Action, Reply};
 use crate::state::map_state::keys::keys_of;
 use quarry_common::config::values;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{
     Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
 };
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The limit on groups per backfill report, which becomes one command of about 100 KiB.
@@ -35,7 +36,7 @@ struct Introducing<'a> {
 
 impl<'a> Introducing<'a> {
     fn begin(all: &'a BeingIntroduced, server: ServerId) -> Result<Introducing<'a>> {
-        let mut known = all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&all);
         if !known.insert(server) {
             let text = format!("dataserver {server} is already connecting");
             return Err(Error::new(Code::Overloaded, text));
@@ -46,7 +47,7 @@ impl<'a> Introducing<'a> {
 
 impl Drop for Introducing<'_> {
     fn drop(&mut self) {
-        let mut known = self.all.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = lock(&self.all);
         known.remove(&self.server);
     }
 }

@@ -13,6 +13,7 @@ use crate::state::keys;
 use crate::state::records::ChunkRecord;
 use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, PoolId, Version};
+use quarry_common::task;
 use quarry_common::token::{Access, Capability};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::CodedChunk;
@@ -92,7 +93,7 @@ impl Recounts {
 
     fn drop_when_abandoned(&self, number: u64) {
         let jobs = Arc::downgrade(&self.0);
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 tokio::time::sleep(ABANDONED_AFTER / 4).await;
                 let Some(jobs) = jobs.upgrade() else { return };

@@ -9,12 +9,13 @@ use crate::state::accounts;
 use crate::state::map_state::users;
 use quarry_common::identity::Role;
 use quarry_common::ids::{KeyNumber, Uid};
+use quarry_common::sync::lock;
 use quarry_common::token::Key;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// A gateway is listed for this long after its last announcement.
@@ -70,7 +71,7 @@ fn check_labels(labels: &[&str]) -> Result<()> {
 
 impl Service {
     fn gateways(&self) -> MutexGuard<'_, Gateways> {
-        self.gateways.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.gateways)
     }
 
     pub(super) async fn gateway(&self, peer: &Peer, op: GatewayOp) -> Result<GatewayReply> {

@@ -7,9 +7,10 @@ use crate::state::apply::{AppliedCommand, Listener};
 use crate::state::delegation::Table;
 use quarry_common::limits::INVALIDATION_TIMEOUT;
 use quarry_common::net::{BulkReader, BulkWriter, SendStream};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::PushReply;
 use quarry_common::{Code, Error, Result};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -23,7 +24,7 @@ pub struct Invalidations {
 impl Invalidations {
     /// The table. Not to be held across an await.
     pub(super) fn table(&self) -> MutexGuard<'_, InvalidationTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 }
 

@@ -15,10 +15,11 @@ use crate::state::session;
 use quarry_common::ids::{RequestNumber, SessionId};
 use quarry_common::limits::LOCK_WAIT;
 use quarry_common::net::{Connection, nobody_there};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{LockWait, MetaReply, Op};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
@@ -49,13 +50,11 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
 
 impl Service {
     fn waiting(&self) -> MutexGuard<'_, LockQueues> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.waiting)
     }
 
     fn client_liveness(&self) -> MutexGuard<'_, ClientLiveness<Connection>> {
-        self.client_liveness
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.client_liveness)
     }
 
     /// Refuses a lock that can not be had now: programs that ask again and again shall not fill the log. The request is under way

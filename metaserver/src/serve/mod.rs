@@ -82,6 +82,7 @@ use quarry_common::identity::{Authority, Identity};
 use quarry_common::ids::{KeyNumber, Version};
 use quarry_common::map::ClusterMap;
 use quarry_common::net::{Connection, Dial, Endpoint};
+use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::token::Key;
 use quarry_common::trace::{self, Phase};
 use quarry_common::version::FeatureLevel;
@@ -89,7 +90,7 @@ use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, MutexGuard, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -291,27 +292,23 @@ impl Service {
 
     /// The map as of the last change that this metaserver has seen.
     pub(crate) fn map(&self) -> Arc<ClusterMap> {
-        Arc::clone(&self.map.read().unwrap_or_else(PoisonError::into_inner))
+        Arc::clone(&read_lock(&self.map))
     }
 
     pub(crate) fn capability_key(&self) -> Result<Key> {
-        let key = self
-            .capability_key
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let key = read_lock(&self.capability_key).clone();
         key.ok_or_else(|| Error::bug("the state has no capability key"))
     }
 
     pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
-        self.leases.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.leases)
     }
 
     pub(crate) fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.health)
     }
 }
 
 fn write<T>(lock: &RwLock<T>) -> std::sync::RwLockWriteGuard<'_, T> {
-    lock.write().unwrap_or_else(PoisonError::into_inner)
+    write_lock(&lock)
 }

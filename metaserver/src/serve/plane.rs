@@ -13,10 +13,11 @@ use crate::state::{shards, undelete};
 use bytes::Bytes;
 use quarry_common::identity::Role;
 use quarry_common::ids::{PoolId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::Op;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// The interval at which a shard asks for changes. A request that depends on a newer one fetches it at once.
@@ -94,8 +95,7 @@ impl Service {
     pub(super) async fn catch_up(&self) -> Result<()> {
         let fetched = self.copies.copier.catch_up(self).await;
         let stamp = copies::stamp(&*self.kv)?;
-        let loaded = self.copies.loaded.lock();
-        let mut loaded = loaded.unwrap_or_else(PoisonError::into_inner);
+        let mut loaded = lock(&self.copies.loaded);
         if *loaded != stamp {
             self.load_map()?;
             *loaded = stamp;

@@ -10,6 +10,8 @@ use crate::state::scrub;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, Version};
 use quarry_common::map::DiskState;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::data::inspect::Inspect;
@@ -19,7 +21,7 @@ use quarry_common::wire::meta::scrub::{
 use quarry_common::wire::meta::{CodedChunk, Liveness};
 use quarry_common::{Code, Result, codec};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How long a report counts as current. Dataservers report every second.
@@ -49,7 +51,7 @@ impl ScrubReports {
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, (ScrubReport, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 }
 
@@ -119,7 +121,7 @@ impl Service {
                 let request = codec::encode(&DataRequest::Inspect(Inspect::Wake));
                 peer.requests.call(request.into(), WAKE_WAIT).await
             };
-            tokio::spawn(tokio::time::timeout(WAKE_WAIT, Box::pin(wake)));
+            task::spawn(tokio::time::timeout(WAKE_WAIT, Box::pin(wake)));
         }
     }
 

@@ -6,12 +6,14 @@ use super::Service;
 use quarry_common::identity::{Credential, PeerName};
 use quarry_common::ids::ServerId;
 use quarry_common::net::Dial;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::version::Build;
 use quarry_common::wire::meta::servers::{Handshake, ServerInfo, ServerRole, Servers};
 use quarry_common::{Code, Error, Result};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, watch};
 
@@ -53,7 +55,7 @@ impl Survey {
     }
 
     fn probes(&self) -> MutexGuard<'_, HashMap<Key, Probe>> {
-        self.probes.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.probes)
     }
 
     /// The servers whose latest handshake failed because one side refused the other's certificate.
@@ -88,7 +90,7 @@ impl Survey {
             return false;
         }
         let (survey, dial, address) = (Arc::clone(self), dial.clone(), server.address.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _permit = survey.permits.acquire().await;
             let began_at = Instant::now();
             let result = dial.anew(&name, &address).await;

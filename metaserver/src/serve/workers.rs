@@ -6,6 +6,7 @@ use crate::state::map_state::balance;
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::ServerId;
 use quarry_common::net::MetaCall;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::wire::meta::workers::{
     ClusterActivity, REPORT_EVERY, ServerReport, ServerWorkers, TEXT_LEN_MAX, Traffic,
@@ -15,7 +16,7 @@ use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Error, Result};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::{Arc, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A page ends with the server that brings it to this many workers. With the longest texts it still fits a message.
@@ -84,8 +85,7 @@ pub(crate) async fn report_workers(service: Arc<Service>) {
 
 impl Service {
     fn reports(&self) -> MutexGuard<'_, Reports> {
-        let reports = self.worker_reports.lock();
-        reports.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.worker_reports)
     }
 
     /// Whether any dataserver has served clients lately. Only the leader of shard 0 knows.

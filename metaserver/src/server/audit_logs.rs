@@ -5,11 +5,12 @@
 use crate::audit::{AuditLog, Queue, Retention};
 use crate::config::MetaserverConfig;
 use quarry_common::ids::{ClusterId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// The open logs. Dropping this flushes them.
 pub(super) struct AuditLogs {
@@ -47,7 +48,7 @@ impl AuditLogs {
         if shard != ShardId::FIRST {
             path.as_mut_os_string().push(format!(".shard-{shard}"));
         }
-        let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut open = lock(&self.open);
         let log = match open.entry(shard) {
             Entry::Occupied(log) => log.into_mut(),
             Entry::Vacant(place) => {

@@ -4,7 +4,7 @@
 use super::alarm::Alarm;
 use crate::raft::{Finding, Inspection};
 use quarry_common::ids::{ServerId, ShardId};
-use quarry_common::task::Stop;
+use quarry_common::task::{self, Stop};
 use quarry_common::worker::{Pace, Progress, Unit, Worker, Workers};
 use quarry_common::{Code, Error, Result};
 use std::ops::ControlFlow;
@@ -60,7 +60,7 @@ impl Verifier {
         while verifier.stop.sleep(rest).await {
             let began = Instant::now();
             let passing = Arc::clone(&verifier);
-            let Ok(passed) = tokio::task::spawn_blocking(move || passing.pass()).await else {
+            let Ok(passed) = task::spawn_blocking(move || passing.pass()).await else {
                 return;
             };
             verifier.worker.set_progress(None);

@@ -4,10 +4,11 @@
 use crate::state::delegation::Table;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::delegation::RECALL_READ_WAIT;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 use tokio::sync::Notify;
 
@@ -41,7 +42,7 @@ impl Inner {
 
 impl Recalls {
     fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner)
     }
 
     fn update(&self, mut inner: MutexGuard<'_, Inner>, table: Arc<Table>, is_written: bool) {

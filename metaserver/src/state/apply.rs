@@ -28,9 +28,10 @@ use crate::raft::entry::{Entry, encode_answers};
 use bytes::Bytes;
 use mutation::mutate;
 use quarry_common::ids::{Epoch, RequestNumber, SessionId, Version};
+use quarry_common::sync::lock;
 use quarry_common::version::FeatureLevel;
 use quarry_common::{Error, Result, codec};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// How far a command's version may run ahead of the clock because the client has seen a higher version: one hour. The
 /// clocks of shards differ by less, so a higher value is false and would waste versions.
@@ -92,7 +93,7 @@ impl Machine {
     }
 
     fn journal(&self) -> MutexGuard<'_, Option<Box<Journal>>> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.journal)
     }
 
     /// Gives the transaction of an entry a journal, if there is an audit log.
@@ -115,22 +116,19 @@ impl Machine {
     }
 
     fn ran(&self) -> MutexGuard<'_, Vec<AppliedCommand>> {
-        self.ran.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ran)
     }
 
     fn delegations(&self) -> MutexGuard<'_, delegation::Cache> {
-        let cache = self.delegations.lock();
-        cache.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.delegations)
     }
 
     fn shard(&self) -> MutexGuard<'_, Option<(Version, ShardState)>> {
-        self.shard.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.shard)
     }
 
     fn snapshots(&self) -> MutexGuard<'_, Arc<Table>> {
-        self.snapshots
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.snapshots)
     }
 }
 

@@ -5,9 +5,10 @@ use super::message::{self, Request, Response, unexpected};
 use crate::intershard::Host;
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::sync::lock;
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// A leader reserves at least this many ids at once, so that few transactions wait for that log entry.
 const RESERVED_MIN: u32 = 256;
@@ -74,7 +75,7 @@ impl Pool {
     }
 
     fn take_spare(&self, shard: ShardId, count: u64) -> Option<Range<u64>> {
-        let mut spare = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = lock(&self.0);
         let left = spare.get_mut(&shard);
         let left = left.filter(|left| left.start + count <= left.end)?;
         left.start += count;
@@ -82,7 +83,7 @@ impl Pool {
     }
 
     fn refill(&self, shard: ShardId, ids: Range<u64>) {
-        let mut spare = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spare = lock(&self.0);
         spare.insert(shard, ids);
     }
 }

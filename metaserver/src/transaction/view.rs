@@ -12,11 +12,12 @@ use crate::state::txn::load;
 use bytes::Bytes;
 use quarry_common::ids::{ChunkId, InodeId, SessionId, ShardId};
 use quarry_common::limits::SHARDS_MAX;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Bound, ControlFlow};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The reads of a dry run.
 #[derive(Debug, Default)]
@@ -72,7 +73,7 @@ impl<'a> View<'a> {
     }
 
     fn reads(&self) -> MutexGuard<'_, Reads> {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reads)
     }
 
     fn owner(&self, family: Family, key: &[u8]) -> Owner {

@@ -3,9 +3,10 @@
 //! At a limit, a new connection replaces the oldest one that has not finished its handshake. A flood of silent
 //! connections therefore displaces itself, and keeps out no real client.
 
+use quarry_common::sync::lock;
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Default)]
@@ -50,7 +51,7 @@ impl Slots {
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.table)
     }
 
     /// Returns `None` if established connections fill a limit.

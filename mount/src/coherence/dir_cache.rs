@@ -9,8 +9,9 @@
 
 use crate::state::listing::Entries;
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::sync::lock;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Limit on the entries of all cached listings of closed directories: 15 MB.
 const ENTRIES_MAX: usize = 1 << 16;
@@ -64,7 +65,7 @@ pub struct Claim {
 
 impl DirCache {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Claims a directory's pages at `opendir`, unless another handle has them. Also returns the

@@ -1,8 +1,9 @@
 //! Reference counts that mark directories as busy or stale while any guard is alive.
 
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 /// A reference count per directory.
@@ -21,7 +22,7 @@ pub struct DirRef {
 
 impl DirRefCounts {
     fn dirs(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
-        self.dirs.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.dirs)
     }
 
     /// Takes a reference to one or two directories.

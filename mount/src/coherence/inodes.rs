@@ -4,11 +4,12 @@
 use crate::coherence::eviction::InodeCache;
 use fuser::INodeNo;
 use quarry_common::ids::{Gid, InodeId, Uid, Version};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The time within which a caller has processed a reply, even on a busy machine.
@@ -121,7 +122,7 @@ impl InodeTable {
     }
 
     fn cached(&self) -> MutexGuard<'_, InodeCache<InodeId, CachedInode>> {
-        self.cached.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.cached)
     }
 
     fn swapped(&self, number: u64) -> u64 {

@@ -19,6 +19,7 @@ use crate::state::MountState;
 use fuser::{INodeNo, Notifier};
 use quarry_client::{BoxFuture, InvalidationHandler, Names as CachedNames, OwnChange};
 use quarry_common::ids::InodeId;
+use quarry_common::task;
 use quarry_common::wire::meta::{Changes, SEARCH_RIGHT};
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -96,7 +97,7 @@ impl MountState {
         else {
             return;
         };
-        let dropping = tokio::task::spawn_blocking(move || notifier.inval_attributes(number));
+        let dropping = task::spawn_blocking(move || notifier.inval_attributes(number));
         if let Ok(Ok(Ok(_))) = timeout(INVALIDATE_TIMEOUT, dropping).await {
             return;
         }

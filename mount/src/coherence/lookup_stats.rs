@@ -2,10 +2,11 @@
 
 use crate::state::listing::PAGE_ENTRIES;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use std::collections::hash_map::RandomState;
 use std::collections::{HashMap, HashSet};
 use std::hash::BuildHasher;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Limit on tracked names, and on tracked directories: 500 KB.
 const TRACKED_MAX: usize = 1 << 14;
@@ -27,7 +28,7 @@ impl LookupStats {
     /// Records a missing name and returns whether this is its first miss. A hash collision costs
     /// one extra request.
     pub fn is_new(&self, parent: InodeId, name: &[u8]) -> bool {
-        let mut missed = self.missed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut missed = lock(&self.missed);
         if missed.len() >= TRACKED_MAX {
             missed.clear();
         }
@@ -37,7 +38,7 @@ impl LookupStats {
     /// Records a lookup in a directory of `entries` entries. Returns whether lookups have become so
     /// frequent that listing the directory is cheaper.
     pub fn should_list(&self, dir: InodeId, entries: u64) -> bool {
-        let mut dirs = self.lookups.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut dirs = lock(&self.lookups);
         if dirs.len() >= TRACKED_MAX {
             dirs.clear();
         }

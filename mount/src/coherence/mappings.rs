@@ -8,10 +8,11 @@ use crate::fs::open::OpenFile;
 use crate::fuse::errno::FsResult;
 use crate::state::MountState;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::Attr;
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Counts the opens of each file through which it can be mapped for writing. A mapping keeps its open alive.
 #[derive(Debug, Default)]
@@ -25,7 +26,7 @@ pub struct Mappable {
 
 impl MappableFiles {
     fn lock(&self) -> MutexGuard<'_, HashMap<InodeId, u32>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Registers an open for reading and writing.

@@ -8,9 +8,11 @@
 use crate::coherence::inodes::InodeTable;
 use fuser::Notifier;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use std::collections::HashMap;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -133,7 +135,7 @@ impl Drop for ReadGuard {
             && Handle::try_current().is_ok()
         {
             let (page_invalidator, inode) = (self.page_invalidator.clone(), self.inode);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 // Another read of these pages may have started.
                 page_invalidator.invalidate_pages(inode, range, true).await;
                 drop(waiting);
@@ -158,7 +160,7 @@ impl PageInvalidator {
     }
 
     fn reads(&self) -> MutexGuard<'_, Reads> {
-        self.reads.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.reads)
     }
 
     /// Registers a read by the kernel.

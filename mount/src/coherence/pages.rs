@@ -23,6 +23,7 @@ use crate::coherence::page_invalidator::{ALL, PAGE_LEN};
 use crate::state::MountState;
 use quarry_common::error::Code;
 use quarry_common::ids::{InodeId, ShardId};
+use quarry_common::task;
 use quarry_common::wire::meta::Attr;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -152,7 +153,7 @@ impl MountState {
             timeout(PAGES_TIMEOUT, dropping).await.ok();
         }
         let page_invalidator = self.page_invalidator.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             // A partially written page may stay locked until the write's reply arrives.
             sleep(REPLY_DELAY).await;
             for part in parts.into_iter().filter(|part| !part.is_empty()) {

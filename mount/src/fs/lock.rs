@@ -8,8 +8,9 @@ use fuser::{Errno, FileHandle, LockOwner};
 use quarry_client::SharedFile;
 use quarry_common::ids::{self, Version};
 use quarry_common::locks::{END, LockKind, LockMode};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, Lock};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::oneshot;
 
@@ -76,7 +77,7 @@ impl LockRequest {
 
 impl OpenFile {
     fn lockers(&self) -> std::sync::MutexGuard<'_, std::collections::BTreeSet<ids::LockOwner>> {
-        self.lockers.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lockers)
     }
 
     /// Releases locks when the last descriptor closes: the whole-file lock, whose owner the kernel

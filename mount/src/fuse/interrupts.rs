@@ -6,10 +6,11 @@
 //! killed. The mount polls for that from the first signal on.
 
 use fuser::RequestId;
+use quarry_common::sync::lock;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use std::collections::{HashMap, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -51,7 +52,7 @@ pub struct PendingRequest {
 
 impl Interrupts {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Registers a request of the thread `pid`. Call this before reading the next request.

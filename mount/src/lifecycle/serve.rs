@@ -23,6 +23,7 @@ use crate::state::{Atimes, MountState};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options, WritebackCache};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task;
 use quarry_common::wire::meta::FileKind;
 use quarry_monitor::Exporter;
 use rustix::io::Errno;
@@ -182,7 +183,7 @@ pub async fn mount_with(
     let config = config(&state, source, options);
     let at = place.to_owned();
     // This blocks until the kernel's first request.
-    let session = tokio::task::spawn_blocking(move || Session::new(system, &at, &config)).await;
+    let session = task::spawn_blocking(move || Session::new(system, &at, &config)).await;
     let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
     let mut session = session.map_err(|error| refused(place, &error))?;
     state.notifier.get_or_init(|| session.notifier());
@@ -198,12 +199,12 @@ pub async fn mount_with(
             .client
             .subscribe_invalidations(Arc::new(invalidator.clone()));
         state.invalidator.get_or_init(|| invalidator.clone());
-        tokio::spawn(suspend_when_idle(state.clone(), invalidator));
+        task::spawn(suspend_when_idle(state.clone(), invalidator));
     }
     if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
-        tokio::spawn(poll_open_files(state.clone()));
+        task::spawn(poll_open_files(state.clone()));
     }
-    tokio::spawn(evict_inodes(
+    task::spawn(evict_inodes(
         state.clone(),
         session.notifier(),
         options.inodes_max(),
@@ -215,7 +216,7 @@ pub async fn mount_with(
         state,
         place: place.to_owned(),
         unmounter: session.unmount_callable(),
-        answering: tokio::task::spawn_blocking(move || session.run()),
+        answering: task::spawn_blocking(move || session.run()),
     })
 }
 
@@ -224,7 +225,7 @@ async fn listen_to_sync(state: &MountState, options: &MountOptions) -> Option<Sy
     let (client, stall_timeout) = (state.client.clone(), options.timeout.unwrap_or(FOR_EVER));
     let writeback = state.writeback.clone();
     let listening =
-        tokio::task::spawn_blocking(move || syncfs::listen(client, writeback, stall_timeout)).await;
+        task::spawn_blocking(move || syncfs::listen(client, writeback, stall_timeout)).await;
     let listening = listening.unwrap_or_else(|error| Err(error.into()));
     if let Err(error) = &listening {
         tracing::info!(
@@ -294,7 +295,7 @@ impl Mounted {
             ended = &mut answering => ended,
             () = stop => {
                 let at = place.clone();
-                let leaving = tokio::task::spawn_blocking(move || unmount_or_detach(&mut unmounter, &at)).await;
+                let leaving = task::spawn_blocking(move || unmount_or_detach(&mut unmounter, &at)).await;
                 if let Ok(Err(error)) = leaving {
                     tracing::warn!("cannot unmount {}: {error}", place.display());
                 }

@@ -3,8 +3,9 @@
 use crate::coherence::eviction::InodeCache;
 use fuser::INodeNo;
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::sync::lock;
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// A snapshot's version and an inode in it. Version 0 stands for the directory's `.snapshot`.
 pub type SnapshotKey = (Version, InodeId);
@@ -40,7 +41,7 @@ pub fn usual(place: SnapshotKey) -> INodeNo {
 
 impl<T: Clone> SnapshotInodeTable<T> {
     fn known(&self) -> MutexGuard<'_, InodeCache<INodeNo, Entry<T>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Increments an inode's lookup count, inserting `value` on the first lookup. Returns its

@@ -19,9 +19,10 @@ use crate::state::handles::Handles;
 use fuser::{Errno, Generation, INodeNo, ReplyEntry};
 use quarry_client::{CacheGeneration, Client, SNAPSHOT_FOLDER, SharedFile, SnapshotSelector};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, View};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// The mount's state for everything under `.snapshot`.
@@ -193,12 +194,7 @@ impl MountState {
         parent: INodeNo,
         name: &[u8],
     ) -> FsResult<(SnapshotInode, Attr)> {
-        let found = || {
-            self.snapshots
-                .found
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-        };
+        let found = || lock(&self.snapshots.found);
         let place = (dir, name.to_vec());
         let known = found().get(&place).cloned();
         let (is_known, asked) = {

@@ -1,9 +1,10 @@
 //! Maps FUSE file handles to open files and directories.
 
 use fuser::{Errno, FileHandle};
+use quarry_common::sync::lock;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// The next handle, shared by all tables.
 static NEXT: AtomicU64 = AtomicU64::new(1);
@@ -24,7 +25,7 @@ impl<T> Default for Handles<T> {
 
 impl<T> Handles<T> {
     fn open(&self) -> MutexGuard<'_, HashMap<u64, Arc<T>>> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.open)
     }
 
     /// Adds an object and returns its handle.

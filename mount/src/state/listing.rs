@@ -7,6 +7,7 @@
 use quarry_client::Client;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::task;
 use quarry_common::wire::meta::{DirEntry, Page};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -234,7 +235,7 @@ impl Listing {
         let (client, after) = (client.clone(), after.to_vec());
         let (dir, with_attrs) = (self.dir, self.with_attrs);
         let page = async move { client.list_page(dir, Some(&after), limit, with_attrs).await };
-        AbortOnDropHandle::new(tokio::spawn(page))
+        AbortOnDropHandle::new(task::spawn(page))
     }
 
     /// The page that holds entry `number`, and whether it was just fetched. `None` at the end.

@@ -9,9 +9,10 @@ use quarry_client::Client;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::UNNAMED_FILES_MAX;
+use quarry_common::sync::lock;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -59,10 +60,6 @@ pub struct NewFile {
     all: Arc<Mutex<HashMap<Name, InodeId>>>,
     name: Name,
     inode: InodeId,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl TemporaryFiles {

@@ -2,6 +2,7 @@
 
 use super::Cloud;
 use bytes::Bytes;
+use quarry_common::task;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -198,9 +199,9 @@ impl Mock {
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let state = Arc::<Mutex<State>>::default();
         let shared = state.clone();
-        let server = tokio::spawn(async move {
+        let server = task::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(serve(shared.clone(), stream));
+                task::spawn(serve(shared.clone(), stream));
             }
         });
         Mock {

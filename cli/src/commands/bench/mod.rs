@@ -22,6 +22,7 @@ use drive::Meter;
 use events::EventCounters;
 use limits::Limits;
 use quarry_client::Client;
+use quarry_common::task;
 use quarry_common::wire::meta::Status;
 use report::Report;
 use std::path::PathBuf;
@@ -231,7 +232,7 @@ impl Bed<'_> {
     pub async fn limits(&self, len: u64) -> Result<Limits> {
         let scratch = self.scratch.clone();
         eprintln!("measuring this machine in {}", scratch.display());
-        tokio::task::spawn_blocking(move || Limits::measure(&scratch, len)).await?
+        task::spawn_blocking(move || Limits::measure(&scratch, len)).await?
     }
 }
 

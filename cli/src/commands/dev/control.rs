@@ -6,6 +6,7 @@
 use super::directory::DevDir;
 use super::servers::{Action, ServerInfo};
 use anyhow::{Context as _, Result};
+use quarry_common::task;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{ErrorKind, Read, Write};
@@ -91,12 +92,12 @@ pub fn listen(dev_dir: &DevDir) -> Result<mpsc::Receiver<Call>> {
     }
     let listener = UnixListener::bind(&path).with_context(failed)?;
     let (send, calls) = mpsc::channel(CALLS_MAX);
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
                     let served = serve(stream, send.clone());
-                    tokio::spawn(tokio::time::timeout(REQUEST_TIMEOUT, served));
+                    task::spawn(tokio::time::timeout(REQUEST_TIMEOUT, served));
                 }
                 Err(error) => {
                     tracing::warn!("cannot accept a connection on the control socket: {error}");

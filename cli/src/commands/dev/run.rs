@@ -18,6 +18,7 @@ use anyhow::{Context as _, Result, anyhow, bail};
 use quarry_client::ClientFile;
 use quarry_common::identity::renewal::Renewer;
 use quarry_common::net::Endpoint;
+use quarry_common::task;
 use quarry_dashboard::Dashboard;
 use quarry_dataserver::Dataserver;
 use quarry_metaserver::Metaserver;
@@ -88,7 +89,7 @@ pub fn foreground(
         {
             let endpoint = Endpoint::client(Arc::new(file.identity()?))?;
             let stored = [ClientFile::identity_file(&path)];
-            tokio::spawn(Renewer::new(endpoint, stored, dev_dir.authority(&topology)?).run());
+            task::spawn(Renewer::new(endpoint, stored, dev_dir.authority(&topology)?).run());
         }
         // The gateways stop first, while the servers can still answer their last calls.
         let (started, mut gateways) = tokio::sync::mpsc::unbounded_channel::<Stopped>();

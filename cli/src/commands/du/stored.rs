@@ -7,6 +7,7 @@ use crate::output::format::human;
 use crate::parse::path::{RemotePath, escaped, json_object};
 use anyhow::{Context as _, Result};
 use quarry_client::{Client, StoredSize};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use serde_json::json;
 use std::collections::HashSet;
@@ -24,7 +25,7 @@ pub(super) async fn print(
     let add = async |path: &[u8], attr: &Attr| -> Result<()> {
         let size = client.stored_size(attr).await;
         let size = size.with_context(|| escaped(path))?;
-        let (total, linked) = &mut *sum.lock().unwrap_or_else(PoisonError::into_inner);
+        let (total, linked) = &mut *lock(&sum);
         if attr.kind == FileKind::File && (attr.links <= 1 || linked.insert(attr.inode)) {
             *total += size;
         }

@@ -7,12 +7,13 @@ use quarry_common::erasure::{FragmentIndex, Scheme};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
 use quarry_common::map::ClusterMap;
+use quarry_common::sync::lock;
 use quarry_common::token::Capability;
 use quarry_common::wire::data::inspect::{CHECK_CHUNKS_MAX, Inspect, Inspected, Verdict};
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::CommittedChunk;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// How long a disk may take for a request, including retries while it is busy. It may have to read or copy a whole chunk.
@@ -30,7 +31,7 @@ struct Failures(Mutex<BTreeMap<DiskId, (Instant, Error)>>);
 
 impl Failures {
     fn all(&self) -> MutexGuard<'_, BTreeMap<DiskId, (Instant, Error)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     fn check(&self, disk: DiskId) -> Result<()> {

@@ -6,6 +6,7 @@ use crate::data::assembler::{Assembler, Batch, any_lost};
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::task;
 use quarry_common::wire::meta::{LeaseOp, Op};
 use tokio::sync::watch;
 
@@ -91,7 +92,7 @@ impl LeasedWriter {
         let (part, end) = (std::mem::replace(&mut self.part, next), self.end);
         let (sender, receiver) = watch::channel(None);
         let previous = self.previous.replace(Commit(receiver.clone()));
-        tokio::spawn(async move {
+        task::spawn(async move {
             let outcome = part.commit(previous).await;
             sender.send_replace(Some(outcome.map(|()| end)));
         });

@@ -28,6 +28,7 @@ use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId};
+use quarry_common::task;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
 use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, SetAttr, User};
@@ -183,8 +184,8 @@ impl WritebackCache {
             changed: Notify::new(),
         });
         let tasks = [
-            tokio::spawn(flush::run(shared.clone())),
-            tokio::spawn(recall::run(shared.clone())),
+            task::spawn(flush::run(shared.clone())),
+            task::spawn(recall::run(shared.clone())),
         ];
         Ok(WritebackCache {
             shared,

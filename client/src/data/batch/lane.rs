@@ -5,10 +5,12 @@ use super::readiness::{Readiness, Route};
 use crate::transport::{Peer, Transport};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::DiskId;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::token::MemberMac;
 use quarry_common::wire::data::batch::{Batch, BatchReply, NewChunk, StoredChunk, WantedChunk};
 use quarry_common::wire::data::{DataReply, DataRequest};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 
@@ -115,11 +117,6 @@ pub struct Lane {
     reads: Mutex<Queue<Waiting<WantedChunk>>>,
 }
 
-/// Locks a mutex whose holders leave its contents consistent.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Lane {
     /// Creates the lane of a disk about which nothing is known.
     pub fn new(disk: DiskId, transport: Arc<dyn Transport>) -> Lane {
@@ -137,7 +134,7 @@ impl Lane {
         let link = || self.transport.link_info(server);
         let route = lock(&self.readiness).route(Instant::now(), link);
         if route == Route::SingleAndPing {
-            tokio::spawn(Arc::clone(self).ping(server.clone()));
+            task::spawn(Arc::clone(self).ping(server.clone()));
         }
         route == Route::Batch
     }
@@ -164,7 +161,7 @@ impl Lane {
         let starts_sender = lock(R::queue(self)).push(len, Waiting { request, caller });
         if starts_sender {
             // A task of its own, so that a cancelled caller does not cancel the other requests of its batch.
-            tokio::spawn(Arc::clone(self).send_batches::<R>(server.clone()));
+            task::spawn(Arc::clone(self).send_batches::<R>(server.clone()));
         }
         Submitted(answer)
     }

@@ -7,7 +7,7 @@ mod lane;
 mod queue;
 mod readiness;
 
-use self::lane::{Lane, Submitted, lock};
+use self::lane::{Lane, Submitted};
 use crate::data::{Target, peer_of};
 use crate::transport::{Peer, Transport};
 use bytes::Bytes;
@@ -16,6 +16,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::DiskId;
 use quarry_common::limits::SMALL_CHUNK_LEN_MAX;
 use quarry_common::map::ClusterMap;
+use quarry_common::sync::lock;
 use quarry_common::token::MemberMac;
 use quarry_common::wire::data::batch::{NewChunk, StoredChunk, WantedChunk};
 use quarry_common::wire::data::{DataReply, DataRequest, ReadChunk};

@@ -20,6 +20,7 @@ use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{DiskId, ShardId};
 use quarry_common::limits::{FRAME_LEN_MAX, FREED_AFTER, STREAM_SILENCE_MAX};
 use quarry_common::retry::Backoff;
+use quarry_common::task;
 use quarry_common::token::{Receipt, receipt};
 use quarry_common::wire::data::{WriteChunk, WriteReply};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -103,7 +104,7 @@ impl RangeWriter {
             parts: Vec::new(),
         };
         RangeWriter {
-            task: tokio::spawn(runner.run()),
+            task: task::spawn(runner.run()),
             shared,
         }
     }

@@ -12,6 +12,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::FileOffset;
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::task;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, NewExtent, Op, OpReply, SetAttr, Source};
 use std::ops::Range;
@@ -92,7 +93,7 @@ impl SharedFile {
         self.sync_siblings().await;
         let file = Arc::clone(self);
         let (with, wanted) = (context.clone(), set.clone());
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let mut write_back = file.write_back.lock().await;
             // Apply earlier deferred attributes first.
             let done = match file.commit_deferred(&mut write_back).await {

@@ -10,6 +10,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::LockOwner;
 use quarry_common::locks::{END, LockKind};
+use quarry_common::task;
 use quarry_common::wire::meta::{
     Attr, HeldLock, Lock, LockWait, MetaBody, MetaReply, Read, ReadReply, View,
 };
@@ -67,7 +68,7 @@ impl SharedFile {
         let file = Arc::clone(self);
         // Register the attempt first, so that a concurrent close does not leave the lock held.
         let locked = file.context().shared.locks.begin(file.inode(), &lock);
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             locked.none_closes().await;
             // Commit earlier writes first, so that they are ordered before the lock.
             file.sync_siblings().await;
@@ -135,7 +136,7 @@ impl SharedFile {
 
     fn leave_lock_queue(self: &Arc<Self>, lock: Lock) {
         let file = Arc::clone(self);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let shard = file.context().shared.shards.of(file.inode());
             let Some(session) = shard.sessions.current() else {
                 return;
@@ -170,7 +171,7 @@ impl SharedFile {
                 let synced = self.sync().await;
                 let context = self.context().clone();
                 let task =
-                    tokio::spawn(
+                    task::spawn(
                         async move { context.release_lock(&locked, kind, owner, range).await },
                     );
                 let ended = task.await;
@@ -205,7 +206,7 @@ impl SharedFile {
             // The owner is gone, so keep retrying in the background.
             drop(closing);
             let again = file.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 loop {
                     tokio::time::sleep(PAUSE).await;
                     let locked = again.context().shared.locks.find(again.inode());

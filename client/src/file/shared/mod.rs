@@ -33,6 +33,7 @@ use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::FILE_LEN_MAX;
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Attr;
@@ -333,7 +334,7 @@ impl SharedFile {
             state.has_write_back_task = true;
         }
         let file = Arc::clone(self);
-        tokio::spawn(async move {
+        task::spawn(async move {
             loop {
                 let _elapsed = tokio::time::timeout(POLL_EVERY, file.due.notified()).await;
                 let (is_due, fresh) = {
@@ -384,7 +385,7 @@ impl SharedFile {
         F: Future<Output = Result<T>> + Send,
     {
         let file = Arc::clone(self);
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let mut write_back = file.write_back.lock().await;
             if let Err(error) = file.commit_all(&mut write_back).await {
                 file.lose(&mut write_back, error);

@@ -7,6 +7,7 @@ use crate::context::{RequestContext, Shared};
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::OPEN_FILE_TOKEN_LIFETIME;
+use quarry_common::task;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -29,13 +30,13 @@ pub(crate) fn spawn_session_recovery(
     mut lost: mpsc::Receiver<ShardId>,
 ) {
     let (shared, table) = (Arc::downgrade(shared), Arc::downgrade(table));
-    tokio::spawn(async move {
+    task::spawn(async move {
         while let Some(shard) = lost.recv().await {
             let (Some(shared), Some(table)) = (shared.upgrade(), table.upgrade()) else {
                 return;
             };
             // A shard that is down must not delay the others.
-            tokio::spawn(async move { recover(&RequestContext::new(shared), &table, shard).await });
+            task::spawn(async move { recover(&RequestContext::new(shared), &table, shard).await });
         }
     });
 }
@@ -81,7 +82,7 @@ async fn recover(context: &RequestContext, table: &SharedFiles, shard: ShardId) 
 /// Starts the task that renews the tokens of files that stay open for a long time.
 pub(crate) fn spawn_token_renewal(table: &Arc<SharedFiles>) {
     let table = Arc::downgrade(table);
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             tokio::time::sleep(RENEW_EVERY).await;
             let Some(table) = table.upgrade() else {

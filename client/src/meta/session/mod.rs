@@ -15,6 +15,7 @@ use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId, ShardId};
 use quarry_common::limits::{
     OPEN_INODES_MAX, OPEN_REQUESTS_MAX, SESSION_LEASE, SESSION_RENEW_EVERY,
 };
+use quarry_common::task;
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -216,7 +217,7 @@ impl Sessions {
         let needs_watcher = open.begin_watching();
         drop(open);
         if needs_watcher {
-            tokio::spawn(watch_open_inodes(Arc::downgrade(self)));
+            task::spawn(watch_open_inodes(Arc::downgrade(self)));
         }
         Ok(OpenInode {
             state: self.state.clone(),
@@ -386,7 +387,7 @@ impl Sessions {
             match (taken, refill) {
                 (Some(chunk), true) => {
                     let sessions = self.clone();
-                    tokio::spawn(async move {
+                    task::spawn(async move {
                         if let Err(error) = sessions.grant(pool, deadline).await {
                             tracing::warn!(%error, "cannot obtain new chunk IDs");
                         }
@@ -474,7 +475,7 @@ fn no_ids(pool: PoolId) -> Error {
 
 fn spawn_keeper(state: Arc<State>) -> Keeper {
     let (stop, mut stopped) = watch::channel(());
-    let task = tokio::spawn(async move {
+    let task = task::spawn(async move {
         let renewing = async {
             loop {
                 let interval = *state.renew_every();

@@ -5,11 +5,12 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::Identity;
 use quarry_common::net::tcp::TcpReceiver;
 use quarry_common::net::{self, CONNECT_TIMEOUT};
+use quarry_common::sync::lock;
 use quarry_common::wire::Revision;
 use quarry_common::wire::data::tcp::CONNECTIONS_PER_CLIENT_MAX;
 use quarry_common::wire::data::{DataReply, DataRequest};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
@@ -98,7 +99,7 @@ impl Link {
     }
 
     fn pause(&self) -> MutexGuard<'_, Pause> {
-        self.pause.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.pause)
     }
 
     fn supports_tcp(&self) -> bool {

@@ -14,12 +14,14 @@ use pool::Pool;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::PeerName;
 use quarry_common::net::{self, Endpoint};
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::typed;
 use quarry_common::wire::data::fragment::ReadHeader;
 use read::TcpRead;
 use std::collections::HashMap;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::Semaphore;
 
 /// The environment variable that holds a [`ReadTransport`].
@@ -113,7 +115,7 @@ impl Reads {
         }
         let opening = link.try_opening()?;
         let (pool, identity) = (Arc::downgrade(&self.pool), self.endpoint.identity());
-        tokio::spawn(async move {
+        task::spawn(async move {
             match (link.connect(&identity).await, pool.upgrade()) {
                 (Ok(connection), Some(pool)) => pool.put(link, connection),
                 (Ok(_), None) => {}
@@ -148,7 +150,7 @@ impl Reads {
     }
 
     fn links(&self) -> MutexGuard<'_, HashMap<PeerName, Arc<Link>>> {
-        self.links.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.links)
     }
 
     /// Returns the number of bytes received from a dataserver over TCP.

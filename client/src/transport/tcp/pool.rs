@@ -3,9 +3,11 @@
 use super::link::Link;
 use quarry_common::net::tcp::TcpReceiver;
 use quarry_common::read_buffers::ReadBuffers;
+use quarry_common::sync::lock;
+use quarry_common::task;
 use quarry_common::wire::data::tcp::IDLE_TIMEOUT;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
 
 /// The limit on idle connections. One more closes the oldest.
@@ -40,7 +42,7 @@ struct Idle {
 
 impl Pool {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Takes the open connection that was used last, whose congestion window is likely the largest.
@@ -67,7 +69,7 @@ impl Pool {
             since: Instant::now(),
         });
         if !std::mem::replace(&mut state.has_sweeper, true) {
-            tokio::spawn(sweep(Arc::downgrade(self)));
+            task::spawn(sweep(Arc::downgrade(self)));
         }
     }
 

@@ -3,6 +3,7 @@
 use super::new_file::temporary_beside;
 use crate::tree::{Copied, local_error};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, FileKind};
 use rustix::fs::{CWD, FileType, FlockOperation, Mode, RenameFlags, flock};
 use rustix::io::Errno;
@@ -11,8 +12,8 @@ use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The permissions that the owner needs to fill a directory.
@@ -93,7 +94,7 @@ pub fn rename_no_replace(from: &Path, to: &Path) -> io::Result<()> {
 /// An empty placeholder made with `O_EXCL` would exclude all programs, but a crash would leave it under the final name.
 fn rename_under_lock(from: &Path, to: &Path) -> io::Result<()> {
     static THREADS: Mutex<()> = Mutex::new(());
-    let _threads = THREADS.lock().unwrap_or_else(PoisonError::into_inner);
+    let _threads = lock(&THREADS);
     let _processes = lock_directory(parent_of(to));
     match to.symlink_metadata() {
         Ok(_) => Err(Errno::EXIST.into()),

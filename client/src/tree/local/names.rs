@@ -6,13 +6,14 @@
 
 use crate::tree::local_error;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::sync::lock;
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
 use std::fs::Metadata;
 use std::io;
 use std::os::unix::fs::{DirEntryExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The names that one operation writes in a local directory.
 ///
@@ -41,7 +42,7 @@ impl Names {
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.state)
     }
 
     /// Reserves `name` for one source. Several directories can claim the same name, and are then merged.

@@ -5,9 +5,11 @@
 //! another one starts only when the backlog grows, as it does on a slow file system.
 
 use quarry_common::error::{Error, Result};
+use quarry_common::sync::lock;
+use quarry_common::task;
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use tokio::sync::oneshot;
 
 /// Another thread starts when more jobs than this wait for each running one.
@@ -34,7 +36,7 @@ struct State {
 
 impl BlockingQueue {
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
@@ -53,7 +55,7 @@ impl BlockingQueue {
             state.threads += 1;
             drop(state);
             let queue = self.clone();
-            tokio::task::spawn_blocking(move || queue.drain());
+            task::spawn_blocking(move || queue.drain());
         }
     }
 
@@ -88,7 +90,7 @@ pub(super) async fn run_on<T: Send + 'static>(
 ) -> Result<T> {
     match queue {
         Some(queue) => queue.run(work).await,
-        None => tokio::task::spawn_blocking(work).await.map_err(failed),
+        None => task::spawn_blocking(work).await.map_err(failed),
     }
 }
 

@@ -9,6 +9,7 @@ use crate::tree::xattrs::{self, Xattrs};
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::BLOCK_LEN;
+use quarry_common::task;
 use rustix::fs::SeekFrom;
 use std::collections::VecDeque;
 use std::fs::{File, Metadata};
@@ -306,7 +307,7 @@ impl LocalFile {
                 return;
             }
         };
-        self.next = Some(tokio::task::spawn_blocking(move || {
+        self.next = Some(task::spawn_blocking(move || {
             let step = cursor.step();
             (cursor.into_rest(), step)
         }));

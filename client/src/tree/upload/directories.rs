@@ -12,6 +12,7 @@ use crate::tree::{local_error, path_of};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, Gid, InodeId, Uid};
 use quarry_common::limits::LIST_OPS_MAX;
+use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind, Op, OpReply, SetAttr, SetTime};
 use std::fs::{File, Metadata};
 use std::io;
@@ -58,7 +59,7 @@ impl Context {
     pub(super) async fn enter(&self, directory: &mut Directory) -> Result<Listed> {
         let (path, owners) = (directory.path.clone(), self.transfer.options.owners);
         let (mut listed, xattrs, left_out) =
-            tokio::task::spawn_blocking(move || read_directory(&path, owners))
+            task::spawn_blocking(move || read_directory(&path, owners))
                 .await
                 .map_err(|error| Error::bug("a directory listing task failed").with_source(error))?
                 .map_err(|error| local_error(&directory.path, "list", error))?;

@@ -22,6 +22,7 @@ use attributes::mode_of;
 use entry::{Entry, Stored, Uploader};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task;
 use quarry_common::wire::meta::{Attr, FileKind, NewMode};
 use std::fs::Metadata;
 use std::io;
@@ -204,7 +205,7 @@ pub async fn put_tree(
     let (attr, is_new) = make_top(client, local, &meta, remote).await?;
     let counting = {
         let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
-        tokio::task::spawn_blocking(move || count(&local, &progress))
+        task::spawn_blocking(move || count(&local, &progress))
     };
     let links = transfer.destinations.as_ref();
     let context = Context {

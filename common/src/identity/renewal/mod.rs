@@ -15,6 +15,7 @@ pub use file::{FileFormat, IdentityFile};
 use super::{Authority, Credential, Identity, Stage, Validity};
 use crate::error::{Code, Error, Result};
 use crate::net::Endpoint;
+use crate::task;
 use crate::time::Nanos;
 use policy::{Schedule, Stored};
 use std::sync::Arc;
@@ -264,5 +265,5 @@ impl<I: Issuer> Renewer<I> {
 
 /// Runs file IO on a blocking thread. `None` if the runtime is shutting down.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    tokio::task::spawn_blocking(work).await.ok()
+    task::spawn_blocking(work).await.ok()
 }

@@ -8,6 +8,8 @@ use crate::net::connection::{Connection, StreamType};
 use crate::net::endpoint::Endpoint;
 use crate::net::liveness::Asking;
 use crate::net::streams::request::Requests;
+use crate::sync::lock;
+use crate::task;
 use std::collections::HashMap;
 use std::fmt;
 use std::net::SocketAddr;
@@ -191,7 +193,7 @@ impl Peers {
             attempts.insert(address.to_owned(), attempt.clone());
         }
         let (peers, name, address) = (self.clone(), name.clone(), address.to_owned());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let ended = match peers.connect(&name, &address, &progress).await {
                 Ok(peer) => Progress::Connected(peer),
                 Err(error) => Progress::Failed(error, Instant::now()),
@@ -231,10 +233,7 @@ impl Peers {
     }
 
     fn slots(&self) -> std::sync::MutexGuard<'_, HashMap<PeerName, Slot>> {
-        self.inner
-            .slots
-            .lock()
-            .unwrap_or_else(|poisoned| poisoned.into_inner())
+        lock(&self.inner.slots)
     }
 }
 

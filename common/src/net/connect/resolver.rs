@@ -3,10 +3,11 @@
 //! The system's resolver blocks and cannot be cancelled. So each lookup runs on its own thread, at most one per name,
 //! and all callers share its result. Old addresses are safe to try, because the handshake verifies the peer's name.
 
+use crate::sync::lock;
 use std::collections::HashMap;
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::{Arc, LazyLock, Mutex, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -98,7 +99,7 @@ impl Resolver {
             return Lookup::constant(Vec::new(), Some("expected HOST:PORT".to_owned()));
         };
         let state = {
-            let mut hosts = self.hosts.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut hosts = lock(&self.hosts);
             hosts.entry(host.to_owned()).or_default().clone()
         };
         if state.send_if_modified(begin) {

@@ -12,10 +12,12 @@ use crate::net::distance::{self, LargeWindows};
 use crate::net::profile::{Link, LinkProfile};
 use crate::net::socket::Sockets;
 use crate::net::streams::hello::Hello;
+use crate::sync::lock;
+use crate::task;
 use crate::wire::Revision;
 use quinn::Incoming;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{AbortHandle, JoinHandle};
 
@@ -71,7 +73,7 @@ impl Acceptor {
         let acceptor = Arc::new(self);
         let start = |quic: &quinn::Endpoint| {
             let (acceptor, quic, sockets) = (Arc::clone(&acceptor), quic.clone(), sockets.clone());
-            tokio::spawn(async move {
+            task::spawn(async move {
                 while let Some(incoming) = quic.accept().await {
                     match sockets.open_connections() < CONNECTIONS_MAX {
                         true => acceptor.begin_handshake(incoming),
@@ -92,7 +94,7 @@ impl Acceptor {
             return;
         }
         let acceptor = Arc::clone(self);
-        let task = tokio::spawn(async move {
+        let task = task::spawn(async move {
             let remote = canonical(incoming.remote_address());
             let result = tokio::time::timeout(CONNECT_TIMEOUT, acceptor.welcome(incoming)).await;
             drop(permit);
@@ -106,8 +108,7 @@ impl Acceptor {
                 Err(_) => tracing::debug!(%remote, "handshake timed out"),
             }
         });
-        let handshakes = self.handshakes.lock();
-        let mut handshakes = handshakes.unwrap_or_else(PoisonError::into_inner);
+        let mut handshakes = lock(&self.handshakes);
         if handshakes.len() >= HANDSHAKES_MAX
             && let Some(oldest) = handshakes.pop_front()
         {

@@ -16,10 +16,11 @@ use super::socket::{self, Sockets};
 use crate::error::{Code, Error, Result};
 use crate::identity::{Identity, PeerName};
 use crate::ids::ProcessNumber;
+use crate::sync::lock;
 use crate::wire::Revision;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -250,8 +251,7 @@ impl Endpoint {
     }
 
     fn dialling(&self) -> MutexGuard<'_, [Option<quinn::Endpoint>; 2]> {
-        let dialling = self.inner.dialling.lock();
-        dialling.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.inner.dialling)
     }
 }
 

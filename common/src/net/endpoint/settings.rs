@@ -4,8 +4,9 @@ use super::accept::HANDSHAKES_MAX;
 use crate::error::{Error, Result};
 use crate::identity::{Identity, tls};
 use crate::net::profile::{Link, LinkProfile};
+use crate::sync::{read_lock, write_lock};
 use quinn::crypto::rustls::QuicServerConfig;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::{Arc, RwLock};
 
 /// An identity, and the configurations that present it.
 #[derive(Clone)]
@@ -55,11 +56,11 @@ impl SharedSettings {
     }
 
     pub(super) fn get(&self) -> Settings {
-        let settings = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let settings = read_lock(&self.0);
         settings.clone()
     }
 
     pub(super) fn set(&self, settings: Settings) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = settings;
+        *write_lock(&self.0) = settings;
     }
 }

@@ -6,6 +6,7 @@
 
 use super::batch::Batch;
 use super::udp::Udp;
+use crate::task;
 use quinn::udp::Transmit;
 use quinn::{AsyncTimer, AsyncUdpSocket, Runtime, TokioRuntime, UdpPoller};
 use std::cell::RefCell;
@@ -66,7 +67,7 @@ impl Runtime for Drivers {
     }
 
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>) {
-        tokio::spawn(Driver {
+        task::spawn(Driver {
             task,
             socket: Arc::clone(&self.0),
             poller: Arc::clone(&self.0).create_io_poller(),

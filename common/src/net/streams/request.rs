@@ -4,6 +4,8 @@ use super::frames::{Frame, FrameReader, FrameWriter, check_len};
 use crate::error::{Code, Error, Result};
 use crate::limits::REQUESTS_IN_FLIGHT_MAX;
 use crate::net::connection::{Connection, EndCode, StreamType, refuse, stream_failure};
+use crate::sync::lock;
+use crate::task;
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use std::collections::HashMap;
@@ -68,7 +70,7 @@ impl Requests {
                 waiting.calls.clear();
             }
         };
-        tokio::spawn(run);
+        task::spawn(run);
         Requests {
             inner: Arc::new(Inner {
                 connection: connection.clone(),
@@ -168,9 +170,7 @@ impl Drop for Call<'_> {
 }
 
 fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
-    waiting
-        .lock()
-        .unwrap_or_else(|poisoned| poisoned.into_inner())
+    lock(&waiting)
 }
 
 fn stream_ended(connection: &Connection, why: &dyn fmt::Display) -> Error {

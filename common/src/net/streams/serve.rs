@@ -4,7 +4,7 @@ use super::frames::{Frame, FrameReader, FrameWriter};
 use super::request::{GATHERED_LEN_MAX, MANY, PIECE_LEN_MAX};
 use crate::error::{Code, Error, Result};
 use crate::net::connection::{EndCode, refuse, stream_failure};
-use crate::task::poll_once;
+use crate::task::{self, poll_once};
 use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use std::future::Future;
@@ -113,7 +113,7 @@ where
                 }
                 Poll::Pending => {
                     let answers = answers.clone();
-                    tokio::spawn(async move {
+                    task::spawn(async move {
                         let payload = future.await;
                         // Closed: the peer left, and nobody is to be told.
                         let _ended = answers.try_send((Frame { id, payload }, place));

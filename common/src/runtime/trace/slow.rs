@@ -3,9 +3,10 @@
 use super::{Class, Phase, Trace};
 use crate::duration::parse_seconds;
 use crate::net::Connection;
+use crate::sync::lock;
 use crate::typed::clean;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 
 /// The environment variable with the duration from which a request is slow, such as `250ms`, or `off`.
@@ -104,7 +105,7 @@ pub(super) fn log_if_slow(trace: &Trace, elapsed: Duration, connection: &Connect
         return;
     }
     let count = SLOW_REQUESTS.fetch_add(1, Ordering::Relaxed) + 1;
-    let mut limit = LIMIT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut limit = lock(&LIMIT);
     let Some(suppressed) = limit.admit(Instant::now()) else {
         return;
     };

@@ -16,9 +16,10 @@ use crate::disk::reading::bad;
 use crate::disk::segment_format::{BATCHES_AT, RecordHead, SegmentHeader, SegmentId};
 use crate::disk::{Disk, is_of_chunk};
 use quarry_common::checksum::Crc;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Result};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The limit on searches of the index for the records of one damaged segment.
 const SALVAGE_ROUNDS_MAX: usize = 3;
@@ -29,7 +30,7 @@ pub struct RetiredSegments(Mutex<BTreeSet<SegmentId>>);
 
 impl RetiredSegments {
     fn lock(&self) -> MutexGuard<'_, BTreeSet<SegmentId>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Whether a segment is retired.

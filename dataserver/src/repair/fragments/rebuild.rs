@@ -14,12 +14,13 @@ use quarry_common::checksum::Crc;
 use quarry_common::erasure::{self, Fetched, FragmentIndex, FragmentSource, Trailer};
 use quarry_common::ids::DiskId;
 use quarry_common::limits::FRAME_LEN_MAX;
+use quarry_common::sync::lock;
 use quarry_common::token::Capability;
 use quarry_common::wire::data::fragment::FragmentTarget;
 use quarry_common::wire::data::frame;
 use quarry_common::{Code, Error, Kind, Result};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// Stores a fragment on `disk` from the disks of its row. Only if those cannot supply it, it asks `others` as well.
 ///
@@ -147,7 +148,7 @@ struct Sources<'a> {
 
 impl Sources<'_> {
     fn failed(&self) -> MutexGuard<'_, BTreeMap<DiskId, Error>> {
-        self.failed.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.failed)
     }
 
     /// The frame of the wanted fragment at `at`. `trailer` is read when the first frame has to be computed.

@@ -4,7 +4,8 @@ use crate::reload::Reloader;
 use aws_lc_rs::{constant_time, hmac};
 use quarry_client::Client;
 use quarry_common::Result;
-use std::sync::{PoisonError, RwLock};
+use quarry_common::sync::{read_lock, write_lock};
+use std::sync::RwLock;
 use std::time::{Duration, Instant};
 
 /// How long tokens from before a key rotation are still accepted. Afterwards clients fetch new ones.
@@ -43,13 +44,13 @@ impl Signer {
     }
 
     fn secrets(&self) -> Secrets {
-        *self.secrets.read().unwrap_or_else(PoisonError::into_inner)
+        *read_lock(&self.secrets)
     }
 
     pub async fn reload(&self) -> Result<()> {
         let reload = async {
             let current = self.client.gateway_secret().await?;
-            let mut secrets = self.secrets.write().unwrap_or_else(PoisonError::into_inner);
+            let mut secrets = write_lock(&self.secrets);
             if current != secrets.current {
                 let previous = Some((secrets.current, Instant::now()));
                 *secrets = Secrets { current, previous };

@@ -7,8 +7,9 @@ use super::layout;
 use crate::error::Result;
 use quarry_client::Client;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{Attr, View};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// Inode numbers are consecutive, so this many new files never share a slot.
 const SLOTS: u64 = 1 << 16;
@@ -24,7 +25,7 @@ impl Default for BlockSizes {
 
 impl BlockSizes {
     fn slots(&self) -> MutexGuard<'_, Vec<Option<(InodeId, u64)>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     pub fn insert(&self, inode: InodeId, block_size: u64) {

@@ -7,6 +7,7 @@ use crate::blocks::Access;
 use crate::proto::{BaseHeader, TransferStatus};
 use bytes::Bytes;
 use quarry_client::{Client, Reader};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Snapshot, View};
 use std::collections::VecDeque;
@@ -85,7 +86,7 @@ impl Source {
     }
 
     fn request(&mut self, len: usize, permit: Option<Permit>) {
-        let task = tokio::spawn(load(self.reader.clone(), self.rest.start, len, permit));
+        let task = task::spawn(load(self.reader.clone(), self.rest.start, len, permit));
         self.in_flight.push_back(AbortOnDropHandle::new(task));
         self.rest.start += len as u64;
     }

@@ -7,8 +7,9 @@ use crate::error::{Class, Result};
 use crate::proto::*;
 use quarry_common::Code;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::XattrMode;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -26,9 +27,7 @@ pub(crate) struct SafeMode {
 
 impl SafeMode {
     fn off_until(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.off_until
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        lock(&self.off_until)
     }
 }
 

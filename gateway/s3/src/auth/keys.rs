@@ -3,11 +3,12 @@
 use quarry_client::Client;
 use quarry_common::Result;
 use quarry_common::ids::Uid;
+use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{ACCESS_KEY_ID_LEN, Keyring, SecretKey};
 use s3s::{S3Result, s3_error};
 use std::collections::HashMap;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard};
+use std::sync::{RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 use tokio::time::timeout;
@@ -93,7 +94,7 @@ impl Keys {
     }
 
     fn cache(&self) -> RwLockReadGuard<'_, Cache> {
-        self.cache.read().unwrap_or_else(PoisonError::into_inner)
+        read_lock(&self.cache)
     }
 
     /// The time since the cluster last confirmed the cache.
@@ -137,7 +138,7 @@ impl Keys {
         }
         let started = Instant::now();
         let table = self.client.keyring(known).await?.map(Table::new);
-        let mut cache = self.cache.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cache = write_lock(&self.cache);
         if let Some(table) = table {
             cache.table = table;
         }

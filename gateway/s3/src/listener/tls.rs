@@ -1,13 +1,14 @@
 //! The gateway's certificate, which is replaced without a restart.
 
 use crate::config::CertificateFiles;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, input_file};
 use rustls::ServerConfig;
 use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio_rustls::TlsAcceptor;
 
@@ -36,7 +37,7 @@ impl Tls {
     }
 
     fn current(&self) -> MutexGuard<'_, (Pem, TlsAcceptor)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.current)
     }
 
     pub fn acceptor(&self) -> TlsAcceptor {

@@ -5,6 +5,7 @@
 use super::checksum::{Algorithm, Checksum, Hasher};
 use super::digest::{Digest, hex};
 use bytes::Bytes;
+use quarry_common::task;
 use s3s::crypto::{Checksum as _, Md5};
 use s3s::{S3Error, S3Result};
 use tokio::task::JoinHandle;
@@ -56,7 +57,7 @@ impl Hashing {
             hashers.update(&bytes);
             return Ok(Hashing(State::Idle(hashers)));
         }
-        let task = tokio::task::spawn_blocking(move || {
+        let task = task::spawn_blocking(move || {
             hashers.update(&bytes);
             hashers
         });

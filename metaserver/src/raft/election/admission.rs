@@ -16,10 +16,11 @@ use openraft::{Snapshot, Vote};
 use quarry_common::identity::{PeerName, Role};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::{self, RecvStream, SendStream};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::HashMap;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// A term further ahead than this is invalid: it would take 136 years at one election per second.
@@ -334,10 +335,6 @@ impl Raft {
         }
         false
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn metaserver(peer: &PeerName) -> Result<ServerId> {

@@ -12,11 +12,12 @@ use crate::raft::types::{LogId, NodeId, Types};
 use openraft::Vote;
 use openraft::raft::AppendEntriesRequest;
 use quarry_common::durable::{replace, sync_directory};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 
 /// The file that marks a new log. It is empty, or holds a [`Rebuild`]. The first release only checks that it exists.
 const NEW: &str = "new";
@@ -96,7 +97,7 @@ impl VoteEligibility {
     }
 
     fn details(&self) -> MutexGuard<'_, Details> {
-        self.details.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.details)
     }
 
     /// Whether the log is new: it may lack what this metaserver has acknowledged.

@@ -12,13 +12,14 @@ use crate::raft::types::{LogId, blocking, node_id};
 use crate::raft::wire::{RaftCall, RaftReply};
 use crate::raft::{Consensus, Raft};
 use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::RaftProgress;
 use quarry_common::worker::Worker;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 /// How long a member has to report.
@@ -103,7 +104,7 @@ impl Peers {
     }
 
     fn findings(&self) -> MutexGuard<'_, Findings> {
-        self.findings.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.findings)
     }
 }
 

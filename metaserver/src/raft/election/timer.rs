@@ -16,10 +16,11 @@ use crate::raft::types::{LogId, NodeId, Types, server_id};
 use crate::raft::wire::{RaftCall, RaftReply};
 use openraft::ServerState;
 use quarry_common::ids::ShardId;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, net};
 use rand::Rng;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -202,7 +203,7 @@ impl ElectionTimer {
     }
 
     fn contact(&self) -> MutexGuard<'_, LeaderContact> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.contact)
     }
 
     /// Runs the timer until `stopped` is cancelled.

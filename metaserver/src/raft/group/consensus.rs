@@ -6,18 +6,14 @@ use crate::raft::types::{Pending, server_id};
 use crate::raft::{Consensus, GroupMember, Leader, Metrics};
 use bytes::Bytes;
 use quarry_common::ids::ServerId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::RaftProgress;
 use rand::seq::IndexedRandom;
-use std::sync::PoisonError;
 use tokio::sync::watch;
 
 impl Consensus for Raft {
     fn propose(&self, command: Bytes) -> Pending<'_, Bytes> {
-        let batcher = self
-            .batcher
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone();
+        let batcher = lock(&self.batcher).clone();
         Box::pin(async move { batcher.ok_or_else(stopping)?.propose(command).await })
     }
 

@@ -22,9 +22,10 @@ use super::types::{LogId, NodeId, Types, blocking, node_id};
 use openraft::error::{InitializeError, RaftError};
 use openraft::{BasicNode, RaftMetrics};
 use quarry_common::ids::{ServerId, ShardId};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -126,7 +127,7 @@ impl Raft {
     /// # Errors
     /// `Stopping`.
     pub(super) fn machine(&self) -> Result<Machine> {
-        let machine = self.machine.lock().unwrap_or_else(PoisonError::into_inner);
+        let machine = lock(&self.machine);
         machine.clone().ok_or_else(stopping)
     }
 
@@ -187,7 +188,7 @@ impl Raft {
 }
 
 fn take<T>(mutex: &Mutex<Option<T>>) -> Option<T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner).take()
+    lock(&mutex).take()
 }
 
 async fn is_sole_voter(inner: &Inner, own: NodeId) -> Result<bool> {

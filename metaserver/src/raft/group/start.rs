@@ -22,6 +22,7 @@ use crate::raft::transfer::Arrivals;
 use crate::raft::types::{blocking, node_id};
 use openraft::Vote;
 use openraft::storage::RaftLogStorage;
+use quarry_common::task;
 use quarry_common::{Error, Result};
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
@@ -139,7 +140,7 @@ impl Raft {
             may_campaign: AtomicBool::new(may_campaign),
             contact: Mutex::new(LeaderContact::new(timing)),
         });
-        tokio::spawn(Arc::clone(&timer).run(stopped.clone()));
+        task::spawn(Arc::clone(&timer).run(stopped.clone()));
         let retention = Retention::new(
             inner.clone(),
             Arc::clone(&acknowledged),
@@ -148,8 +149,8 @@ impl Raft {
         );
         let retention = Arc::new(retention);
         let purging = Arc::clone(&retention).run();
-        tokio::spawn(stopped.clone().run_until_cancelled_owned(purging));
-        tokio::spawn(
+        task::spawn(stopped.clone().run_until_cancelled_owned(purging));
+        task::spawn(
             LeadershipMonitor {
                 inner: inner.clone(),
                 growth: Arc::clone(&growth),

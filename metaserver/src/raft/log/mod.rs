@@ -22,6 +22,7 @@ use openraft::storage::LogFlushed;
 use openraft::{LogState, OptionalSend, RaftLogReader, StorageIOError, Vote};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::limits::RAFT_ENTRY_LEN_MAX;
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result, codec};
 use rocksdb::{
     ColumnFamily, ColumnFamilyDescriptor, DB, DBCompressionType, DBRecoveryMode, Options,
@@ -31,7 +32,7 @@ use std::fmt::Debug;
 use std::ops::{Bound, RangeBounds};
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use synced::SyncedFile;
 use tail::Tail;
 use tokio::sync::Notify;
@@ -322,11 +323,11 @@ fn put_meta<T: Serialize>(key: &'static [u8], value: &T) -> Change {
 
 impl Shared {
     fn ends(&self) -> MutexGuard<'_, Ends> {
-        self.ends.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.ends)
     }
 
     fn given(&self) -> MutexGuard<'_, Option<Vote<NodeId>>> {
-        self.given.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.given)
     }
 
     /// The change that updates `DIR/synced` after a write.
@@ -339,7 +340,7 @@ impl Shared {
     }
 
     fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.tail)
     }
 
     /// Entries from `from` to `to` (exclusive) until their payloads are longer than `len_max`;

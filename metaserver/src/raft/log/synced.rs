@@ -11,12 +11,13 @@ use crate::kv::io_error;
 use crate::raft::recovery::small_file::{self, Stored};
 use crate::raft::types::{LogId, NodeId, named};
 use openraft::{LeaderId, Vote};
+use quarry_common::sync::lock;
 use quarry_common::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
 use std::fs::{File, Metadata};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 /// The name of the file.
@@ -144,7 +145,7 @@ impl SyncedFile {
     }
 
     fn update(&self, change: impl FnOnce(&mut Record)) -> Result<()> {
-        let mut record = self.record.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut record = lock(&self.record);
         change(&mut record);
         let bytes = small_file::encode(&*record, LEN);
         let written = self.file.write_all_at(&bytes, 0);

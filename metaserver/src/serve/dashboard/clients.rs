@@ -2,10 +2,11 @@
 
 use crate::serve::caller::Peer;
 use quarry_common::identity::Role;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::dashboard::{CLIENTS_MAX, ConnectedClient, DashboardReply};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Instant;
 
 /// A client states its own release, so the text is cut to this many characters.
@@ -35,7 +36,7 @@ impl Drop for Listed<'_> {
 
 impl Clients {
     fn table(&self) -> MutexGuard<'_, Table> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.0)
     }
 
     /// Lists a connection, unless it is that of a server or of a dashboard.

@@ -1,13 +1,14 @@
 //! Combines the leader's request counters and the dataservers' reports into a history of the cluster's load.
 
 use crate::serve::Service;
+use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::trace::Class;
 use quarry_common::wire::meta::dashboard::{Latency, SAMPLES_MAX, Sample};
 use quarry_common::wire::meta::workers::Traffic;
 use quarry_monitor::Histogram;
 use std::collections::VecDeque;
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::MutexGuard;
 use std::time::{Duration, Instant};
 
 /// The recent samples of this metaserver's time as the leader.
@@ -81,8 +82,7 @@ fn sum_of(reports: &[Traffic]) -> Sample {
 
 impl Service {
     pub(super) fn load_history(&self) -> MutexGuard<'_, History> {
-        let history = self.dashboard.history.lock();
-        history.unwrap_or_else(PoisonError::into_inner)
+        lock(&self.dashboard.history)
     }
 
     /// Adds a sample from the dataservers' current reports.

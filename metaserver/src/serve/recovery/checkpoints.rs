@@ -7,6 +7,7 @@ use crate::state::recovery::{self, Change};
 use bytes::Bytes;
 use quarry_common::limits::PATH_LEN_MAX;
 use quarry_common::retention::Retention;
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
@@ -109,7 +110,7 @@ impl Service {
         // The admins' checkpoints cannot take the schedule's place.
         let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
         let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
-        let writer = tokio::task::spawn_blocking(move || {
+        let writer = task::spawn_blocking(move || {
             let summary = write(&dir, &first, queued, &cancel)?;
             rule.map_or(Ok(()), |rule| prune(&summary, &rule))
                 .map(|()| summary)

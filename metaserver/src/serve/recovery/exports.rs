@@ -8,12 +8,13 @@ use crate::serve::Service;
 use crate::serve::shards::{Call, LONG_CALL, SHORT_CALL};
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::recovery::ExportCursor;
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result, codec};
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// The limit on concurrent checkpoints. Each keeps RocksDB from dropping overwritten records.
@@ -68,7 +69,7 @@ fn interrupted() -> Error {
 
 impl Exports {
     fn lock(&self) -> MutexGuard<'_, HashMap<u64, View>> {
-        self.views.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.views)
     }
 
     fn get(&self, number: u64) -> Result<Arc<dyn KvRead>> {

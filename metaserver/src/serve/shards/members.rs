@@ -7,6 +7,7 @@ use crate::serve::Service;
 use crate::state::copies;
 use crate::state::shards::Change;
 use quarry_common::ids::ServerId;
+use quarry_common::task;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
@@ -136,7 +137,7 @@ impl Service {
         }
         // A transfer first stops this leader from serving, which cancels this worker. So it runs in its own task.
         let consensus = Arc::clone(&self.consensus);
-        let transfer = tokio::spawn(async move { consensus.transfer_leader(preferred).await });
+        let transfer = task::spawn(async move { consensus.transfer_leader(preferred).await });
         let outcome = transfer
             .await
             .map_err(|error| Error::bug(error.to_string()))?;

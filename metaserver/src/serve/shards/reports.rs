@@ -5,10 +5,11 @@ use crate::kv;
 use crate::serve::Service;
 use quarry_common::Result;
 use quarry_common::ids::ShardId;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::Status;
 use quarry_common::wire::meta::shards::{ShardReport, ShardStatus, ShardTotals};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The last totals of each shard. They stand in for a silent one, so that `df` keeps working.
 #[derive(Default)]
@@ -68,8 +69,7 @@ impl Service {
     ) -> Result<()> {
         let replies = self.ask_other_shards(Call::Totals { scans }, SHORT_CALL);
         let replies: Vec<(ShardId, Result<ShardTotals>)> = replies.await?;
-        let last = self.shards.last_totals.0.lock();
-        let mut last = last.unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.shards.last_totals.0);
         for (shard, reply) in replies {
             let totals = last.entry(shard).or_default();
             *totals = reply.unwrap_or(*totals);

@@ -10,10 +10,11 @@ use quarry_common::identity::PeerName;
 use quarry_common::ids::{ServerId, ShardId, Version};
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::net::MetaCall;
+use quarry_common::sync::lock;
 use quarry_common::wire::meta::{MetaBody, MetaReply, MetaRequest, no_leader_reason};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -42,10 +43,6 @@ struct Route {
     search: tokio::sync::Mutex<()>,
     /// The reason that a member gave for having no leader.
     obstacle: Mutex<Option<String>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether an error says that the call did not reach a leader, or that the leader lost its office meanwhile.

@@ -9,9 +9,10 @@ use crate::state::prepared::ReadSet;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use std::collections::BTreeSet;
 use std::ops::Bound;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 /// A state that notes reads of delegated inodes and directories.
 pub(crate) struct Tracked<S: ?Sized> {
@@ -54,7 +55,7 @@ impl<S: ?Sized> Tracked<S> {
     }
 
     fn entered(&self) -> MutexGuard<'_, BTreeSet<InodeId>> {
-        self.entered.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.entered)
     }
 
     fn note(&self, family: Family, key: &[u8]) {

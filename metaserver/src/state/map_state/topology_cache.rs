@@ -8,7 +8,8 @@ use crate::state::records::Record;
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::map::Topology;
-use std::sync::{Arc, Mutex, PoisonError};
+use quarry_common::sync::lock;
+use std::sync::{Arc, Mutex};
 
 /// The topology record that was decoded last.
 #[derive(Debug, Default)]
@@ -17,7 +18,7 @@ pub(crate) struct TopologyCache(Mutex<Option<(Bytes, Arc<Topology>)>>);
 impl TopologyCache {
     /// Decodes a topology record, unless it equals the previous one.
     pub(super) fn decode(&self, record: Bytes) -> Result<Arc<Topology>> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.0);
         if let Some((_, topology)) = last.as_ref().filter(|(bytes, _)| *bytes == record) {
             return Ok(Arc::clone(topology));
         }

@@ -10,6 +10,7 @@ use crate::state::records::{InodeRecord, Record};
 use crate::state::txn::{Txn, TxnMark, load};
 use quarry_common::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::sync::lock;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -59,7 +60,7 @@ impl ReadSet {
     }
 
     fn add(&self, resource: Resource, mode: Mode) {
-        let mut footprint = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut footprint = lock(&self.0);
         footprint.add(resource, mode);
     }
 }

@@ -8,6 +8,7 @@ use crate::datanode::wire::within;
 use crate::proto::{PipelineAck, TransferStatus};
 use bytes::Bytes;
 use prost::Message;
+use quarry_common::task;
 use std::pin::Pin;
 use std::time::Duration;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncWrite, AsyncWriteExt};
@@ -154,7 +155,7 @@ impl Stream {
             permits.extend(self.budget.for_upload(batch.len).await);
             let durable = sink.start_commit(buffered.pieces).await?;
             // The permits are returned when the commit ends, whether or not the client is still there.
-            let commit = tokio::spawn(async move {
+            let commit = task::spawn(async move {
                 let _permits = permits;
                 durable.await
             });
