@@ -30,7 +30,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// so the probe is repeated.
 const ASK_FOR: Duration = Duration::from_millis(1_500);
 
-/// What an operation does to locks if it is carried out: where, and which wish it fulfils.
+/// The lock queues that an operation affects if it succeeds, each with the request that it grants.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
     match op {
         Op::Lock { inode, lock, .. } => {
@@ -44,7 +45,40 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
         }
         Op::Unlock { inode, kind, .. } => vec![((*inode, *kind), None)],
         Op::List { ops, .. } => ops.iter().flat_map(|op| changes(session, op)).collect(),
-        _ => Vec::new(),
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => Vec::new(),
     }
 }
 

@@ -5,10 +5,9 @@
 
 use quarry_common::Result;
 use quarry_common::fair_queue::{Capacity, ClientId, FairQueue, Permit, Refusals};
+use quarry_common::wire::meta::Read;
 use quarry_common::wire::meta::border::{BorderRead, Goal};
-use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::files::FileRead;
-use quarry_common::wire::meta::{Op, Read};
 use std::time::Duration;
 
 /// How long a request waits for its slots. A client's attempt lasts five seconds.
@@ -117,14 +116,4 @@ fn is_scan(read: &Read) -> bool {
 /// The slots of a request of `len` bytes that makes this many changes.
 pub(super) fn cost(len: usize, changes: usize) -> usize {
     (1 + (len / BYTES_PER_SLOT).max(changes / CHANGES_PER_SLOT)).min(MUTATION_COST_MAX)
-}
-
-/// The number of changes in an operation.
-pub(super) fn changes(op: &Op) -> usize {
-    match op {
-        Op::List { ops, .. } | Op::Once { ops, .. } => ops.len(),
-        Op::Delegation(DelegationOp::Batch(batch)) => batch.steps.len(),
-        Op::Transact(transaction) => transaction.steps.len(),
-        _ => 1,
-    }
 }

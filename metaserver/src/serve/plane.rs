@@ -2,7 +2,6 @@
 
 use super::Service;
 use super::caller::Peer;
-use super::publishing::receipts_of;
 use crate::intershard::{join_all, timeout};
 use crate::kv::Family;
 use crate::plane::{self, Copier, Request, reply};
@@ -140,7 +139,7 @@ impl Service {
     pub(super) fn lacks_records_for(&self, op: &Op) -> Result<bool> {
         let epoch = self.map().epoch;
         let next_key = super::lookup::number(&*self.kv, SystemKey::NextReceiptKey)?;
-        Ok(receipts_of(op).any(|receipt| {
+        Ok(op.receipts().any(|receipt| {
             let mut keys = receipt.macs.iter().map(|mac| u64::from(mac.key.0));
             receipt.epoch > epoch || keys.any(|key| key >= next_key)
         }))

@@ -6,7 +6,6 @@ use super::Service;
 use super::delegations::MUTATION_WAIT;
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
-use crate::transaction::snapshot_of;
 use quarry_common::fair_queue::ClientId;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{DiskId, RequestNumber, SessionId, Version};
@@ -17,8 +16,7 @@ use quarry_common::token::{MemberMac, Receipt};
 use quarry_common::trace::{self, Phase};
 use quarry_common::wire::data::{DataReply, DataRequest};
 use quarry_common::wire::meta::delegation::DelegationOp;
-use quarry_common::wire::meta::object::ObjectOp;
-use quarry_common::wire::meta::{Caller, Contents, LeaseOp, Op, Publish};
+use quarry_common::wire::meta::{Caller, Op};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -59,7 +57,7 @@ impl Service {
     /// Those of [`Service::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
     pub(super) async fn mutate(self: &Arc<Self>, mut mutation: Mutation) -> Result<Reply> {
         let recalls = &self.invalidations.recalls;
-        if let Some(dir) = snapshot_of(&mutation.op) {
+        if let Some(dir) = mutation.op.snapshot_dir() {
             self.recall_below(dir).await;
         }
         let mut until = None;
@@ -88,7 +86,7 @@ impl Service {
     /// The operation's own; `NotYet` while present members do not answer: a new request, later.
     async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
-        if receipts_of(&mutation.op).next().is_none() {
+        if mutation.op.receipts().next().is_none() {
             let _permit = self.queues.mutation(client, cost).await?;
             return self.propose(mutation.seen, mutation.action(None)).await;
         }
@@ -344,7 +342,7 @@ impl Mutation {
 fn old_receipts(op: &Op, map: &ClusterMap) -> Vec<Receipt> {
     let mut old: Vec<Receipt> = Vec::new();
     let mut seen = BTreeSet::new();
-    for receipt in receipts_of(op) {
+    for receipt in op.receipts() {
         // What can not be located is refused where the command is applied.
         if let Ok((_, row)) = map.locate(receipt.pool, receipt.chunk)
             && receipt.epoch < row.epoch
@@ -354,72 +352,4 @@ fn old_receipts(op: &Op, map: &ClusterMap) -> Vec<Receipt> {
         }
     }
     old
-}
-
-/// All receipts of an operation.
-pub(super) fn receipts_of(op: &Op) -> Box<dyn Iterator<Item = &Receipt> + '_> {
-    match op {
-        Op::Publish(Publish {
-            contents: Contents::Extents { receipts, .. },
-            ..
-        })
-        | Op::PublishPath(Publish {
-            contents: Contents::Extents { receipts, .. },
-            ..
-        })
-        | Op::CommitExtents { receipts, .. }
-        | Op::Lease(LeaseOp::Write { receipts, .. })
-        | Op::Append { receipts, .. } => Box::new(receipts.iter()),
-        Op::Object(ObjectOp::Put(put)) => match &put.contents {
-            Contents::Extents { receipts, .. } => Box::new(receipts.iter()),
-            Contents::Unnamed(_) | Contents::Shared(_) => Box::new(std::iter::empty()),
-        },
-        Op::Delegation(DelegationOp::Batch(batch)) => {
-            Box::new(batch.steps.iter().flat_map(|step| receipts_of(&step.op)))
-        }
-        Op::List { ops, .. } => Box::new(ops.iter().flat_map(|op| match op {
-            Op::List { .. } => Box::new(std::iter::empty()),
-            one => receipts_of(one),
-        })),
-        Op::Publish(Publish {
-            contents: Contents::Unnamed(_) | Contents::Shared(_),
-            ..
-        })
-        | Op::PublishPath(Publish {
-            contents: Contents::Unnamed(_) | Contents::Shared(_),
-            ..
-        })
-        | Op::Create { .. }
-        | Op::Mkdir { .. }
-        | Op::MkdirInShard { .. }
-        | Op::MakeNode { .. }
-        | Op::Symlink { .. }
-        | Op::Link { .. }
-        | Op::Unlink { .. }
-        | Op::Rmdir { .. }
-        | Op::RemoveTree { .. }
-        | Op::Rename { .. }
-        | Op::SetAttr { .. }
-        | Op::SetXattr { .. }
-        | Op::RemoveXattr { .. }
-        | Op::CreateUnnamed { .. }
-        | Op::Clone(_)
-        | Op::GrantRange { .. }
-        | Op::Lock { .. }
-        | Op::Unlock { .. }
-        | Op::TakeSnapshot { .. }
-        | Op::ChangeSnapshot { .. }
-        | Op::Undelete { .. }
-        | Op::SetUndelete { .. }
-        | Op::SetQuota { .. }
-        | Op::AddSchedule { .. }
-        | Op::ChangeSchedule { .. }
-        | Op::ReleaseUnnamed { .. }
-        | Op::PurgeRemoved { .. }
-        | Op::Object(ObjectOp::Delete { .. })
-        | Op::Transact(_)
-        | Op::Lease(_)
-        | Op::Delegation(_)
-        | Op::Once { .. } => Box::new(std::iter::empty()),
-    }
 }

@@ -135,7 +135,7 @@ impl Service {
                 };
                 let locked = locks::changes(session, &op);
                 let mutation = Mutation {
-                    share: (peer.client, overload::cost(len, overload::changes(&op))),
+                    share: (peer.client, overload::cost(len, op.change_count())),
                     seen: self.seen(request.seen)?,
                     session,
                     number,

@@ -233,6 +233,7 @@ pub enum Action {
 
 impl Action {
     /// The feature level from which this command may be proposed. A metaserver that cannot decode a command exits.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn level(&self) -> FeatureLevel {
         match self {
             Action::Account(_) | Action::Certificate(_) | Action::Join(_) | Action::Rotate(_) => {
@@ -249,7 +250,30 @@ impl Action {
             Action::CorrectCounts(_) => FeatureLevel::V2,
             Action::Scrub(_) => FeatureLevel::V2,
             Action::Recovery(_) => FeatureLevel::V2,
-            _ => FeatureLevel::V1,
+            Action::OpenSession { .. }
+            | Action::EndSession { .. }
+            | Action::Mark { .. }
+            | Action::Bootstrap(_)
+            | Action::SetMetaservers(_)
+            | Action::Register { .. }
+            | Action::Place { .. }
+            | Action::AddUser(_)
+            | Action::AddCapabilityKey { .. }
+            | Action::Purge { .. }
+            | Action::RaiseFeatureLevel(_)
+            | Action::NumberMetaserver
+            | Action::Doom(_)
+            | Action::Gone { .. }
+            | Action::Complete(_)
+            | Action::SetDisks(_)
+            | Action::NoteDown(_)
+            | Action::Merge { .. }
+            | Action::Whole(_)
+            | Action::NoteRead { .. }
+            | Action::RunSchedule { .. }
+            | Action::NoteBackup { .. }
+            | Action::BootstrapAt(..)
+            | Action::Copies(_) => FeatureLevel::V1,
         }
     }
 }

@@ -25,6 +25,7 @@ pub(super) fn is_light(entry: &[u8]) -> bool {
         })
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn is_light_op(op: &Op) -> bool {
     match op {
         Op::List { ops, .. } => ops.len() <= COMMANDS_MAX && ops.iter().all(is_light_op),
@@ -42,7 +43,28 @@ fn is_light_op(op: &Op) -> bool {
         | Op::Publish(_)
         | Op::CommitExtents { .. }
         | Op::Append { .. } => true,
-        _ => false,
+        Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
     }
 }
 

@@ -100,6 +100,7 @@ pub(super) fn holder(txn: &Txn<'_>, actor: &Actor<'_>, inode: InodeId) -> Sessio
 }
 
 /// Runs an operation in a dry run.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
     let result = match op {
         Op::List { expectations, .. } | Op::Once { expectations, .. } => {
@@ -109,7 +110,38 @@ pub(super) fn run(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpR
             ops::dispatch(txn, actor, op)
         }
         Op::Transact(_) | Op::Object(_) | Op::PublishPath(_) => ops::dispatch(txn, actor, op),
-        _ => lower(txn, actor, op),
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => lower(txn, actor, op),
     };
     Ok(unless_incomplete(txn, result)?.unwrap_or(OpReply::Nothing))
 }
@@ -121,7 +153,9 @@ fn lower(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
         return Err(Error::new(Code::CrossDevice, text).into());
     }
     load_snapshots(txn, op)?;
-    let session = named_inode(op).map_or(actor.session, |inode| holder(txn, actor, inode));
+    let session = op
+        .named_inode()
+        .map_or(actor.session, |inode| holder(txn, actor, inode));
     let (reply, steps) = border::lower(txn, &Actor { session, ..*actor }, op)?;
     record(txn, |recorder| recorder.steps.extend(steps));
     Ok(reply)
@@ -129,6 +163,7 @@ fn lower(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> OpResult<OpReply> {
 
 /// Why an operation cannot be part of a transaction. A receipt could become invalid between prepare and commit, and
 /// whatever a session holds belongs to that session's shard.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn needs_one_shard(txn: &Txn<'_>, op: &Op) -> Option<&'static str> {
     const WRITES: &str = "commit data: commit it to an unnamed file first";
     const SHARES: &str = "share the chunks of a file: copy the file";
@@ -149,33 +184,85 @@ fn needs_one_shard(txn: &Txn<'_>, op: &Op) -> Option<&'static str> {
         | Op::GrantRange { .. }
         | Op::Lease(_)
         | Op::Delegation(_) => Some("acquire or release locks, leases or unnamed files"),
-        _ => None,
-    }
-}
-
-/// The inode to which an operation gives a name, if that may be an unnamed one.
-pub(crate) fn named_inode(op: &Op) -> Option<InodeId> {
-    match op {
-        Op::Link { inode, .. } => Some(*inode),
-        Op::Publish(file) | Op::PublishPath(file) => match file.contents {
-            Contents::Unnamed(inode) => Some(inode),
-            Contents::Extents { .. } | Contents::Shared(_) => None,
-        },
-        _ => None,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::List { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => None,
     }
 }
 
 /// A dry run keeps no history, so it starts without snapshots. It needs those that keep a directory from being removed.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn load_snapshots(txn: &mut Txn<'_>, op: &Op) -> OpResult<()> {
-    let (Op::Rmdir { parent, name }
-    | Op::Rename {
-        to: parent,
-        to_name: name,
-        mode: RenameMode::Replace,
-        ..
-    }) = op
-    else {
-        return Ok(());
+    let (parent, name) = match op {
+        Op::Rmdir { parent, name }
+        | Op::Rename {
+            to: parent,
+            to_name: name,
+            mode: RenameMode::Replace,
+            ..
+        } => (parent, name),
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::RemoveTree { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. }
+        | Op::Rename {
+            mode: RenameMode::NoReplace | RenameMode::Exchange,
+            ..
+        } => return Ok(()),
     };
     let dentry = txn.dentry(*parent, name)?;
     if let Some(dir) = dentry.filter(|dentry| dentry.kind == FileKind::Directory) {

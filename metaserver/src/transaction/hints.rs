@@ -3,9 +3,9 @@
 use super::fetch::{Want, Wants};
 use super::view::is_possible;
 use crate::kv::{Family, KvRead};
+use crate::state::keys;
 use crate::state::records::{DentryRecord, InodeRecord};
 use crate::state::txn::load;
-use crate::state::{keys, planning};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::NAME_LEN_MAX;
@@ -35,8 +35,9 @@ struct Hints<'a> {
 }
 
 impl Hints<'_> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn op(&mut self, op: &Op) -> Result<()> {
-        if let Some(inode) = planning::named_inode(op) {
+        if let Some(inode) = op.named_inode() {
             self.unnamed(inode);
         }
         match op {
@@ -83,7 +84,41 @@ impl Hints<'_> {
                 }
                 self.inode(put.path.base)
             }
-            _ => op.main_inode().map_or(Ok(()), |inode| self.inode(inode)),
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::RemoveTree { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::PublishPath(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. }
+            | Op::Object(ObjectOp::Delete { .. }) => {
+                op.main_inode().map_or(Ok(()), |inode| self.inode(inode))
+            }
         }
     }
 

@@ -284,7 +284,7 @@ impl Leader<'_> {
     /// Gives the write-back mounts in the other shards a moment to flush before a snapshot.
     async fn recall_for_snapshot(self, job: Job<'_>) -> Result<()> {
         let dir = match job {
-            Job::Request(mutation) => snapshot_of(mutation.op),
+            Job::Request(mutation) => mutation.op.snapshot_dir(),
             Job::Schedule(dir, ..) => Some(dir),
         };
         let Some(dir) = dir else { return Ok(()) };
@@ -343,6 +343,7 @@ fn not_started(error: Error) -> Result<Attempt> {
 }
 
 /// Whether an operation plainly needs a transaction, so that the log entry which would find that out can be saved.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn names_other_shard(shard: ShardId, op: &Op) -> bool {
     match op {
         Op::Rename { to, .. } => to.shard() != shard,
@@ -350,15 +351,38 @@ fn names_other_shard(shard: ShardId, op: &Op) -> bool {
         Op::List { ops, .. } | Op::Once { ops, .. } => {
             ops.iter().any(|op| names_other_shard(shard, op))
         }
-        _ => false,
-    }
-}
-
-/// The directory of which an operation takes a snapshot.
-pub(crate) fn snapshot_of(op: &Op) -> Option<InodeId> {
-    match op {
-        Op::TakeSnapshot { dir, .. } => Some(*dir),
-        Op::Once { ops, .. } => ops.iter().find_map(snapshot_of),
-        _ => None,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::SetQuota { .. } => false,
     }
 }

@@ -21,6 +21,5 @@ mod tests;
 mod view;
 
 pub use fetch::{Fetched, Want};
-pub(crate) use leader::snapshot_of;
 pub use leader::{Leader, Mutation, Planner};
 pub use message::{Request, Response, handle};

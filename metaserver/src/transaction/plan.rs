@@ -170,6 +170,7 @@ fn is_aborted(reply: &OpReply) -> bool {
 }
 
 impl Job<'_> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn is_light(self) -> bool {
         let Job::Request(mutation) = self else {
             return true;
@@ -178,7 +179,40 @@ impl Job<'_> {
             Op::List { ops, .. } => ops.len() <= LIGHT_OPS_MAX,
             // One step may remove a tree.
             Op::Transact(_) | Op::Once { .. } => false,
-            _ => true,
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::RemoveTree { .. }
+            | Op::Rename { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => true,
         }
     }
 

@@ -5,8 +5,7 @@ use crate::ids::{ChunkId, DiskId, InodeId};
 use crate::wire::data::batch::Batch;
 use crate::wire::data::fragment::{FragmentRequest, WriteFragment};
 use crate::wire::data::{DataRequest, ReadChunk, WriteChunk};
-use crate::wire::meta::object::ObjectOp;
-use crate::wire::meta::{MetaBody, Op, Read};
+use crate::wire::meta::{MetaBody, Read};
 
 /// Notes that the current request is this one, to a metaserver.
 pub fn describe_meta(body: &MetaBody) {
@@ -24,7 +23,7 @@ pub fn describe_meta(body: &MetaBody) {
             ..
         } => Request {
             id: Some((*session, *number)),
-            ..on_inode(of_op(op), Class::Write)
+            ..on_inode(op.label(), Class::Write)
         },
         MetaBody::WaitForLock(_) => Request::new("wait_for_lock", Class::Wait),
         MetaBody::AwaitRecall(_) => Request::new("await_recall", Class::Wait),
@@ -129,40 +128,5 @@ fn of_read(read: &Read) -> (&'static str, Option<InodeId>) {
         Read::Touched { dir, .. } => ("snapshot_diff", Some(*dir)),
         Read::Removed { dir, .. } => ("list_removed", Some(*dir)),
         _ => ("other_read", None),
-    }
-}
-
-/// The name of a change, and the file or directory that it concerns.
-fn of_op(op: &Op) -> (&'static str, Option<InodeId>) {
-    match op {
-        Op::Create { parent, .. } | Op::CreateUnnamed { parent, .. } => ("create", Some(*parent)),
-        Op::Mkdir { parent, .. } | Op::MkdirInShard { parent, .. } => ("mkdir", Some(*parent)),
-        Op::MakeNode { parent, .. } => ("mknod", Some(*parent)),
-        Op::Symlink { parent, .. } => ("symlink", Some(*parent)),
-        Op::Link { parent, .. } => ("link", Some(*parent)),
-        Op::Unlink { parent, .. } => ("unlink", Some(*parent)),
-        Op::Rmdir { parent, .. } => ("rmdir", Some(*parent)),
-        Op::RemoveTree { parent, .. } => ("remove_tree", Some(*parent)),
-        Op::Rename { from, .. } => ("rename", Some(*from)),
-        Op::SetAttr { inode, .. } => ("setattr", Some(*inode)),
-        Op::SetXattr { inode, .. } => ("setxattr", Some(*inode)),
-        Op::RemoveXattr { inode, .. } => ("removexattr", Some(*inode)),
-        Op::Publish(publish) => ("put", Some(publish.parent)),
-        Op::PublishPath(_) | Op::Object(ObjectOp::Put(_)) => ("put", None),
-        Op::Object(ObjectOp::Delete { .. }) => ("unlink", None),
-        Op::CommitExtents { inode, .. } => ("write", Some(*inode)),
-        Op::Append { inode, .. } => ("append", Some(*inode)),
-        Op::Clone(range) => ("clone", Some(range.to)),
-        Op::GrantRange { .. } => ("grant_range", None),
-        Op::List { .. } | Op::Once { .. } => ("batch", None),
-        Op::Transact(_) => ("transaction", None),
-        Op::Delegation(_) => ("writeback", None),
-        Op::Lease(_) => ("lease", None),
-        Op::Lock { inode, .. } => ("lock", Some(*inode)),
-        Op::Unlock { inode, .. } => ("unlock", Some(*inode)),
-        Op::TakeSnapshot { dir, .. } => ("snapshot_create", Some(*dir)),
-        Op::ChangeSnapshot { dir, .. } => ("snapshot_change", Some(*dir)),
-        Op::Undelete { dir, .. } => ("undelete", Some(*dir)),
-        _ => ("other_write", None),
     }
 }

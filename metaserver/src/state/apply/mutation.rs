@@ -27,14 +27,13 @@ pub(super) fn mutate(
     confirmed: Result<Vec<Receipt>>,
 ) -> Result<(Bytes, Option<AppliedCommand>)> {
     let (session, number) = (request.session, request.number);
-    if let Some(answer) = request.earlier_answer(txn, ends_with_session(op))? {
+    if let Some(answer) = request.earlier_answer(txn, op.ends_with_session())? {
         return Ok((answer, None));
     }
     if let Some(journal) = &mut txn.journal {
         journal.set_request(session, number, caller.uid);
     }
-    if let Op::TakeSnapshot { .. } | Op::RemoveTree { .. } = op {
-        // They store the usage of a directory.
+    if stores_usage(op) {
         txn.settle_usage()?;
     }
     let answer = match &confirmed {
@@ -79,11 +78,45 @@ fn attempt(txn: &mut Txn<'_>, actor: &Actor<'_>, op: &Op) -> Result<Attempt> {
     })
 }
 
-/// Whether something that an operation gives ends with its session.
-fn ends_with_session(op: &Op) -> bool {
+/// Whether an operation stores the usage of a directory, which must therefore be current.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn stores_usage(op: &Op) -> bool {
     match op {
-        Op::Lock { .. } | Op::GrantRange { .. } | Op::CreateUnnamed { .. } => true,
-        Op::List { ops, .. } => ops.iter().any(ends_with_session),
-        _ => false,
+        Op::TakeSnapshot { .. } | Op::RemoveTree { .. } => true,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
     }
 }

@@ -18,7 +18,7 @@ use quarry_common::ids::{InodeId, ShardId, Version};
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::delegation::DelegationOp;
 use quarry_common::wire::meta::{
-    Contents, FileKind, LeaseOp, NewMode, Op, OpReply, Publish, RenameMode, SnapshotChange,
+    FileKind, LeaseOp, NewMode, Op, OpReply, Publish, RenameMode, SnapshotChange,
 };
 use std::collections::BTreeSet;
 
@@ -80,6 +80,7 @@ fn crosses(at: &Entry, target: &Target) -> bool {
 }
 
 impl Lowering<'_, '_> {
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn run(&mut self) -> OpResult<OpReply> {
         let op = self.op;
         match op {
@@ -134,7 +135,34 @@ impl Lowering<'_, '_> {
             Op::SetUndelete { dir, seconds } => {
                 self.change_directory(*dir, DirectoryChange::SetUndelete(*seconds))
             }
-            _ => {
+            Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::List { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::Transact(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::ChangeSnapshot { .. }
+            | Op::Delegation(
+                DelegationOp::Reserve { .. } | DelegationOp::Batch(_) | DelegationOp::Return { .. },
+            )
+            | Op::Lease(
+                LeaseOp::Acquire { .. }
+                | LeaseOp::Write { .. }
+                | LeaseOp::Release { .. }
+                | LeaseOp::Revoke { .. },
+            ) => {
                 let reply = self.dispatch()?;
                 self.push_local(op.clone(), None);
                 Ok(reply)
@@ -175,11 +203,7 @@ impl Lowering<'_, '_> {
         }
         let op = self.op;
         if !is_elsewhere {
-            let has_inode = match op {
-                Op::Publish(file) => matches!(file.contents, Contents::Unnamed(_)),
-                op => matches!(op, Op::Link { .. }),
-            };
-            self.push_local(op.clone(), (!has_inode).then_some(inode));
+            self.push_local(op.clone(), op.named_inode().is_none().then_some(inode));
             return Ok(reply);
         }
         // Only an unnamed file can get a name in another shard this way.

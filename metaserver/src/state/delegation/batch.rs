@@ -99,6 +99,7 @@ fn check(
 }
 
 /// The inodes that an operation names, and whether it creates one. `None` if it cannot be a step.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
     match op {
         Op::Create { parent, .. }
@@ -118,7 +119,33 @@ fn shape(op: &Op) -> Option<([InodeId; 2], bool)> {
         | Op::RemoveXattr { inode, .. }
         | Op::CommitExtents { inode, .. }
         | Op::Append { inode, .. } => Some(([*inode; 2], false)),
-        _ => None,
+        Op::RemoveTree { .. }
+        | Op::CreateUnnamed { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. }
+        | Op::Publish(Publish {
+            contents: Contents::Unnamed(_) | Contents::Shared(_),
+            ..
+        }) => None,
     }
 }
 

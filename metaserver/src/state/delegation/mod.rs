@@ -92,6 +92,7 @@ pub(super) fn entered_by<T>(
 
 /// Whether an operation leaves all names alone. A holder may send those outside a batch, so that a large or locked file
 /// does not end the delegation.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn keeps_names(op: &Op) -> bool {
     match op {
         Op::List { ops, .. } => ops.iter().all(keeps_names),
@@ -104,7 +105,33 @@ fn keeps_names(op: &Op) -> bool {
         | Op::Lock { .. }
         | Op::PurgeRemoved { .. }
         | Op::Unlock { .. } => true,
-        _ => false,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::GrantRange { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
     }
 }
 

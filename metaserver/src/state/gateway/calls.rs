@@ -87,25 +87,47 @@ pub fn once(
 }
 
 /// The leader does not look inside a call, so it must hold nothing that the leader prepares or completes.
+#[deny(clippy::wildcard_enum_match_arm)]
 fn is_allowed(op: &Op) -> bool {
-    matches!(
-        op,
+    match op {
         Op::Mkdir { .. }
-            | Op::MkdirInShard { .. }
-            | Op::Symlink { .. }
-            | Op::Link { .. }
-            | Op::Unlink { .. }
-            | Op::Rmdir { .. }
-            | Op::RemoveTree { .. }
-            | Op::Rename { .. }
-            | Op::SetAttr { .. }
-            | Op::SetXattr { .. }
-            | Op::RemoveXattr { .. }
-            | Op::Clone(_)
-            | Op::TakeSnapshot { .. }
-            | Op::ChangeSnapshot { .. }
-            | Op::Transact(_)
-    )
+        | Op::MkdirInShard { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Clone(_)
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Transact(_) => true,
+        Op::Create { .. }
+        | Op::MakeNode { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::SetQuota { .. } => false,
+    }
 }
 
 pub(in crate::state) fn remember(txn: &mut Txn<'_>, uid: Uid, key: CallKey) -> OpResult<()> {

@@ -26,6 +26,62 @@ const NAMES_CHANGES_MAX: usize = 32 * LIST_NAMES_MAX;
 /// last operation. A single operation may examine all names of its files.
 const NAMES_MAX: u64 = 4 * LINKS_MAX as u64;
 
+/// How a list treats an operation. It accepts the first two kinds, and has a refusal for each of the others.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Member {
+    /// Only moves or removes a name. A list of these has higher limits.
+    Name,
+    Ordinary,
+    List,
+    Transaction,
+    Delegation,
+    /// Must be sent on its own. For example, the leader does not validate a schedule inside a list.
+    Standalone,
+}
+
+impl Member {
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn of(op: &Op) -> Member {
+        match op {
+            Op::Rename { .. } | Op::Unlink { .. } | Op::RemoveTree { .. } => Member::Name,
+            Op::List { .. } => Member::List,
+            Op::Transact(_) => Member::Transaction,
+            Op::Delegation(_) => Member::Delegation,
+            Op::AddSchedule { .. }
+            | Op::GrantRange { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. } => Member::Standalone,
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Rmdir { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Lease(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => Member::Ordinary,
+        }
+    }
+}
+
 /// The operations have one version and time, and see what those before them did.
 pub fn list(
     txn: &mut Txn<'_>,
@@ -33,12 +89,8 @@ pub fn list(
     expectations: &[Expectation],
     ops: &[Op],
 ) -> OpResult<OpReply> {
-    let is_name = |op: &Op| {
-        matches!(
-            op,
-            Op::Rename { .. } | Op::Unlink { .. } | Op::RemoveTree { .. }
-        )
-    };
+    let contains = |kind| ops.iter().any(|op| Member::of(op) == kind);
+    let is_name = |op| Member::of(op) == Member::Name;
     let (ops_max, changes_max) = match ops.iter().all(is_name) {
         true => (LIST_NAMES_MAX, NAMES_CHANGES_MAX),
         false => (LIST_OPS_MAX, CHANGES_MAX),
@@ -51,29 +103,21 @@ pub fn list(
         };
         return Err(refusal.into());
     }
-    if ops.iter().any(|op| matches!(op, Op::List { .. })) {
+    if contains(Member::List) {
         return Err(Refusal::ListNested.into());
     }
     for expectation in expectations {
         check(txn, actor, expectation)?;
     }
-    if ops.iter().any(|op| matches!(op, Op::Transact(_))) {
+    if contains(Member::Transaction) {
         let text = "a list cannot contain a transaction: send it on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
-    if ops.iter().any(|op| matches!(op, Op::Delegation(_))) {
+    if contains(Member::Delegation) {
         let text = "a list cannot contain an operation on a delegation: send it on its own";
         return Err(Error::new(Code::Invalid, text).into());
     }
-    let stands_alone = |op: &Op| {
-        use Op::{AddSchedule, ChangeSnapshot, GrantRange, TakeSnapshot};
-        matches!(
-            op,
-            // The leader looks at plans before, and only at those that come alone.
-            AddSchedule { .. } | GrantRange { .. } | TakeSnapshot { .. } | ChangeSnapshot { .. }
-        )
-    };
-    if ops.iter().any(stands_alone) {
+    if contains(Member::Standalone) {
         return Err(Refusal::NotAllowedInList.into());
     }
     let before = txn.mark();

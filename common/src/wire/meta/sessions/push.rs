@@ -14,6 +14,8 @@ use crate::wire::meta::files::{FileRead, FileReply};
 use crate::wire::meta::{Attr, FileKind, Op, OpReply, Read, ReadReply, RenameMode, View};
 use serde::{Deserialize, Serialize};
 
+pub use crate::wire::meta::op::properties::left_by_op;
+
 /// The name that stands for the right to search its directory, and leads to nothing. It is shown to who asks for that right and has it, and
 /// changes with the mode, the owners and the access list of the directory: far less often than its inode.
 pub const SEARCH_RIGHT: &[u8] = b"";
@@ -235,22 +237,59 @@ pub fn shown_by_op<'a>(op: &'a Op, reply: &'a OpReply) -> Vec<Shown<'a>> {
             | Op::RemoveTree { parent, name, .. },
             OpReply::Nothing,
         ) => vec![Shown::Name(*parent, name, None)],
-        (_, OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. }) => {
-            vec![of_attr(attr)]
-        }
-        _ => Vec::new(),
-    }
-}
-
-/// The directories that an operation takes a name from.
-pub fn left_by_op(op: &Op) -> Vec<InodeId> {
-    match op {
-        Op::List { ops, .. } | Op::Once { ops, .. } => ops.iter().flat_map(left_by_op).collect(),
-        Op::Unlink { parent, .. } | Op::Rmdir { parent, .. } | Op::RemoveTree { parent, .. } => {
-            vec![*parent]
-        }
-        Op::Rename { from, .. } => vec![*from],
-        _ => Vec::new(),
+        // Every operation is named, so that a new one does not compile until its effect on caches is decided.
+        (
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::RemoveTree { .. }
+            | Op::Rename { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::List { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Transact(_)
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. },
+            _,
+        ) => match reply {
+            OpReply::Attr(attr) | OpReply::Made { attr, .. } | OpReply::Appended { attr, .. } => {
+                vec![of_attr(attr)]
+            }
+            OpReply::Nothing
+            | OpReply::Range(_)
+            | OpReply::List(_)
+            | OpReply::Snapshot(_)
+            | OpReply::Schedule(_)
+            | OpReply::Transacted(_)
+            | OpReply::Leased { .. }
+            | OpReply::Delegation(_) => Vec::new(),
+        },
     }
 }
 

@@ -6,7 +6,7 @@ use crate::state::consistency::faults_of_shards;
 use crate::state::history::{self, AtSnapshot};
 use crate::state::keys::{self, SystemKey};
 use crate::state::op_error::OpResult;
-use crate::state::planning::{self, Recorder};
+use crate::state::planning::Recorder;
 use crate::state::records::{InodeRecord, Record, UsageRecord};
 use crate::state::testing::{World, dump, publish, root};
 use crate::state::txn::{Actor, Txn, load};
@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     fn session_for(&self, op: &Op) -> SessionId {
-        let inode = planning::named_inode(op).or(op.main_inode());
+        let inode = op.named_inode().or(op.main_inode());
         self.sessions[inode.map_or(0, |inode| inode.shard().0 as usize)]
     }
 

@@ -4,6 +4,10 @@
     reason = "the doc of a variant or type explains its fields"
 )]
 
+pub(super) mod properties;
+#[cfg(test)]
+mod tests;
+
 use super::attr::{Attr, NewMode, SetAttr};
 use super::history::schedule::{Plan, Schedule, ScheduleChange};
 use super::lock::Lock;
@@ -15,8 +19,7 @@ use crate::limits::{EXTENTS_PER_COMMAND_MAX, LIST_NAMES_MAX, XATTRS_MAX};
 use crate::locks::LockKind;
 use crate::time::Nanos;
 use crate::token::{Capability, OpenFileToken, Receipt};
-use crate::version::FeatureLevel;
-use crate::wire::{Revision, bounds};
+use crate::wire::bounds;
 use serde::{Deserialize, Serialize};
 
 /// The extended attribute that holds a directory's placement policy. Without it, or with a value other than
@@ -236,38 +239,6 @@ pub enum Op {
         dir: InodeId,
         change: super::quota::QuotaChange,
     },
-}
-
-impl Op {
-    /// The feature level from which this operation may be proposed.
-    pub fn level(&self) -> FeatureLevel {
-        match self {
-            Op::ReleaseUnnamed { .. }
-            | Op::PurgeRemoved { .. }
-            | Op::PublishPath(_)
-            | Op::Object(_)
-            | Op::MkdirInShard { .. }
-            | Op::SetQuota { .. }
-            | Op::Publish(Publish {
-                contents: Contents::Shared(_),
-                ..
-            })
-            | Op::Transact(_)
-            | Op::Delegation(_)
-            | Op::Lease(_)
-            | Op::Once { .. } => FeatureLevel::V2,
-            Op::List { ops, .. } => ops.iter().map(Op::level).fold(FeatureLevel::V1, Ord::max),
-            _ => FeatureLevel::V1,
-        }
-    }
-
-    /// The oldest protocol revision whose metaservers can decode this operation.
-    pub fn revision(&self) -> Revision {
-        match self.level() {
-            FeatureLevel::V1 => Revision::V1,
-            _ => Revision::V2,
-        }
-    }
 }
 
 /// What `MakeNode` makes.
