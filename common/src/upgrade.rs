@@ -4,30 +4,11 @@
 
 use crate::error::{Code, Error, Result};
 use crate::ids::ServerId;
-use crate::version::FeatureLevel;
+use crate::version::{Feature, FeatureLevel};
 use crate::wire::meta::servers::{ServerInfo, ServerRole, Servers};
 
 /// The limit on the servers that one error names.
 const NAMED_MAX: usize = 20;
-
-/// What each level enables, in words for operators.
-const FEATURES: [(FeatureLevel, &str); 15] = [
-    (FeatureLevel::V2, "groups and gateway identities"),
-    (FeatureLevel::V2, "revocation of users and servers"),
-    (FeatureLevel::V2, "join tokens"),
-    (FeatureLevel::V2, "automatic renewal of user certificates"),
-    (FeatureLevel::V2, "rotation of capability and receipt keys"),
-    (FeatureLevel::V2, "transactions, counters and locks"),
-    (FeatureLevel::V2, "purging deleted files"),
-    (FeatureLevel::V2, "time zones and last=N in schedules"),
-    (FeatureLevel::V2, "the HDFS and S3 gateways"),
-    (FeatureLevel::V2, "scrubbing"),
-    (FeatureLevel::V2, "draining, balancing and splitting"),
-    (FeatureLevel::V2, "checkpoints of the metadata"),
-    (FeatureLevel::V2, "writeback mounts"),
-    (FeatureLevel::V2, "erasure coding and quotas"),
-    (FeatureLevel::V2, "unencrypted reads on trusted networks"),
-];
 
 /// A cluster on its way to a feature level.
 #[derive(Clone, Copy, Debug)]
@@ -67,8 +48,10 @@ impl<'a> Upgrade<'a> {
     /// The features that finalizing enables, as far as this build knows them.
     pub fn features(&self) -> Vec<&'static str> {
         let is_new = |level| self.servers.level < level && level <= self.target;
-        let new = FEATURES.into_iter().filter(|(level, _)| is_new(*level));
-        new.map(|(_, feature)| feature).collect()
+        let new = Feature::ALL
+            .iter()
+            .filter(|feature| is_new(feature.level()));
+        new.map(|feature| feature.description()).collect()
     }
 
     /// Describes each server that prevents finalizing, with the remedy. The dataservers in `skip` may be unreachable.

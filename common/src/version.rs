@@ -2,6 +2,9 @@
 //!
 //! The *feature level* is stored in the cluster's state. It selects the commands, formats and rules in use, so that
 //! servers of two releases can run side by side until the operator raises it.
+//!
+//! Levels 1 and 2 are released, and therefore frozen: replicas of different releases must reach the same state from the
+//! same log. Any new command, format or state machine rule goes to level 3.
 
 use crate::error::{Code, Error, Result};
 use serde::{Deserialize, Serialize};
@@ -15,7 +18,7 @@ pub struct FeatureLevel(pub u32);
 impl FeatureLevel {
     /// The level of release 0.1.0.
     pub const V1: FeatureLevel = FeatureLevel(1);
-    /// Adds groups, revocation, join tokens, renewal of user certificates and key rotation.
+    /// The level of release 0.2.0.
     pub const V2: FeatureLevel = FeatureLevel(2);
     /// The highest level that this build supports.
     pub const LATEST: FeatureLevel = FeatureLevel::V2;
@@ -40,6 +43,57 @@ impl fmt::Display for FeatureLevel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
+}
+
+/// Defines [`Feature`] from one table, so that no feature can be missing from the list that operators see.
+macro_rules! features {
+    ($($name:ident: $level:ident, $description:literal;)*) => {
+        /// Something that a feature level enables.
+        #[doc(hidden)]
+        #[non_exhaustive]
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Feature {
+            $($name,)*
+        }
+
+        impl Feature {
+            /// All features, in the order in which `quarry upgrade` lists them.
+            pub(crate) const ALL: &[Feature] = &[$(Feature::$name,)*];
+
+            /// The level that introduced the feature.
+            pub fn level(self) -> FeatureLevel {
+                match self {
+                    $(Feature::$name => FeatureLevel::$level,)*
+                }
+            }
+
+            /// The feature in words for operators.
+            pub(crate) fn description(self) -> &'static str {
+                match self {
+                    $(Feature::$name => $description,)*
+                }
+            }
+        }
+    };
+}
+
+features! {
+    Groups: V2, "groups and gateway identities";
+    Revocation: V2, "revocation of users and servers";
+    JoinTokens: V2, "join tokens";
+    CertificateRenewal: V2, "automatic renewal of user certificates";
+    KeyRotation: V2, "rotation of capability and receipt keys";
+    Transactions: V2, "transactions, counters and locks";
+    Purging: V2, "purging deleted files";
+    ScheduleRules: V2, "time zones and last=N in schedules";
+    Gateways: V2, "the HDFS and S3 gateways";
+    Scrubbing: V2, "scrubbing";
+    Rebalancing: V2, "draining, balancing and splitting";
+    Checkpoints: V2, "checkpoints of the metadata";
+    Writeback: V2, "writeback mounts";
+    ErasureCodingAndQuotas: V2, "erasure coding and quotas";
+    UnencryptedReads: V2, "unencrypted reads on trusted networks";
+    Shards: V2, "metadata shards";
 }
 
 /// What a program tells its peers about itself when it connects.

@@ -10,7 +10,7 @@ use crate::state::map_state::balance::{Change, is_paused, pace};
 use quarry_common::ids::{Epoch, PoolId};
 use quarry_common::map::{ClusterMap, DiskState};
 use quarry_common::sync::lock;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::Liveness;
 use quarry_common::wire::meta::balance::{
     BalanceMode, BalanceOp, BalanceStatus, Delay, PoolBalance,
@@ -171,7 +171,7 @@ async fn rebalance(service: &Service, space: &Space, mode: BalanceMode) -> Resul
 
 impl Service {
     fn balance_mode(&self) -> Result<BalanceMode> {
-        Ok(if self.level()? < FeatureLevel::V2 {
+        Ok(if !self.offers(Feature::Rebalancing)? {
             BalanceMode::NeedsUpgrade
         } else if self.is_held()? {
             BalanceMode::Held
@@ -203,7 +203,7 @@ impl Service {
         };
         if let Some(change) = change {
             self.check_admin(peer)?;
-            self.level()?.require(FeatureLevel::V2, "balancing")?;
+            self.require(Feature::Rebalancing, "balancing")?;
             self.change_map(Action::Balance(change)).await?;
         }
         let mode = self.balance_mode()?;

@@ -10,7 +10,7 @@ use quarry_common::identity::{Credential, Role, Stage, Validity};
 use quarry_common::ids::Version;
 use quarry_common::task;
 use quarry_common::time::Nanos;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::certificate::{
     CertificateOp, CertificateReply, Certificates, Known, ServerCertificate, UserCertificate,
@@ -49,8 +49,8 @@ impl Service {
             Role::User => {
                 self.caller(peer, None, &[])?;
                 // Servers of the first release would take the renewed certificate for another client.
-                let feature = "the renewal of user certificates";
-                self.level()?.require(FeatureLevel::V2, feature)?;
+                let what = "the renewal of user certificates";
+                self.require(Feature::CertificateRenewal, what)?;
             }
             Role::Metaserver | Role::Join => {
                 let text = format!("{} may not ask for a renewal", peer.name);
@@ -100,7 +100,7 @@ impl Service {
 
     fn recording(&self, credential: &Credential) -> Result<Option<Action>> {
         let is_recorded = matches!(credential.name.role, Role::User | Role::Dataserver);
-        if !is_recorded || credential.is_delegated() || self.level()? < FeatureLevel::V2 {
+        if !is_recorded || credential.is_delegated() || !self.offers(Feature::CertificateRenewal)? {
             return Ok(None);
         }
         Ok(change_for(&*self.kv, credential)?.map(Action::Certificate))
@@ -199,7 +199,9 @@ fn server_warning(server: &ServerInfo, found: &ServerCertificate, now: Nanos) ->
     let (role, id) = (server.role, server.id);
     let issue = format!("'quarry cert issue --{role} {id}'");
     let seen = server.seen.as_ref();
-    let remedy = if seen.is_some_and(|seen| seen.build.newest_level < FeatureLevel::V2) {
+    let remedy = if seen
+        .is_some_and(|seen| seen.build.newest_level < Feature::CertificateRenewal.level())
+    {
         format!(
             "its release cannot renew certificates, so upgrade it, or run {issue} and restart it"
         )

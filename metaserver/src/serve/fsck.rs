@@ -15,7 +15,7 @@ use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, PoolId, Version};
 use quarry_common::task;
 use quarry_common::token::{Access, Capability};
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::CodedChunk;
 use quarry_common::wire::meta::fsck::{ChunkPage, FsckOp, FsckReply, LOOKUP_LEN_MAX, WrongCounts};
 use quarry_common::{Code, Error, Result};
@@ -178,8 +178,7 @@ impl Service {
                 Ok(FsckReply::Counts(result))
             }
             FsckOp::CorrectCounts(number) => {
-                self.level()?
-                    .require(FeatureLevel::V2, "correcting counts")?;
+                self.require(Feature::Scrubbing, "correcting counts")?;
                 let Findings { wrong, corrections } = self.recounts.findings(number).await?;
                 let action = Action::CorrectCounts(corrections);
                 self.propose(Version::default(), action).await?;

@@ -11,7 +11,7 @@ use quarry_common::identity::Role;
 use quarry_common::ids::{KeyNumber, Uid};
 use quarry_common::sync::lock;
 use quarry_common::token::Key;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
 use quarry_common::{Code, Error, Result, codec};
 use std::collections::{BTreeMap, HashMap};
@@ -76,7 +76,7 @@ impl Service {
 
     pub(super) async fn gateway(&self, peer: &Peer, op: GatewayOp) -> Result<GatewayReply> {
         self.consensus.read_barrier().await?;
-        self.level()?.require(FeatureLevel::V2, "a gateway")?;
+        self.require(Feature::Gateways, "a gateway")?;
         match &op {
             GatewayOp::List => drop(self.caller(peer, None, &[])?),
             GatewayOp::Sign { user, .. } if user == peer.user()? => {

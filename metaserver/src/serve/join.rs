@@ -7,7 +7,7 @@ use crate::state::join::{self, Change};
 use quarry_common::config::values;
 use quarry_common::identity::{JoinToken, PeerName, Role, SERVER_VALID};
 use quarry_common::ids::Version;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::join::{Enrolment, JoinOp, JoinReply, NewServer};
 use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::{Code, Error, Result};
@@ -16,7 +16,7 @@ use std::time::SystemTime;
 impl Service {
     pub(super) async fn join(&self, peer: &Peer, op: JoinOp) -> Result<JoinReply> {
         self.consensus.read_barrier().await?;
-        self.level()?.require(FeatureLevel::V2, "a join token")?;
+        self.require(Feature::JoinTokens, "a join token")?;
         match op {
             JoinOp::CreateToken(role) => {
                 self.check_admin(peer)?;

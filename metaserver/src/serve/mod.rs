@@ -85,7 +85,7 @@ use quarry_common::net::{Connection, Dial, Endpoint};
 use quarry_common::sync::{lock, read_lock, write_lock};
 use quarry_common::token::Key;
 use quarry_common::trace::{self, Phase};
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::{Feature, FeatureLevel};
 use quarry_common::wire::Revision;
 use quarry_common::{Error, Result, codec};
 use std::path::PathBuf;
@@ -256,6 +256,16 @@ impl Service {
     /// The cluster's feature level.
     pub(crate) fn level(&self) -> Result<FeatureLevel> {
         level::load(&*self.kv)
+    }
+
+    /// Whether the cluster's level includes a feature.
+    fn offers(&self, feature: Feature) -> Result<bool> {
+        Ok(self.level()? >= feature.level())
+    }
+
+    /// Fails with `NotSupported` unless the cluster's level includes a feature. The error names the request as `what`.
+    fn require(&self, feature: Feature, what: &str) -> Result<()> {
+        self.level()?.require(feature.level(), what)
     }
 
     /// Proposes a command and returns its reply.

@@ -6,7 +6,7 @@ use crate::controller::balance::wanted_pg_count;
 use crate::state::command::Action;
 use crate::state::map_state::pools::Create;
 use quarry_common::ids::PoolId;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::pools::{NewPool, check_pool_name};
 use quarry_common::{Code, Error, Result};
 
@@ -15,7 +15,7 @@ impl Service {
     pub(super) async fn create_pool(&self, peer: &Peer, new: NewPool) -> Result<PoolId> {
         self.consensus.read_barrier().await?;
         self.check_admin(peer)?;
-        self.level()?.require(FeatureLevel::V2, "erasure coding")?;
+        self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
         self.check_not_held("creating a pool")?;
         let NewPool { name, scheme } = new;
         check_pool_name(&name)?;

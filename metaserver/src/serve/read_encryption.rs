@@ -5,7 +5,7 @@ use super::caller::Peer;
 use crate::state::accounts;
 use crate::state::command::Action;
 use quarry_common::Result;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::read_encryption::ReadEncryptionOp;
 
 impl Service {
@@ -18,8 +18,8 @@ impl Service {
         if let ReadEncryptionOp::Set { request, on } = op {
             let by = peer.user()?;
             self.check_admin(peer)?;
-            let feature = "switching read encryption";
-            self.level()?.require(FeatureLevel::V2, feature)?;
+            let what = "switching read encryption";
+            self.require(Feature::UnencryptedReads, what)?;
             let change = accounts::Change::ReadEncryption { request, on };
             self.propose(Default::default(), Action::Account(change))
                 .await?;

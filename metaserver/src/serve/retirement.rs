@@ -14,7 +14,7 @@ use crate::state::map_state::retirement::{self, Change, Goal, Load, PlansRecord,
 use quarry_common::ids::{DiskId, PgId, ServerId};
 use quarry_common::map::{ClusterMap, Topology};
 use quarry_common::time::Nanos;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::retirement::{
     Device, DrainPhase, Impact, MAINTENANCE_SECONDS_MAX, Maintenance, RetirementOp,
     RetirementReply, Retirements,
@@ -54,8 +54,8 @@ impl Service {
             self.check_admin(peer)?;
         }
         if !matches!(op, RetirementOp::List | RetirementOp::WhatIf { .. }) {
-            let feature = "taking disks and dataservers out of service";
-            self.level()?.require(FeatureLevel::V2, feature)?;
+            let what = "taking disks and dataservers out of service";
+            self.require(Feature::Rebalancing, what)?;
         }
         let current = self.current_plans()?;
         let step = match &op {

@@ -9,7 +9,7 @@ use quarry_common::ids::KeyNumber;
 use quarry_common::limits::WRITE_LEASE;
 use quarry_common::time::Nanos;
 use quarry_common::token::Key;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::keys::{KeyStatus, KeysOp};
 use quarry_common::worker::Pace;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub async fn rotate_keys(service: Arc<Service>) {
 }
 
 async fn pass(service: &Service) -> Result<()> {
-    if service.level()? < FeatureLevel::V2 {
+    if !service.offers(Feature::KeyRotation)? {
         return Ok(());
     }
     let record = rotation::load(&*service.kv.view())?;
@@ -77,7 +77,7 @@ impl Service {
         self.consensus.read_barrier().await?;
         if op == KeysOp::Rotate {
             self.check_admin(peer)?;
-            self.level()?.require(FeatureLevel::V2, "key rotation")?;
+            self.require(Feature::KeyRotation, "key rotation")?;
             let request = Action::Rotate(Change::Request);
             self.propose(Default::default(), request).await?;
         }

@@ -12,7 +12,7 @@ use quarry_common::ids::{DiskId, Version};
 use quarry_common::map::DiskState;
 use quarry_common::sync::lock;
 use quarry_common::task;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::data::DataRequest;
 use quarry_common::wire::data::inspect::Inspect;
 use quarry_common::wire::meta::scrub::{
@@ -66,7 +66,7 @@ impl Service {
             }
             ScrubOp::Change(change) => {
                 self.check_admin(peer)?;
-                self.level()?.require(FeatureLevel::V2, "scrubbing")?;
+                self.require(Feature::Scrubbing, "scrubbing")?;
                 self.propose(Version::default(), Action::Scrub(change))
                     .await?;
                 self.wake_scrubbers();
@@ -98,7 +98,7 @@ impl Service {
         let own = reports.into_iter().filter(|report| is_own(&report.disk));
         let own = own.map(|report| (report.disk, (report, now)));
         self.scrub_reports.lock().extend(own);
-        if self.level()? < FeatureLevel::V2 {
+        if !self.offers(Feature::Scrubbing)? {
             return Ok(None);
         }
         let record = scrub::load(&*self.kv)?;
@@ -147,7 +147,7 @@ impl Service {
 
     pub(super) fn scrub_status(&self) -> Result<ScrubStatus> {
         let (map, record) = (self.map(), scrub::load(&*self.kv)?);
-        let is_enabled = self.level()? >= FeatureLevel::V2;
+        let is_enabled = self.offers(Feature::Scrubbing)?;
         let now = self.clock.now();
         let health = self.health();
         let mut reports = self.scrub_reports.lock();

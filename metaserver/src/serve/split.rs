@@ -6,7 +6,7 @@ use crate::state::command::Action;
 use crate::state::map_state::split::Split;
 use quarry_common::Result;
 use quarry_common::ids::PoolId;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::admin::AdminReply;
 
 impl Service {
@@ -20,7 +20,7 @@ impl Service {
         self.consensus.read_barrier().await?;
         self.check_admin(peer)?;
         let what = "splitting placement groups";
-        self.level()?.require(FeatureLevel::V2, what)?;
+        self.require(Feature::Rebalancing, what)?;
         self.check_not_held(what)?;
         self.change_map(Action::Split(Split { pool, from })).await?;
         tracing::info!(%pool, from, by = %peer.name, "split the placement groups on request");

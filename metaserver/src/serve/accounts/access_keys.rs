@@ -7,7 +7,7 @@ use crate::state::accounts::{self, AccessKeyRecord};
 use crate::state::map_state::users;
 use quarry_common::ids::KeyNumber;
 use quarry_common::token::Key;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::account::{AccessKey, Keyring, SecretKey};
 use quarry_common::wire::meta::{Caller, User};
 use quarry_common::{Result, codec};
@@ -36,7 +36,7 @@ impl Service {
 
     /// The keyring for a gateway or an admin, unless it is the one that the peer knows.
     pub(super) fn keyring(&self, peer: &Peer, known: Option<u64>) -> Result<Option<Keyring>> {
-        self.level()?.require(FeatureLevel::V2, "the S3 gateway")?;
+        self.require(Feature::Gateways, "the S3 gateway")?;
         self.check_gateway(peer)?;
         let view = self.kv.view();
         let changes = accounts::changes(&*view)?;

@@ -13,7 +13,7 @@ use crate::state::command::Action;
 use crate::state::map_state::users;
 use quarry_common::Result;
 use quarry_common::identity::{Identity, PeerName, USER_VALID};
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
 use quarry_common::wire::meta::admin::AdminReply;
@@ -67,13 +67,13 @@ impl Service {
             };
         }
         is_admin?;
-        let feature = match change {
+        let (feature, what) = match change {
             AccountChange::AddAccessKey { .. } | AccountChange::RemoveAccessKey { .. } => {
-                "an access key"
+                (Feature::Gateways, "an access key")
             }
-            _ => "changing groups, gateways and revocations",
+            _ => (Feature::Groups, "changing groups, gateways and revocations"),
         };
-        self.level()?.require(FeatureLevel::V2, feature)?;
+        self.require(feature, what)?;
         self.check_revocation(&change)?;
         let command = accounts::Change::Request {
             request,

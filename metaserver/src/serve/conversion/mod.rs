@@ -23,7 +23,7 @@ use bytes::Bytes;
 use quarry_common::erasure::Scheme;
 use quarry_common::ids::{InodeId, PoolId, ShardId, Uid, Version};
 use quarry_common::map::ClusterMap;
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::convert::{
     ConvertOp, ConvertReply, ConvertState, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
 };
@@ -63,7 +63,7 @@ impl Service {
             ConvertOp::Status => return self.convert_status().await.map(ConvertReply::Status),
             ConvertOp::Policy(dir) => return self.policy_of(dir).await.map(ConvertReply::Policy),
             ConvertOp::SetPolicy { dir, policy } => {
-                self.level()?.require(FeatureLevel::V2, "erasure coding")?;
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
                 let (owner, _) = self.find_directory(dir).await?;
                 let caller = self.caller(peer, None, &[])?;
                 if caller.uid != owner && !caller.superuser {
@@ -83,7 +83,7 @@ impl Service {
             }
             ConvertOp::ToReplicas(dir) => {
                 self.check_admin(peer)?;
-                self.level()?.require(FeatureLevel::V2, "erasure coding")?;
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
                 self.find_directory(dir).await?;
                 Change::Set {
                     dir,
@@ -94,7 +94,7 @@ impl Service {
             }
             ConvertOp::SetPace(percent) => {
                 self.check_admin(peer)?;
-                self.level()?.require(FeatureLevel::V2, "erasure coding")?;
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
                 Change::SetPace(percent)
             }
         };

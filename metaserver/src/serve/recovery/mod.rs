@@ -14,7 +14,7 @@ use crate::controller::DiskLiveness;
 use crate::state::command::Action;
 use crate::state::recovery::{self, Change, RestoreRecord};
 use quarry_common::ids::{DiskId, Version};
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, RecoveryOp, RecoveryReply, RecoveryStatus, RestoreStatus,
 };
@@ -67,7 +67,7 @@ impl Service {
             RecoveryOp::NoteCheckpoint(checkpoint) => {
                 self.check_admin(peer)?;
                 checkpoints::check_path(&checkpoint.path)?;
-                if self.level()? >= FeatureLevel::V2 {
+                if self.offers(Feature::Checkpoints)? {
                     let checkpoint = Checkpoint {
                         server: None,
                         ..checkpoint
@@ -78,8 +78,7 @@ impl Service {
             }
             RecoveryOp::SetSchedule(schedule) => {
                 self.check_admin(peer)?;
-                self.level()?
-                    .require(FeatureLevel::V2, "a schedule of checkpoints")?;
+                self.require(Feature::Checkpoints, "a schedule of checkpoints")?;
                 schedule
                     .iter()
                     .try_for_each(|schedule| self.check_checkpoint_schedule(schedule))?;

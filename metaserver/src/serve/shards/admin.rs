@@ -6,7 +6,7 @@ use crate::serve::caller::Peer;
 use crate::state::command::Action;
 use crate::state::shards::{self, Change};
 use quarry_common::ids::{ServerId, ShardId, Version};
-use quarry_common::version::FeatureLevel;
+use quarry_common::version::Feature;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable, ShardsOp, ShardsReply};
 use quarry_common::{Code, Error, Result};
 
@@ -26,7 +26,7 @@ impl Service {
             }
             ShardsOp::Move { shard, on } => {
                 self.check_admin(peer)?;
-                self.level()?.require(FeatureLevel::V2, "moving a shard")?;
+                self.require(Feature::Shards, "moving a shard")?;
                 self.check_voters(&on)?;
                 self.change_shards(Change::Move { shard, on }).await?;
             }
@@ -52,7 +52,7 @@ impl Service {
     }
 
     async fn add_shard(&self, shard: ShardId, mut on: Vec<ServerId>) -> Result<()> {
-        self.level()?.require(FeatureLevel::V2, "a second shard")?;
+        self.require(Feature::Shards, "a second shard")?;
         let table = shards::table(&*self.kv)?;
         if table.with_pending().any(|(id, _)| id == shard) {
             if !on.is_empty() {
