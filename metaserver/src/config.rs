@@ -1,7 +1,7 @@
 //! The metaserver's TOML configuration, and the seed from which a new cluster is bootstrapped.
 
-use crate::commit::Protocol;
 use crate::raft::Timing;
+use crate::shards::commit::Protocol;
 use quarry_common::config::values;
 use quarry_common::ids::{ClusterId, PoolId, ServerId};
 use quarry_common::limits::{

@@ -7,21 +7,21 @@
 
 pub mod audit;
 pub mod clock;
-pub mod commit;
 pub mod config;
 pub mod controller;
 mod deprecated;
-pub mod gather;
-pub mod intershard;
 pub mod kv;
-pub mod plane;
 pub mod raft;
 pub mod recovery;
 pub mod serve;
 pub mod server;
 pub mod session;
+mod shards;
 pub mod state;
-pub mod transaction;
+
+pub use shards::{
+    commit, link as intershard, map_copy as plane, planner as transaction, reads as gather,
+};
 
 pub use config::{ClusterSeed, MetaserverConfig};
 pub use server::{Metaserver, check_directory, check_identity, has_state};

@@ -3,7 +3,7 @@
 use super::Service;
 use super::caller::Peer;
 use super::plane::if_silent;
-use crate::plane;
+use crate::shards::map_copy;
 use crate::state::command::{Action, Reply};
 use crate::state::map_state::keys::keys_of;
 use quarry_common::config::values;
@@ -237,10 +237,10 @@ impl Service {
         pool: PoolId,
         pg: PgId,
         from: Option<ChunkId>,
-    ) -> Result<plane::GroupPage> {
+    ) -> Result<map_copy::GroupPage> {
         peer.dataserver()?;
         let map = self.map();
-        let page = plane::list_group(self, &map, (pool, pg), from).await;
+        let page = map_copy::list_group(self, &map, (pool, pg), from).await;
         page.map_err(if_silent(Code::Busy))
     }
 }

@@ -3,10 +3,10 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::gather;
 use crate::kv::{Family, KvRead};
-use crate::plane::{group_chunks, listed};
 use crate::raft::blocking;
+use crate::shards::map_copy::{group_chunks, listed};
+use crate::shards::reads;
 use crate::state::command::Action;
 use crate::state::fsck::{self, Findings, Limits, Recount};
 use crate::state::keys;
@@ -170,9 +170,7 @@ impl Service {
                 })?;
                 Ok(FsckReply::Files { files, next })
             }
-            FsckOp::Borders { from } => {
-                Box::pin(gather::check_borders(self, from.as_deref())).await
-            }
+            FsckOp::Borders { from } => Box::pin(reads::check_borders(self, from.as_deref())).await,
             FsckOp::Recount(number) => {
                 let result = self.recounts.advance(number, || self.kv.view()).await?;
                 Ok(FsckReply::Counts(result))

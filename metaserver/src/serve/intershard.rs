@@ -1,9 +1,9 @@
 //! Connects the code that works across shards to this leader's log, state, network and clock.
 
 use super::Service;
-use crate::commit::{self, FaultPoint};
-use crate::intershard::{BoxFuture, Host};
 use crate::kv::KvRead;
+use crate::shards::commit::{self, FaultPoint};
+use crate::shards::link::{BoxFuture, Host};
 use crate::state::command::{Action, Reply};
 use bytes::Bytes;
 use quarry_common::Result;
@@ -105,7 +105,10 @@ impl Host for Service {
         rand::random()
     }
 
-    fn answer_plane(&self, request: crate::plane::Request) -> BoxFuture<'_, Result<Bytes>> {
+    fn answer_plane(
+        &self,
+        request: crate::shards::map_copy::Request,
+    ) -> BoxFuture<'_, Result<Bytes>> {
         Box::pin(self.handle_plane(request))
     }
 

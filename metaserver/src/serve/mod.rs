@@ -129,7 +129,7 @@ pub struct Settings {
     /// The program that makes backups.
     pub program: Option<PathBuf>,
     /// The protocol for transactions among three or more shards.
-    pub commit_protocol: crate::commit::Protocol,
+    pub commit_protocol: crate::shards::commit::Protocol,
 }
 
 /// The state that all requests to one shard of a metaserver share.
@@ -166,12 +166,12 @@ pub struct Service {
     pending_deletes: gc::PendingDeletes,
     copies: plane::CopyState,
     shards: shards::ShardState,
-    commits: crate::commit::Driver,
+    commits: crate::shards::commit::Driver,
     exports: recovery::Exports,
     balancing: balancing::Shared,
     gateways: Mutex<gateways::Gateways>,
     recounts: fsck::Recounts,
-    planner: crate::transaction::Planner,
+    planner: crate::shards::planner::Planner,
     dashboard: dashboard::DashboardState,
     audit: Option<Arc<crate::audit::Queue>>,
     /// The state that the endpoint's admission rules were last read from.
@@ -209,7 +209,7 @@ impl Service {
             authority,
             health: Mutex::new(Health::with_timeouts(settings.disk_timeouts(), now)),
             leases: Mutex::new(Leases::with_length(settings.session_lease, [], now)),
-            commits: crate::commit::Driver::new(settings.commit_protocol),
+            commits: crate::shards::commit::Driver::new(settings.commit_protocol),
             settings,
             clock: Arc::new(ClusterClock::new(Version::default())),
             began_at: now,

@@ -2,9 +2,9 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::intershard::{join_all, timeout};
 use crate::kv::Family;
-use crate::plane::{self, Copier, Request, reply};
+use crate::shards::link::{join_all, timeout};
+use crate::shards::map_copy::{self, Copier, Request, reply};
 use crate::state::command::Action;
 use crate::state::copies::{self, Change, Stamp};
 use crate::state::keys::{self, SystemKey};
@@ -63,7 +63,9 @@ impl Service {
                 }
                 reply(Ok(()))
             }
-            Request::GroupChunks(query) => reply(plane::list_own_chunks(self, copier, query).await),
+            Request::GroupChunks(query) => {
+                reply(map_copy::list_own_chunks(self, copier, query).await)
+            }
             Request::Referenced(chunks) => reply(self.own_referenced(&chunks).await),
             Request::Due { disk, from } => reply(self.own_due(disk, from).await),
             Request::Gone { disk, chunks } => reply(self.gone(Some(disk), chunks).await),
@@ -75,7 +77,7 @@ impl Service {
             }
             Request::MakeRoom(bytes) => reply(self.make_room(bytes).await),
             Request::Conversion(query) => self.answer_policy_query(query).await,
-            Request::Inventory(query) => reply(plane::list_own_inventory(self, query).await),
+            Request::Inventory(query) => reply(map_copy::list_own_inventory(self, query).await),
         }
     }
 
@@ -116,7 +118,7 @@ impl Service {
         let mut calls = Vec::new();
         for shard in (1..count).map(ShardId) {
             let revoked = revoked.map(str::to_owned);
-            let call = plane::call::<()>(self, shard, Request::CatchUp { revoked });
+            let call = map_copy::call::<()>(self, shard, Request::CatchUp { revoked });
             calls.push(timeout(self, ANNOUNCE_WITHIN, call));
         }
         for (shard, outcome) in (1..count).zip(join_all(calls).await) {
@@ -159,7 +161,7 @@ impl Service {
         if is_ready && self.check_grant(id).is_ok() {
             return Ok(false);
         }
-        let used = plane::call::<()>(self, ShardId::FIRST, Request::UsePool(id)).await;
+        let used = map_copy::call::<()>(self, ShardId::FIRST, Request::UsePool(id)).await;
         used.map_err(if_silent(Code::Overloaded))?;
         self.catch_up().await?;
         Ok(false)

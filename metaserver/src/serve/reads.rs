@@ -2,8 +2,8 @@
 
 use super::Service;
 use super::caller::Peer;
-use crate::gather::{self, LockWait};
 use crate::kv::KvRead;
+use crate::shards::reads::{self, LockWait};
 use crate::state::read;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
 use quarry_common::token::{Access, Capability, OpenFileToken};
@@ -28,7 +28,7 @@ impl Service {
         let caller = self.caller(peer, act_as, opened)?;
         let watch = peer.watch();
         let answer = |state: &dyn KvRead| {
-            gather::own_part(state, read, |state| {
+            reads::own_part(state, read, |state| {
                 self.read_state(state, peer, &caller, read)
             })
         };
@@ -42,7 +42,7 @@ impl Service {
         };
         let mut result = match own {
             Ok(own) if !own.others.is_empty() => {
-                Box::pin(gather::complete(self, &caller, read, own)).await
+                Box::pin(reads::complete(self, &caller, read, own)).await
             }
             own => own.map(|own| own.reply),
         };
@@ -58,7 +58,7 @@ impl Service {
             });
         }
         if leaves_shard(&result) && peer.connection.revision() == Revision::V1 {
-            result = Box::pin(gather::for_older_client(self, &caller, read.view(), result)).await;
+            result = Box::pin(reads::for_older_client(self, &caller, read.view(), result)).await;
             if let (Some(watched), Ok(ReadReply::Page(page))) = (watched, &result) {
                 // This shard cannot invalidate their attributes, so the client must not cache them.
                 let inodes = page.entries.iter().map(|entry| entry.inode);

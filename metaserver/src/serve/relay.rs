@@ -5,8 +5,8 @@
 use super::Service;
 use super::caller::Peer;
 use super::plane::if_silent;
-use crate::intershard::join_all;
-use crate::plane::{self, Request, ShardCursor};
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request, ShardCursor};
 use crate::state::gc::{self, ChunkPage};
 use crate::state::shards;
 use quarry_common::ids::{ChunkId, DiskId, PoolId, ShardId};
@@ -43,8 +43,8 @@ impl Service {
         request: impl Fn(Chunks) -> Request,
     ) -> Result<Vec<Result<R>>> {
         let mut calls = Vec::new();
-        for (shard, own) in plane::by_shard(chunks, shards::count(&*self.kv)?) {
-            calls.push(plane::call::<R>(self, shard, request(own)));
+        for (shard, own) in map_copy::by_shard(chunks, shards::count(&*self.kv)?) {
+            calls.push(map_copy::call::<R>(self, shard, request(own)));
         }
         let replies = join_all(calls).await.into_iter();
         Ok(replies
@@ -67,7 +67,7 @@ impl Service {
             self.own_due(disk, from).await?
         } else if cursor.shard.0 < count && !self.is_held()? {
             let request = Request::Due { disk, from };
-            let page = plane::call::<ChunkPage>(self, cursor.shard, request).await;
+            let page = map_copy::call::<ChunkPage>(self, cursor.shard, request).await;
             page.unwrap_or_else(|error| {
                 tracing::debug!(%error, "skipping a shard's pending deletes");
                 ChunkPage::default()

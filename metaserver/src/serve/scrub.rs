@@ -4,7 +4,7 @@
 use super::Service;
 use super::caller::Peer;
 use super::plane::if_silent;
-use crate::plane::list_inventory;
+use crate::shards::map_copy::list_inventory;
 use crate::state::command::Action;
 use crate::state::scrub;
 use quarry_common::identity::PeerName;

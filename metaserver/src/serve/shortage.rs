@@ -5,8 +5,8 @@
 
 use super::Service;
 use crate::controller::PendingReclaim;
-use crate::intershard::join_all;
-use crate::plane::{self, Request};
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request};
 use crate::state::shards;
 use quarry_common::ids::ShardId;
 use quarry_common::time::Nanos;
@@ -27,7 +27,7 @@ impl Service {
         let Some(shard) = self.first_to_expire().await? else {
             return Ok(false);
         };
-        let freed = match plane::call::<u64>(self, shard, Request::MakeRoom(room)).await {
+        let freed = match map_copy::call::<u64>(self, shard, Request::MakeRoom(room)).await {
             Ok(freed) => freed,
             Err(error) => {
                 // It may have purged them. Purging too little is the lesser harm.
@@ -65,7 +65,7 @@ impl Service {
         let count = shards::count(&*self.kv)?;
         let mut calls = Vec::new();
         for shard in (0..count).map(ShardId) {
-            calls.push(plane::call::<Option<Nanos>>(
+            calls.push(map_copy::call::<Option<Nanos>>(
                 self,
                 shard,
                 Request::FirstExpiry,

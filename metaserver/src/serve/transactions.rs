@@ -1,13 +1,13 @@
-//! Connects mutations, schedules and the dropping of shadows to the [transactions](crate::transaction) across shards.
+//! Connects mutations, schedules and the dropping of shadows to the [transactions](crate::shards::planner) across shards.
 
 use super::Service;
 use super::caller::Peer;
 use super::publishing::Mutation;
-use crate::gather;
-use crate::intershard::BoxFuture;
+use crate::shards::link::BoxFuture;
+use crate::shards::planner::{self, Leader};
+use crate::shards::reads;
 use crate::state::command::Reply;
 use crate::state::{border, prepared, shards};
-use crate::transaction::{self, Leader};
 use quarry_common::Result;
 use quarry_common::wire::Revision;
 use quarry_common::wire::meta::Op;
@@ -59,7 +59,7 @@ impl Service {
                     .main_inode()
                     .is_some_and(|inode| inode.shard() != self.shard())
                 {
-                    return Err(gather::upgrade());
+                    return Err(reads::upgrade());
                 }
                 border::keep_local(&*self.kv, &mut mutation.op)?;
             }
@@ -79,7 +79,7 @@ impl Service {
             // This shard's copy of the table may be older than that shard.
             Box::pin(self.catch_up()).await?;
         }
-        let request = transaction::Mutation {
+        let request = planner::Mutation {
             seen: mutation.seen,
             session: mutation.session,
             number: mutation.number,

@@ -3,10 +3,10 @@
 //! Until that command the source is untouched, so a failure at any step leaves only garbage.
 
 use super::pool_of;
-use crate::intershard::join_all;
 use crate::serve::Service;
 use crate::serve::merging::replicated_pool;
 use crate::serve::own_session::Ids;
+use crate::shards::link::join_all;
 use crate::state::command::Action;
 use crate::state::conversion::{Conversion, Location, Target};
 use crate::state::policies::Candidate;

@@ -12,9 +12,9 @@ use super::Service;
 use super::caller::Peer;
 use super::merging::replicated_pool;
 use super::plane::if_silent;
-use crate::intershard::join_all;
-use crate::plane::{self, Request, reply};
 use crate::raft::blocking;
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request, reply};
 use crate::state::command::Action;
 use crate::state::conversion::{self, Totals};
 use crate::state::policies::{self, Change, PassRecord, Query};
@@ -135,7 +135,7 @@ impl Service {
     }
 
     async fn query_shard<R: DeserializeOwned>(&self, shard: ShardId, query: Query) -> Result<R> {
-        let answer = plane::call::<R>(self, shard, Request::Conversion(query)).await;
+        let answer = map_copy::call::<R>(self, shard, Request::Conversion(query)).await;
         answer.map_err(if_silent(Code::Busy))
     }
 

@@ -1,10 +1,10 @@
 //! Brings the dataservers into a restored cluster's incarnation.
 
 use crate::kv::Family;
-use crate::plane::Request;
 use crate::raft::blocking;
 use crate::serve::Service;
 use crate::serve::caller::Peer;
+use crate::shards::map_copy::Request;
 use crate::state::command::Action;
 use crate::state::keys;
 use crate::state::records::ChunkRecord;

@@ -2,11 +2,11 @@
 //!
 //! A disk's own usage is no measure, because its file system may hold other data.
 
-use crate::intershard::join_all;
 use crate::kv::{Family, KvRead, blocking, try_scan};
-use crate::plane::{self, Request};
 use crate::serve::Service;
 use crate::serve::plane::if_silent;
+use crate::shards::link::join_all;
+use crate::shards::map_copy::{self, Request};
 use crate::state::records::{ChunkRecord, Record};
 use crate::state::{keys, shards};
 use quarry_common::ids::{PgId, PoolId, ShardId};
@@ -68,7 +68,11 @@ impl Service {
         let mut sizes = self.own_group_sizes()?;
         let mut calls = Vec::new();
         for shard in (1..shards::count(&*self.kv)?).map(ShardId) {
-            calls.push(plane::call::<GroupSizes>(self, shard, Request::GroupSizes));
+            calls.push(map_copy::call::<GroupSizes>(
+                self,
+                shard,
+                Request::GroupSizes,
+            ));
         }
         for more in join_all(calls).await {
             sizes.add(&more.map_err(if_silent(Code::Busy))?);

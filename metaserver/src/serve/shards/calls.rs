@@ -3,11 +3,11 @@
 //! A [`MetaBody::Shard`](quarry_common::wire::meta::MetaBody::Shard) holds an encoded [`Call`], and the reply holds the
 //! encoded value that each variant names. A call may arrive more than once.
 
-use crate::intershard::{self, BoxFuture};
 use crate::raft::{GroupMember, blocking};
 use crate::serve::Service;
 use crate::serve::caller::Peer;
 use crate::serve::recovery::ExportCall;
+use crate::shards::link::{self, BoxFuture};
 use crate::state::command::Action;
 use crate::state::shards::{self, Change};
 use bytes::Bytes;
@@ -26,7 +26,7 @@ pub(in crate::serve) const SHORT_CALL: Duration = Duration::from_secs(1);
 /// The time for a call that must outlast an election. A client's attempt lasts five seconds.
 pub(in crate::serve) const LONG_CALL: Duration = Duration::from_secs(3);
 
-/// An upper bound for the requests of [`intershard`], whose callers have shorter timeouts of their own.
+/// An upper bound for the requests of [`link`], whose callers have shorter timeouts of their own.
 const INTERSHARD_CALL: Duration = Duration::from_secs(10);
 
 /// A request to the leader of a shard.
@@ -34,7 +34,7 @@ const INTERSHARD_CALL: Duration = Duration::from_secs(10);
 pub(in crate::serve) enum Call {
     /// Only a leader answers. Reply: `()`.
     Ping,
-    /// An encoded [`intershard::Request`]. Reply: that of [`intershard::handle`].
+    /// An encoded [`link::Request`]. Reply: that of [`link::handle`].
     Intershard(Bytes),
     /// To shard 0. Reply: the shard table and all metaservers.
     Table,
@@ -62,7 +62,7 @@ fn encoded<T: Serialize>(value: T) -> Result<Bytes> {
 }
 
 impl Service {
-    /// Sends an encoded [`intershard::Request`] to the leader of a shard, and returns the reply.
+    /// Sends an encoded [`link::Request`] to the leader of a shard, and returns the reply.
     ///
     /// # Errors
     /// Those of the handler, or `Unreachable` if no leader answered. The request may then have been handled.
@@ -98,7 +98,7 @@ impl Service {
         for shard in 1..count {
             calls.push(self.exchange(ShardId(shard), call.clone(), limit));
         }
-        let replies = intershard::join_all(calls).await.into_iter();
+        let replies = link::join_all(calls).await.into_iter();
         let replies = replies.map(|reply| codec::decode("a shard's reply", &reply?));
         Ok((1..count).map(ShardId).zip(replies).collect())
     }
@@ -142,7 +142,7 @@ impl Service {
             match call {
                 Call::Ping => encoded(()),
                 Call::Intershard(request) => {
-                    let reply = intershard::handle(self, &request).await;
+                    let reply = link::handle(self, &request).await;
                     self.shards.hold.pass().await;
                     reply
                 }

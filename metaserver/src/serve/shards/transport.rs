@@ -3,8 +3,8 @@
 //! A shard finds another's leader by pinging all metaservers, so it depends on neither shard 0 nor the shard table.
 
 use super::Call;
-use crate::intershard::Unordered;
 use crate::serve::Service;
+use crate::shards::link::Unordered;
 use bytes::Bytes;
 use quarry_common::identity::PeerName;
 use quarry_common::ids::{ServerId, ShardId, Version};

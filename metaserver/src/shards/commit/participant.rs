@@ -1,0 +1,71 @@
+//! A leader's side as a participant: it logs the steps that coordinators and recoveries send.
+
+use super::protocol::{Outcome, Step, TxnId};
+use crate::shards::link::Host;
+use crate::state::command::{Action, Reply};
+use crate::state::commit::{self, Command, Prepare, Response};
+use quarry_common::ids::Version;
+use quarry_common::{Error, Result};
+use serde::{Deserialize, Serialize};
+
+/// A message of the commit protocols. The reply is a [`Response`].
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum Request {
+    /// Asks for a vote.
+    Prepare(Box<Prepare>),
+    /// Any step after the vote. A commit is confirmed only when the participant's clients have dropped its changes.
+    Step(TxnId, Step),
+    /// Asks for the state of a transaction.
+    Query(TxnId),
+    /// Asks for the horizon of the transactions that the recipient coordinates.
+    Horizon,
+}
+
+/// Answers a request. A leader without a quorum answers none.
+pub async fn handle(host: &dyn Host, request: Request) -> Result<Response> {
+    match request {
+        Request::Prepare(prepare) => {
+            let (header, shard) = (&prepare.header, host.shard());
+            if !header.participants.contains(&shard) {
+                let text = format!("shard {shard} takes no part in transaction {}", header.id);
+                return Err(Error::malformed(text));
+            }
+            log(host, Version::default(), Command::Prepare(prepare)).await
+        }
+        Request::Step(id, Step::VoteYes) => Err(Error::malformed(format!(
+            "the vote in transaction {id} needs a prepare"
+        ))),
+        Request::Step(id, step @ Step::Decide(Outcome::Commit(_))) => {
+            let record = commit::load(&*host.view(), id)?;
+            let key = commit::invalidation_key(id, &record);
+            let action = Action::Commit(Command::Step(id, step));
+            let reply = host.propose_and_invalidate(key, Version::default(), action);
+            response(reply.await?)
+        }
+        Request::Step(id, step) => log(host, Version::default(), Command::Step(id, step)).await,
+        Request::Query(id) => {
+            let state = host.read().await?;
+            Ok(commit::load(&*state, id)?.state.status().into())
+        }
+        Request::Horizon => {
+            let state = host.read().await?;
+            commit::horizon(&*state, host.shard()).map(Response::Horizon)
+        }
+    }
+}
+
+/// Runs a command in this shard.
+pub(super) async fn log(host: &dyn Host, seen: Version, command: Command) -> Result<Response> {
+    response(host.propose(seen, Action::Commit(command)).await?)
+}
+
+fn response(reply: Reply) -> Result<Response> {
+    match reply {
+        Reply::Commit(response) => Ok(response),
+        other => Err(unexpected(&other)),
+    }
+}
+
+pub(super) fn unexpected(reply: &dyn std::fmt::Debug) -> Error {
+    Error::bug(format!("unexpected reply in a commit protocol: {reply:?}"))
+}

@@ -1,0 +1,388 @@
+//! A leader's path from a mutation to its answer: it tries its own shard first, then a transaction, and retries either
+//! while others are in the way.
+
+use super::ids::Pool;
+use super::message::{self, Request, unexpected};
+use super::plan::{Job, Planned, plan};
+use super::reply;
+use crate::shards::commit::{Completion, Driver, Plan};
+use crate::shards::link::{BoxFuture, Host, back_off};
+use crate::state::border::shadowing_shards;
+use crate::state::command::{Action, Answer, Reply};
+use crate::state::prepared::{self, Veto};
+use crate::state::schedules;
+use quarry_common::ids::{InodeId, RequestNumber, SessionId, ShardId, Version};
+use quarry_common::wire::meta::{Caller, Op, OpReply};
+use quarry_common::{Code, Error, Result, codec};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// No retry starts after this long. A client's attempt lasts five seconds, and then it resends the request.
+const RETRY_FOR: Duration = Duration::from_secs(2);
+
+/// The limit on the transactions that a leader plans or commits at once. Each holds its plan in memory.
+const TRANSACTIONS_MAX: usize = 256;
+
+/// A leader's memory between transactions. Losing it only skips some inode ids.
+#[derive(Debug)]
+pub struct Planner {
+    ids: Pool,
+    slots: Semaphore,
+}
+
+impl Default for Planner {
+    fn default() -> Planner {
+        Planner {
+            ids: Pool::default(),
+            slots: Semaphore::new(TRANSACTIONS_MAX),
+        }
+    }
+}
+
+/// A client's request to change something.
+#[derive(Clone, Copy, Debug)]
+pub struct Mutation<'a> {
+    /// The highest version that the client has seen in this shard.
+    pub seen: Version,
+    /// The client's session in this shard.
+    pub session: SessionId,
+    /// The number of the request within the session.
+    pub number: RequestNumber,
+    /// Answers below this number may be forgotten.
+    pub answered_below: RequestNumber,
+    /// As whom permissions are checked.
+    pub caller: &'a Caller,
+    /// The change.
+    pub op: &'a Op,
+}
+
+impl Mutation<'_> {
+    pub(super) fn request(&self) -> prepared::Request {
+        prepared::Request::new(self.session, self.number, self.answered_below, self.op)
+    }
+
+    fn action(&self) -> Action {
+        Action::Mutate {
+            session: self.session,
+            number: self.number,
+            answered_below: self.answered_below,
+            caller: self.caller.clone(),
+            op: self.op.clone(),
+        }
+    }
+}
+
+/// The leader of a shard in a cluster that has several.
+#[derive(Clone, Copy)]
+pub struct Leader<'a> {
+    /// Its log, state and network.
+    pub host: &'a dyn Host,
+    /// Commits its transactions.
+    pub driver: &'a Driver,
+    /// Plans them.
+    pub planner: &'a Planner,
+}
+
+/// How one attempt at a transaction has ended.
+enum Attempt {
+    /// The job is done, or its request had been answered before.
+    Done(Answer),
+    /// It has changed nothing, and this is its final result.
+    Failed(Result<OpReply>),
+    /// It has changed nothing for this reason, and a later attempt may succeed.
+    Blocked(Error),
+    /// Another transaction for the same request has not finished.
+    Pending,
+}
+
+/// The state of a job across its attempts.
+struct Retries {
+    until: Duration,
+    count: u32,
+    /// The code with which a participant refused a step of the previous attempt.
+    refused: Option<Code>,
+}
+
+impl Retries {
+    fn new(host: &dyn Host) -> Retries {
+        Retries {
+            until: host.now() + RETRY_FOR,
+            count: 0,
+            refused: None,
+        }
+    }
+
+    /// Waits before the next attempt. Returns false if there is no time for one.
+    async fn wait(&mut self, host: &dyn Host) -> bool {
+        if host.now() >= self.until {
+            return false;
+        }
+        back_off(host, self.count).await;
+        self.count += 1;
+        true
+    }
+}
+
+impl Leader<'_> {
+    /// Applies a mutation exactly once, in however many shards it needs.
+    ///
+    /// # Errors
+    /// The operation's own. `Overloaded` if nothing has happened and the client may resend it. `Unreachable`,
+    /// `Disconnected` or `NotLeader` if it may have been applied.
+    pub async fn mutate(self, mutation: &Mutation<'_>) -> Result<Reply> {
+        let propose = || self.host.propose(mutation.seen, mutation.action());
+        self.mutate_with(mutation, &propose).await
+    }
+
+    /// Like [`Leader::mutate`], with the caller's way to propose the mutation as a command of this shard.
+    pub async fn mutate_with<'p>(
+        self,
+        mutation: &Mutation<'_>,
+        propose: &(dyn Fn() -> BoxFuture<'p, Result<Reply>> + Sync),
+    ) -> Result<Reply> {
+        let mut retries = Retries::new(self.host);
+        let mut is_local = !names_other_shard(self.host.shard(), mutation.op);
+        loop {
+            let attempt = match is_local {
+                true => Attempt::Done(propose().await),
+                // Boxed, because most mutations never get here.
+                false => Box::pin(self.attempt(Job::Request(mutation), &mut retries)).await?,
+            };
+            let answer = match attempt {
+                Attempt::Done(Ok(Reply::NeedsTransaction)) => {
+                    is_local = false;
+                    continue;
+                }
+                Attempt::Done(Ok(Reply::Locked)) => {
+                    self.retry(mutation, prepared::locked(), &mut retries).await
+                }
+                Attempt::Blocked(cause) => self.retry(mutation, cause, &mut retries).await,
+                Attempt::Done(answer) => Some(answer),
+                Attempt::Failed(result) => Some(self.answer(mutation, result).await),
+                Attempt::Pending => Some(Ok(Reply::Pending)),
+            };
+            match answer.transpose()? {
+                Some(Reply::Op(reply)) => return self.complete(reply, &mut retries).await,
+                // The command returns the answer once there is one.
+                Some(Reply::Pending) if retries.wait(self.host).await => is_local = true,
+                Some(Reply::Pending) => return Err(prepared::pending()),
+                Some(other) => return Ok(other),
+                None => {}
+            }
+        }
+    }
+
+    /// Waits for the next attempt, or else gives up and returns the answer.
+    async fn retry(
+        self,
+        mutation: &Mutation<'_>,
+        cause: Error,
+        retries: &mut Retries,
+    ) -> Option<Answer> {
+        if retries.wait(self.host).await {
+            return None;
+        }
+        // `Overloaded` promises that the request has not been applied, and only the log can tell that of an earlier
+        // attempt. It is not recorded.
+        let error = Error::new(Code::Overloaded, cause.text);
+        Some(self.answer(mutation, Err(error)).await)
+    }
+
+    /// Records the answer to a request, unless it has one or is pending.
+    async fn answer(self, mutation: &Mutation<'_>, answer: Result<OpReply>) -> Answer {
+        let request = mutation.request();
+        let action = Action::Answer { request, answer };
+        self.host.propose(mutation.seen, action).await
+    }
+
+    async fn complete(self, mut reply: OpReply, retries: &mut Retries) -> Result<Reply> {
+        while let Err(error) = reply::complete(self.host, &mut reply).await {
+            if !retries.wait(self.host).await {
+                let text =
+                    format!("the operation is committed, but its result cannot be read: {error}");
+                return Err(Error::new(Code::Unreachable, text));
+            }
+        }
+        Ok(Reply::Op(reply))
+    }
+
+    /// Runs a directory's schedule, in all shards that shadow it.
+    ///
+    /// # Errors
+    /// It has not run, or may not have. The schedule is then still due, or no longer.
+    pub async fn run_schedule(
+        self,
+        dir: InodeId,
+        number: Version,
+        run: schedules::Run,
+    ) -> Result<()> {
+        let action = Action::RunSchedule {
+            dir,
+            number,
+            run: run.clone(),
+        };
+        if self.host.propose(Version::default(), action).await? != Reply::NeedsTransaction {
+            return Ok(());
+        }
+        let mut retries = Retries::new(self.host);
+        loop {
+            let cause = match self
+                .attempt(Job::Schedule(dir, number, &run), &mut retries)
+                .await?
+            {
+                Attempt::Done(answer) => return answer.map(drop),
+                Attempt::Failed(result) => return result.map(drop),
+                Attempt::Blocked(cause) => cause,
+                Attempt::Pending => prepared::pending(),
+            };
+            if !retries.wait(self.host).await {
+                return Err(cause);
+            }
+        }
+    }
+
+    /// Plans a transaction and tries to commit it.
+    ///
+    /// # Errors
+    /// The outcome is unknown, or this server no longer leads.
+    async fn attempt(self, job: Job<'_>, retries: &mut Retries) -> Result<Attempt> {
+        let Ok(_slot) = self.planner.slots.try_acquire() else {
+            let text =
+                format!("{TRANSACTIONS_MAX} operations across shards are running: try again");
+            return Ok(Attempt::Blocked(Error::new(Code::Overloaded, text)));
+        };
+        let planned = match self.recall_for_snapshot(job).await {
+            Ok(()) => plan(self.host, &self.planner.ids, job).await,
+            Err(error) => Err(error),
+        };
+        let parts = match planned {
+            Ok(Planned::Parts(parts)) => parts,
+            Ok(Planned::Failed(result)) => return Ok(Attempt::Failed(result)),
+            Err(error) => return not_started(error),
+        };
+        let (seen, request) = match job {
+            Job::Request(mutation) => (mutation.seen, Some((mutation.session, mutation.number))),
+            Job::Schedule(..) => (Version::default(), None),
+        };
+        let plan = Plan {
+            seen,
+            request,
+            parts,
+        };
+        match self.driver.coordinate(self.host, plan).await? {
+            Completion::Committed { .. } if request.is_none() => {
+                Ok(Attempt::Done(Ok(Reply::Nothing)))
+            }
+            Completion::Committed { answer, .. } => {
+                codec::decode("a transaction's answer", &answer).map(Attempt::Done)
+            }
+            Completion::Vetoed(vetoes) => Ok(self.after_vetoes(vetoes, retries).await),
+            Completion::Aborted(error) => not_started(error),
+        }
+    }
+
+    /// Gives the write-back mounts in the other shards a moment to flush before a snapshot.
+    async fn recall_for_snapshot(self, job: Job<'_>) -> Result<()> {
+        let dir = match job {
+            Job::Request(mutation) => mutation.op.snapshot_dir(),
+            Job::Schedule(dir, ..) => Some(dir),
+        };
+        let Some(dir) = dir else { return Ok(()) };
+        let shards = shadowing_shards(&*self.host.view(), dir)?;
+        let mut requests = Vec::new();
+        for shard in shards.iter() {
+            requests.push((shard, Request::RecallBelow(dir)));
+        }
+        message::call_all(self.host, requests).await.map(drop)
+    }
+
+    async fn after_vetoes(self, vetoes: Vec<(ShardId, Veto)>, retries: &mut Retries) -> Attempt {
+        let (mut recalls, mut cause, mut refusal) = (Vec::new(), None, None);
+        for (shard, veto) in vetoes {
+            match veto {
+                Veto::Answered(answer) => return Attempt::Done(answer.map(Reply::Op)),
+                Veto::Pending => return Attempt::Pending,
+                Veto::Locked => cause = Some(prepared::locked()),
+                Veto::Recall(roots) => {
+                    let text = format!(
+                        "a write-back mount has uncommitted changes in shard {shard}: try again when that \
+                         mount responds or its session has expired"
+                    );
+                    cause = Some(Error::new(Code::Overloaded, text));
+                    recalls.push((shard, Request::Recall(roots)));
+                }
+                Veto::Refused(error) if error.code == Code::Changed => cause = Some(error),
+                Veto::Refused(error) => refusal = Some(error),
+            }
+        }
+        if let Err(error) = message::call_all(self.host, recalls).await {
+            cause = Some(error);
+        }
+        let previous = retries.refused.take();
+        match (cause, refusal) {
+            (Some(cause), _) => Attempt::Blocked(cause),
+            // Every fact held twice, so the step is refused for something that a dry run does not see, such as the
+            // snapshots inside a tree that is to be removed.
+            (None, Some(error)) if previous == Some(error.code) => Attempt::Failed(Err(error)),
+            (None, Some(error)) => {
+                retries.refused = Some(error.code);
+                Attempt::Blocked(error)
+            }
+            (None, None) => Attempt::Blocked(unexpected(&"no veto")),
+        }
+    }
+}
+
+/// Classifies the error of an attempt that has changed nothing.
+fn not_started(error: Error) -> Result<Attempt> {
+    match error.code {
+        Code::NotLeader => Err(error),
+        Code::TooBig | Code::Stale | Code::Configuration => Ok(Attempt::Failed(Err(error))),
+        _ => Ok(Attempt::Blocked(error)),
+    }
+}
+
+/// Whether an operation plainly needs a transaction, so that the log entry which would find that out can be saved.
+#[deny(clippy::wildcard_enum_match_arm)]
+fn names_other_shard(shard: ShardId, op: &Op) -> bool {
+    match op {
+        Op::Rename { to, .. } => to.shard() != shard,
+        Op::MkdirInShard { shard: other, .. } => *other != shard,
+        Op::List { ops, .. } | Op::Once { ops, .. } => {
+            ops.iter().any(|op| names_other_shard(shard, op))
+        }
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::SetQuota { .. } => false,
+    }
+}

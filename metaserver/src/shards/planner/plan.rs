@@ -1,0 +1,300 @@
+//! Plans one transaction: repeats the dry run until it lacks nothing, and turns its result into parts.
+
+use super::facts::Facts;
+use super::fetch::{Copies, Wants, last_version};
+use super::hints::hints;
+use super::ids::{Blocks, Pool};
+use super::leader::Mutation;
+use super::message::{self, Request};
+use super::view::{Reads, View};
+use crate::kv::{KvRead, blocking};
+use crate::shards::link::Host;
+use crate::state::border::{self, Step};
+use crate::state::keys::SystemKey;
+use crate::state::op_error::{OpError, OpResult};
+use crate::state::planning::{self, Recorder};
+use crate::state::prepared::{self, Fact, Part};
+use crate::state::transaction::Update;
+use crate::state::txn::{Actor, Txn};
+use crate::state::{ops, schedules, session};
+use quarry_common::ids::{Gid, InodeId, ShardId, Uid, Version};
+use quarry_common::wire::meta::{Caller, Op, OpReply, Outcome};
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
+
+/// The limit on the dry runs of one plan. A path needs one for each of its names in another shard.
+const RUNS_MAX: usize = 512;
+
+/// Up to this many operations are planned on the thread of the runtime.
+const LIGHT_OPS_MAX: usize = 16;
+
+/// The purpose of a transaction.
+#[derive(Clone, Copy)]
+pub(super) enum Job<'a> {
+    /// A client's request.
+    Request(&'a Mutation<'a>),
+    /// The run of a directory's schedule.
+    Schedule(InodeId, Version, &'a schedules::Run),
+}
+
+/// The result of planning.
+pub(super) enum Planned {
+    /// The part of each participant.
+    Parts(BTreeMap<ShardId, Part>),
+    /// The job fails with this error or reply, and changes nothing.
+    Failed(Result<OpReply>),
+}
+
+/// The result of one dry run.
+struct DryRun {
+    result: OpResult<OpReply>,
+    recorder: Recorder,
+    reads: Reads,
+    /// The shards in which it created more inodes than it has ids for, and how many.
+    lacks_ids: Vec<(ShardId, u64)>,
+}
+
+/// Plans a job that this shard coordinates. It reads from other shards and locks nothing.
+///
+/// # Errors
+/// `TooBig`, and `Stale` for an inode of a shard that does not exist. After any other error a later plan may succeed.
+pub(super) async fn plan(host: &dyn Host, pool: &Pool, job: Job<'_>) -> Result<Planned> {
+    let (shard, local) = (host.shard(), host.view());
+    let (user, mut wants) = match job {
+        Job::Request(mutation) => {
+            let record = session::find(&*local, mutation.session)?;
+            let user = record.map(|record| record.user).unwrap_or_default();
+            let wants = hints(&*local, shard, &user, mutation.op)?;
+            (user, wants)
+        }
+        Job::Schedule(..) => (String::new(), Wants::new()),
+    };
+    let (mut copies, mut ids) = (Copies::default(), Blocks::default());
+    for _ in 0..RUNS_MAX {
+        copies.fetch(host, wants).await?;
+        let mut run = dry_run(shard, &*local, &copies, &ids, job)?;
+        wants = std::mem::take(&mut run.reads.wants);
+        if !wants.is_empty() {
+            continue;
+        }
+        if run.lacks_ids.is_empty() {
+            return conclude(host, job, user, run).await;
+        }
+        for needed in run.lacks_ids {
+            pool.take(host, needed, &mut ids).await?;
+        }
+    }
+    let text = format!(
+        "the change needs more than {RUNS_MAX} rounds of reads from other metadata shards: split it, or use \
+         shorter paths"
+    );
+    Err(Error::new(Code::TooBig, text))
+}
+
+fn dry_run(
+    shard: ShardId,
+    local: &dyn KvRead,
+    copies: &Copies,
+    ids: &Blocks,
+    job: Job<'_>,
+) -> Result<DryRun> {
+    let version = last_version(local)?.max(copies.version());
+    let run = |local: &dyn KvRead| -> Result<DryRun> {
+        let view = View::new(shard, local, copies, ids);
+        let mut txn = Txn::new(&view);
+        txn.load_level()?;
+        txn.load_shard()?;
+        txn.begin(Version(version.0.saturating_add(1)));
+        let recorder = Recorder {
+            is_incomplete: view.is_incomplete.clone(),
+            holders: copies.holders(),
+            ..Recorder::default()
+        };
+        let (result, recorder) = txn.plan(recorder, |txn| job.run(txn));
+        let (reads, mut lacks_ids) = (view.take_reads(), Vec::new());
+        // A run that has failed creates nothing.
+        for shard in reads.allocating.iter().filter(|_| result.is_ok()) {
+            let next = txn.number(SystemKey::NextInode(shard.slot()))?;
+            let count = next.saturating_sub(ids.first(*shard));
+            if !ids.has(*shard, count) {
+                lacks_ids.push((*shard, count));
+            }
+        }
+        Ok(DryRun {
+            result,
+            recorder,
+            reads,
+            lacks_ids,
+        })
+    };
+    let run = match job.is_light() {
+        true => prepared::unless_changing(local, run),
+        false => blocking(|| prepared::unless_changing(local, run)),
+    };
+    run?.ok_or_else(prepared::locked)
+}
+
+/// Turns a complete dry run into a plan.
+async fn conclude(host: &dyn Host, job: Job<'_>, user: String, run: DryRun) -> Result<Planned> {
+    let mut facts = Facts::of_reads(&run.reads, &run.recorder)?;
+    facts.add_conditions(&run.reads, &run.recorder);
+    let failure = match run.result {
+        Ok(reply) if !is_aborted(&reply) => {
+            facts.add_expectations(&run.recorder);
+            let parts = job.parts(host.shard(), user, facts, run.recorder.steps, reply);
+            parts.values().try_for_each(Part::check_len)?;
+            return Ok(Planned::Parts(parts));
+        }
+        Ok(aborted) => Ok(aborted),
+        Err(OpError::Refused(error)) => Err(error),
+        // Records of different moments need not fit together.
+        Err(OpError::Broken(error)) => return Err(Error::new(Code::Changed, error.text)),
+    };
+    // The failure is real only if all that led to it was true at one moment.
+    facts.add_met_expectations(&run.reads, &run.recorder);
+    facts.add_ancestors(&run.reads);
+    let mut requests = Vec::new();
+    for (shard, facts) in facts.0 {
+        requests.push((shard, Request::Verify(facts)));
+    }
+    message::call_all(host, requests).await?;
+    Ok(Planned::Failed(failure))
+}
+
+fn is_aborted(reply: &OpReply) -> bool {
+    match reply {
+        OpReply::Transacted(Outcome::Aborted { .. }) => true,
+        OpReply::List(replies) => replies.iter().any(is_aborted),
+        _ => false,
+    }
+}
+
+impl Job<'_> {
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn is_light(self) -> bool {
+        let Job::Request(mutation) = self else {
+            return true;
+        };
+        match mutation.op {
+            Op::List { ops, .. } => ops.len() <= LIGHT_OPS_MAX,
+            // One step may remove a tree.
+            Op::Transact(_) | Op::Once { .. } => false,
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::Rmdir { .. }
+            | Op::RemoveTree { .. }
+            | Op::Rename { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => true,
+        }
+    }
+
+    fn run(self, txn: &mut Txn<'_>) -> OpResult<OpReply> {
+        match self {
+            Job::Request(mutation) => {
+                let actor = Actor {
+                    caller: mutation.caller,
+                    session: mutation.session,
+                    confirmed: &[],
+                };
+                ops::run(txn, &actor, mutation.op)
+            }
+            Job::Schedule(dir, number, run) => {
+                let steps = border::lower_schedule(txn, (dir, number), run)?;
+                planning::record(txn, |recorder| recorder.steps = steps);
+                Ok(OpReply::Nothing)
+            }
+        }
+    }
+
+    fn parts(
+        self,
+        coordinator: ShardId,
+        user: String,
+        mut facts: Facts,
+        steps: Vec<Step>,
+        reply: OpReply,
+    ) -> BTreeMap<ShardId, Part> {
+        let Job::Request(mutation) = self else {
+            return distribute(coordinator, &system_part(), facts, steps);
+        };
+        for step in &steps {
+            if let Step::Update(Update::Call(shard, key)) = step {
+                facts.add(*shard, Fact::NewCall(mutation.caller.uid, *key));
+            }
+        }
+        let empty = Part {
+            request: Some(mutation.request()),
+            user,
+            caller: mutation.caller.clone(),
+            ..system_part()
+        };
+        let mut parts = distribute(coordinator, &empty, facts, steps);
+        parts.entry(coordinator).or_insert(empty).reply = Some(reply);
+        parts
+    }
+}
+
+/// An empty part of a transaction that no client has requested.
+pub(super) fn system_part() -> Part {
+    Part {
+        request: None,
+        user: String::new(),
+        caller: Caller {
+            uid: Uid(0),
+            gids: vec![Gid(0)],
+            superuser: true,
+            opened: Vec::new(),
+        },
+        facts: Vec::new(),
+        steps: Vec::new(),
+        reply: None,
+    }
+}
+
+/// Gives each shard its facts and steps. The coordinator takes part even if it has none.
+pub(super) fn distribute(
+    coordinator: ShardId,
+    empty: &Part,
+    facts: Facts,
+    steps: Vec<Step>,
+) -> BTreeMap<ShardId, Part> {
+    let mut parts = BTreeMap::from([(coordinator, empty.clone())]);
+    for (shard, facts) in facts.0 {
+        parts.entry(shard).or_insert_with(|| empty.clone()).facts = facts;
+    }
+    for step in steps {
+        for shard in step.shards().iter() {
+            let part = parts.entry(shard).or_insert_with(|| empty.clone());
+            part.steps.push(step.clone());
+        }
+    }
+    parts
+}
