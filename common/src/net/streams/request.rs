@@ -10,7 +10,7 @@ use bytes::Bytes;
 use quinn::{RecvStream, SendStream};
 use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
@@ -167,10 +167,6 @@ impl Drop for Call<'_> {
             lock(self.waiting).calls.remove(&self.id);
         }
     }
-}
-
-fn lock(waiting: &Mutex<Waiting>) -> MutexGuard<'_, Waiting> {
-    lock(&waiting)
 }
 
 fn stream_ended(connection: &Connection, why: &dyn fmt::Display) -> Error {

@@ -1,8 +1,8 @@
 //! Tests of connections to host names, with a mock resolver.
 
-use super::resolver::{FRESH_FOR, Resolver};
 use super::*;
 use crate::error::Code;
+use crate::net::connect::resolver::{FRESH_FOR, Resolver};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use tokio::time::{sleep, timeout};
