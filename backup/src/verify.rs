@@ -4,9 +4,9 @@ use crate::format::configuration::Configuration;
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::repository::blobs::Blobs;
 use crate::repository::catalogue::{Pack, examine};
-use crate::repository::inventory::Inventory;
+use crate::repository::lookup::inventory::Inventory;
 use crate::repository::reachability::{Lost, Marker};
-use crate::repository::spill::SpillMap;
+use crate::repository::temporary::spill::SpillMap;
 use crate::repository::writer::Kind;
 use crate::repository::{
     BACKUPS, CONFIGURATIONS, INDEX, PACKS, Repository, TREES, each, is_archived, is_damage,

@@ -1,7 +1,7 @@
 //! Deprecated names of public items. Each one forwards to the item's current name.
 
 use crate::client::Client;
-use crate::client::publish::is_upload_retryable;
+use crate::client::files::publish::is_upload_retryable;
 use crate::client::snapshots::SnapshotSelector;
 use crate::data::budget::MemoryPermit;
 use crate::file::{SequentialReader, SharedFile};

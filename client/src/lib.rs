@@ -86,25 +86,25 @@ mod tree;
 mod volume;
 
 pub use client::Client;
-pub use client::acls::{AclChange, AclEntry, Acls};
-pub use client::dir::Dir;
-pub use client::escape::escaped;
+pub use client::capacity::space::Space;
+pub use client::capacity::stored::StoredSize;
+pub use client::capacity::usage::Usage;
+pub use client::coordination::lock::{LockLease, LockOptions, PathLock};
+pub use client::files::locate::{Located, Place, ReplicaAt};
+pub use client::files::objects::{ObjectReader, ObjectWriter, StagedObject};
+pub use client::files::publish::{PublishOptions, is_upload_retryable};
 pub use client::fsck::{
     AffectedFile, BadReplica, CountProblem, FileState, FsckEvent, FsckOptions, FsckReport,
     ProblemKind, UncheckedDisk,
 };
 pub use client::gateway::{Commit, HostShare, LeasedWriter};
-pub use client::locate::{Located, Place, ReplicaAt};
-pub use client::lock::{LockLease, LockOptions, PathLock};
-pub use client::objects::{ObjectReader, ObjectWriter, StagedObject};
-pub use client::placement::Placement;
-pub use client::publish::{PublishOptions, is_upload_retryable};
+pub use client::namespace::acls::{AclChange, AclEntry, Acls};
+pub use client::namespace::dir::Dir;
+pub use client::namespace::escape::escaped;
+pub use client::namespace::placement::Placement;
+pub use client::namespace::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
 pub use client::snapshots::{FOLDER as SNAPSHOT_FOLDER, SnapshotSelector};
-pub use client::space::Space;
-pub use client::stored::StoredSize;
 pub use client::undelete::{DeletedEntry, PurgeOptions, UndeleteEvent, UndeleteOptions, Undeleted};
-pub use client::usage::Usage;
-pub use client::walk::{Listing, Step, Walk, WalkDir, WalkEntry};
 pub use client::writeback::{WritebackCache, WritebackProgress};
 pub use config::client_file::{CLUSTER_VARIABLE, ClientFile, MetaAddress};
 pub use config::options::Options;

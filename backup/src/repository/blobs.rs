@@ -1,7 +1,7 @@
 //! Reads blobs, and the files and directories built from them. Every blob is verified against its id.
 
 use super::catalogue::{BlobLocation, Index};
-use super::inventory::Inventory;
+use super::lookup::inventory::Inventory;
 use super::{PACKS, Repository, TREES, failed_task, is_damage, is_unreadable};
 use crate::format::contents::{Contents, SPAN_VERSION, Span};
 use crate::format::entry::{ENTRY_VERSION, Entry};

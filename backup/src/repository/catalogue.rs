@@ -1,8 +1,8 @@
 //! Packs, their index objects and their recorded damage.
 
-use super::index::IndexedPack;
-use super::inventory::Inventory;
-use super::spill::SpillMap;
+use super::lookup::index::IndexedPack;
+use super::lookup::inventory::Inventory;
+use super::temporary::spill::SpillMap;
 use super::{DAMAGED, INDEX, PACKS, Repository, failed_task, is_damage, is_full, is_retained};
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, HEAD_LEN, SLOT_LEN_MAX, SLOTS_FULL, Slot};
@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
-pub use super::index::{BlobLocation, Index};
+pub use super::lookup::index::{BlobLocation, Index};
 #[allow(deprecated)]
 pub use crate::deprecated::Place;
 

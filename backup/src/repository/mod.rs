@@ -12,22 +12,16 @@
 //! drills/HASH                              the last restore drill of one directory
 //! ```
 
-pub(crate) mod base;
 pub mod blobs;
 pub mod catalogue;
 pub mod chunker;
 pub mod drills;
-mod expiry;
 pub mod gc;
-mod index;
-pub(crate) mod inventory;
+pub(crate) mod lookup;
 pub mod reachability;
 pub mod run;
-mod scratch;
-mod slot_log;
-pub(crate) mod spill;
 pub mod stream;
-mod sweep;
+pub(crate) mod temporary;
 #[cfg(test)]
 pub(crate) mod tests;
 pub(crate) mod tree_copies;

@@ -2,7 +2,7 @@
 
 use super::blobs::Blobs;
 use super::is_damage;
-use super::spill::SpillMap;
+use super::temporary::spill::SpillMap;
 use super::writer::Kind;
 use crate::format::contents::Contents;
 use crate::format::entry::{Entry, Node};

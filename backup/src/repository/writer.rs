@@ -3,8 +3,8 @@
 
 use super::catalogue::{Index, Indexed, write_index_from};
 use super::chunker::GearTable;
-use super::slot_log::{SlotLog, SlotRange};
-use super::spill::SpillMap;
+use super::temporary::slot_log::{SlotLog, SlotRange};
+use super::temporary::spill::SpillMap;
 use super::{PACKS, Repository, TREES, failed_task};
 use crate::format::ids::{BackupId, BlobId, PackId};
 use crate::format::pack::{self, PackBuilder, Slot};

@@ -4,7 +4,7 @@ use super::contents::{LongFiles, are_equal};
 use super::pairs::{Entries, Pair, Trees};
 use super::{Exclude, Location, top};
 use crate::client::namespace::not_found;
-use crate::client::walk::{Step, Walk};
+use crate::client::namespace::walk::{Step, Walk};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::task;
 use quarry_common::wire::meta::FileKind;

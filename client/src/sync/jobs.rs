@@ -5,7 +5,7 @@ use super::pairs::{Pair, Trees};
 use super::plan::{self, Plan, Rules};
 use super::side::{Node, Place, Side};
 use super::{SyncAction, SyncOptions};
-use crate::client::dir::Detail;
+use crate::client::namespace::dir::Detail;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::tree::{

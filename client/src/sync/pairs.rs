@@ -3,8 +3,8 @@
 use super::side::{Node, Place, Side};
 use super::{Exclude, Location};
 use crate::client::Client;
-use crate::client::dir::Detail;
-use crate::client::walk::{Listing, join};
+use crate::client::namespace::dir::Detail;
+use crate::client::namespace::walk::{Listing, join};
 use crate::tree::is_unfinished;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::View;

@@ -11,7 +11,7 @@ use super::plan::{Plan, folded};
 use super::side::{Node, Place, Side};
 use super::{SyncAction, SyncChange, SyncReport, overlap, top};
 use crate::client::namespace::shown;
-use crate::client::walk::{Step, Walk};
+use crate::client::namespace::walk::{Step, Walk};
 use crate::context::attr_of;
 use crate::tree::{Copied, Slot, Slots, TreeReport, local, local_error};
 use quarry_common::error::{Code, Error, Result};

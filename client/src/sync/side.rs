@@ -1,9 +1,9 @@
 //! The operations that a sync needs from a tree, for the local file system and for the cluster.
 
 use crate::client::Client;
-use crate::client::dir::{Content, Detail};
+use crate::client::namespace::dir::{Content, Detail};
 use crate::client::namespace::shown;
-use crate::client::walk::{WalkDir, WalkEntry, join};
+use crate::client::namespace::walk::{WalkDir, WalkEntry, join};
 use crate::tree::local::{self, Xattrs};
 use crate::tree::{Transfer, local_error};
 use quarry_common::error::{Code, Error, Result};

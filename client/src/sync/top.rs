@@ -4,7 +4,7 @@ use super::overlap;
 use super::pairs::{Pair, Trees};
 use super::side::{Node, Place, Side};
 use crate::client::namespace::shown;
-use crate::client::walk::join;
+use crate::client::namespace::walk::join;
 use crate::tree::{local, local_error};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;

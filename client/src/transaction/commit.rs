@@ -3,7 +3,7 @@
 use super::stage::{self, StagedFile, Staging};
 use super::{Committed, Item, Transaction, TransactionError, Upload};
 use crate::client::Client;
-use crate::client::publish::is_upload_retryable;
+use crate::client::files::publish::is_upload_retryable;
 use crate::context::commit::RETRIES_MAX;
 use crate::file::progress::Progress;
 use quarry_common::codec;

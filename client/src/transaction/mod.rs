@@ -7,7 +7,7 @@ mod commit;
 mod stage;
 
 use crate::client::Client;
-use crate::client::lock::PathLock;
+use crate::client::coordination::lock::PathLock;
 use crate::file::progress::Progress;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error};

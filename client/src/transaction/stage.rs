@@ -2,7 +2,7 @@
 
 use super::Upload;
 use crate::client::Client;
-use crate::client::publish::PublishOptions;
+use crate::client::files::publish::PublishOptions;
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, ReaderSource, Source};
 use crate::tree::local::{LocalFile, Opened};

@@ -1,6 +1,6 @@
 //! Describes how the metadata of a copy differs from that of its original.
 
-use crate::client::escape::escaped;
+use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error};
 use std::fmt::{self, Display};
 

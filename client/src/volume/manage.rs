@@ -2,8 +2,8 @@
 
 use super::{WriterLock, check_kind, exclusive_lock};
 use crate::client::Client;
+use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::client::namespace::{not_found, shown};
-use crate::client::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::context::attr_of;
 use crate::file::SharedFile;
 use crate::meta::unexpected;

@@ -2,8 +2,8 @@
 
 use super::trees::{back_up, read_back, tree};
 use super::{first_pack, names, new};
+use crate::repository::gc::sweep::Sweep;
 use crate::repository::gc::{PrunePolicy, preview, prune};
-use crate::repository::sweep::Sweep;
 use crate::repository::{INDEX, Repository};
 use crate::verify::verify;
 use std::collections::HashSet;

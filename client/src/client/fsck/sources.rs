@@ -3,7 +3,7 @@
 use super::examine::{Checker, Examined, task_failed};
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::client::walk::{Step, Walk, WalkDir, WalkEntry};
+use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::file::extents::Window;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{ChunkId, InodeId, PgId, PoolId, ShardId};

@@ -5,7 +5,7 @@
 
 use super::walk::{DeletedEntry, UndeleteEvent, ends_walk, join, walk};
 use crate::client::Client;
-use crate::client::unnamed::RELEASED_PREFIX;
+use crate::client::files::unnamed::RELEASED_PREFIX;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;

@@ -3,7 +3,7 @@
 use super::Shared;
 use super::jobs::{Commit, Damage, Job};
 use super::queue::Step;
-use crate::client::escape::escaped;
+use crate::client::namespace::escape::escaped;
 use crate::context::commit::RETRIES_MAX;
 use crate::data::DataLink;
 use crate::data::assembler::{Assembler, Batch as Extents, Written};

@@ -5,7 +5,7 @@ use super::delegation::{Delegation, Phase, Scope};
 use super::queue::{Origin, Step};
 use super::state::{Loss, State};
 use super::tree::Node;
-use crate::client::escape::escaped;
+use crate::client::namespace::escape::escaped;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId};
 use quarry_common::wire::meta::delegation::{

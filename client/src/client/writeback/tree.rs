@@ -2,7 +2,7 @@
 //! performs no IO and reads no clock.
 
 use super::queue::{Position, payload_len};
-use crate::client::escape::escaped;
+use crate::client::namespace::escape::escaped;
 use quarry_common::acl::DEFAULT;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};

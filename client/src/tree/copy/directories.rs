@@ -2,7 +2,7 @@
 
 use super::making::attributes;
 use super::{Context, Entry, Keep, Listed, Listing, Made, owner_of};
-use crate::client::dir::Content;
+use crate::client::namespace::dir::Content;
 use crate::client::namespace::shown;
 use crate::context::attr_of;
 use crate::tree::mismatch::Mismatch;

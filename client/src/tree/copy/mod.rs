@@ -13,7 +13,7 @@ use super::transfer::is_silence;
 use super::xattrs::Xattrs;
 use super::{Copied, Transfer, TreeReport, path_of};
 use crate::client::Client;
-use crate::client::dir::{Detail, Dir};
+use crate::client::namespace::dir::{Detail, Dir};
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use quarry_common::error::{Error, Result};

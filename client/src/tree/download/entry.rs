@@ -1,7 +1,7 @@
 //! Downloads one entry that is not a directory.
 
 use crate::client::Client;
-use crate::client::dir::Content;
+use crate::client::namespace::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use crate::file::reader::{Reader, SequentialReader};

@@ -8,7 +8,7 @@ use super::local::{self, Names, Onto, parent_of};
 use super::transfer::Source;
 use super::{Copied, Transfer, TreeReport, into_itself, path_of};
 use crate::client::Client;
-use crate::client::dir::Content;
+use crate::client::namespace::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use entry::{Downloader, Entry};

@@ -3,7 +3,7 @@
 
 use super::entry::Entry;
 use super::{Context, Directory};
-use crate::client::dir::{Content, Detail, Dir};
+use crate::client::namespace::dir::{Content, Detail, Dir};
 use crate::file::progress::Progress;
 use crate::tree::local::{self, Names, local_name};
 use crate::tree::transfer::is_silence;

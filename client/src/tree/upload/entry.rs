@@ -2,7 +2,7 @@
 
 use super::attributes::{self, initial_mode, mtime_of};
 use crate::client::Client;
-use crate::client::publish::{PublishOptions, is_upload_retryable};
+use crate::client::files::publish::{PublishOptions, is_upload_retryable};
 use crate::context::commit::RETRIES_MAX;
 use crate::tree::hard_links::{HardLinks, Turn};
 use crate::tree::local::{LocalFile, Mismatch, Opened};

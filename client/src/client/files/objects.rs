@@ -4,7 +4,7 @@
 //! See [`quarry_common::wire::meta::object`] for how keys map to paths.
 
 use crate::client::Client;
-use crate::client::publish::PublishOptions;
+use crate::client::files::publish::PublishOptions;
 use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written};
 use crate::file::extents::Window;

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::client::walk::{Step, Walk, WalkDir, WalkEntry};
+use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};

@@ -1,11 +1,11 @@
 //! Loads the stored data that a new backup builds on.
 
-use super::blobs::Blobs;
-use super::catalogue::write_index_from;
 use super::inventory::Inventory;
-use super::run::Run;
-use super::tree_copies;
 use crate::format::manifest::Manifest;
+use crate::repository::blobs::Blobs;
+use crate::repository::catalogue::write_index_from;
+use crate::repository::run::Run;
+use crate::repository::tree_copies;
 use quarry_common::error::Result;
 use std::sync::Arc;
 

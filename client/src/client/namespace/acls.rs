@@ -1,6 +1,6 @@
 //! Reads and edits the access control lists of a file, by the rules of setfacl(1).
 
-use super::Client;
+use crate::client::Client;
 use quarry_common::acl::{ACCESS, Acl, DEFAULT, Entry, Whose};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::{Attr, FileKind, XattrMode};

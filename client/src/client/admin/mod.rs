@@ -1,5 +1,21 @@
 //! Administration: cluster status, placement groups, users and metaserver membership.
 
+mod accounts;
+mod balance;
+mod convert;
+mod dashboard;
+mod keys;
+mod leadership;
+mod pools;
+mod read_encryption;
+mod recovery;
+mod retirement;
+mod scrub;
+mod shards;
+mod split;
+mod upgrade;
+mod workers;
+
 use crate::client::Client;
 use crate::config::client_file::{ClientFile, MetaAddress};
 use crate::meta::unexpected;

@@ -1,8 +1,16 @@
 //! Namespace operations addressed by path: names, attributes and directories. Paths are absolute byte strings.
 
+pub mod acls;
+mod atime;
+mod by_inode;
+pub mod dir;
+pub mod escape;
+pub mod placement;
+pub mod walk;
+
 use crate::client::Client;
-use crate::client::dir::Dir;
-use crate::client::escape::escaped;
+use crate::client::namespace::dir::Dir;
+use crate::client::namespace::escape::escaped;
 use crate::context::attr_of;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};

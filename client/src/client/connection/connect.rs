@@ -1,7 +1,7 @@
 //! Connecting to a cluster: builds the layers of a client and starts its background tasks.
 
 use crate::client::Client;
-use crate::client::certificate::Renewal;
+use crate::client::connection::certificate::Renewal;
 use crate::config::client_file::ClientFile;
 use crate::config::options::Options;
 use crate::context::group_commit::CommitGroups;

@@ -6,7 +6,7 @@ use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Expectation, Op, SetAttr};
 
 /// The start of the name under which an unnamed file is deleted at feature level 1.
-pub(super) const RELEASED_PREFIX: &str = ".quarry-released-";
+pub(in crate::client) const RELEASED_PREFIX: &str = ".quarry-released-";
 
 impl Client {
     /// Deletes an unnamed file of this client's session, and frees its space. Does nothing if the file has got a name

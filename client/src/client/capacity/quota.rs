@@ -1,7 +1,7 @@
 //! Sets and reports quotas.
 
-use super::Client;
-use super::namespace::shown;
+use crate::client::Client;
+use crate::client::namespace::shown;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;

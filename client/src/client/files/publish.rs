@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 use tokio::io::AsyncRead;
 
 /// Extents per mutation. A file with more is assembled in an unnamed inode.
-pub(super) const EXTENTS_AT_ONCE: usize = 256;
+pub(in crate::client) const EXTENTS_AT_ONCE: usize = 256;
 
 const _: () = assert!(EXTENTS_AT_ONCE <= EXTENTS_PER_COMMAND_MAX);
 
@@ -424,7 +424,7 @@ impl Client {
     }
 
     /// Commits ranges to a file that has no name yet, and then makes it at least `size` bytes long.
-    pub(super) async fn commit_invisible(
+    pub(in crate::client) async fn commit_invisible(
         &self,
         inode: InodeId,
         written: &[Written],

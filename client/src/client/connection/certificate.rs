@@ -50,7 +50,7 @@ impl Client {
     }
 
     /// Returns a warning if this client's certificate expires within 30 days and its renewal is late.
-    pub(super) fn certificate_warning(&self) -> Option<String> {
+    pub(in crate::client) fn certificate_warning(&self) -> Option<String> {
         let status = self.renewal_status()?;
         let expires = status.validity.warning(Nanos::now())?;
         Some(format!(
@@ -95,7 +95,7 @@ impl Issuer for Leader {
 }
 
 /// The renewal of one client's certificate.
-pub(super) struct Renewal {
+pub(in crate::client) struct Renewal {
     /// The identity in the [`ClientFile`] that the client was created from.
     first: Identity,
     renewer: Renewer<Leader>,
@@ -104,7 +104,7 @@ pub(super) struct Renewal {
 impl Renewal {
     /// Prepares renewal before the first request. A program may have loaded `file` long ago, so a newer certificate on
     /// disk takes its place.
-    pub(super) async fn new(
+    pub(in crate::client) async fn new(
         endpoint: Endpoint,
         file: &ClientFile,
         meta: &Arc<MetaLink>,
@@ -118,7 +118,7 @@ impl Renewal {
 
     /// Renews the certificate now if it is due, because a short command would not wait for a background task. Then
     /// starts that task, which ends with the connection.
-    pub(super) async fn start(self, meta: &MetaLink) {
+    pub(in crate::client) async fn start(self, meta: &MetaLink) {
         let Renewal { first, mut renewer } = self;
         let publish = move |renewer: &Renewer<Leader>| {
             origins::update(&first, &renewer.identity(), renewer.status());

@@ -1,7 +1,7 @@
 //! Depth-first traversal of a tree, with memory proportional to its depth.
 
 use crate::client::Client;
-use crate::client::dir::{Content, Detail, Dir};
+use crate::client::namespace::dir::{Content, Detail, Dir};
 use crate::client::namespace::shown;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;

@@ -39,10 +39,11 @@
 //! An archived pack cannot be repacked, so it stays until none of its blobs is live. An object that the store refuses
 //! to delete keeps its garbage list in place, and a later prune tries again.
 
-use super::expiry::{decide, not_kept};
-use super::inventory::Inventory;
+mod expiry;
+pub(super) mod sweep;
+
+use super::lookup::inventory::Inventory;
 use super::run::{GarbageList, Run};
-use super::sweep::{Sweep, roots};
 use super::writer::StoredPacks;
 use super::{
     AT_ONCE, BACKUPS, CONFIGURATIONS, DAMAGED, GARBAGE, INDEX, PACKS, Repository, TREES, each,
@@ -51,14 +52,16 @@ use super::{
 use crate::format::configuration::Configuration;
 use crate::format::ids::{BackupId, PackId};
 use crate::format::running::{GARBAGE_VERSION, Garbage, Task};
+use expiry::{decide, not_kept};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
 use std::collections::HashSet;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
+use sweep::{Sweep, roots};
 
-pub use super::expiry::{BackupPreview, Directory, DirectoryPreview, PrunePolicy};
+pub use expiry::{BackupPreview, Directory, DirectoryPreview, PrunePolicy};
 
 /// How long garbage packs are kept before deletion.
 const GRACE: Duration = Duration::from_secs(24 * 3_600);

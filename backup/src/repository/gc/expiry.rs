@@ -1,8 +1,8 @@
 //! Applies a retention rule to the backups of a repository.
 
-use super::Repository;
 use super::sweep::unreadable_backup;
 use crate::format::ids::BackupId;
+use crate::repository::Repository;
 use quarry_client::escaped;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, Version};

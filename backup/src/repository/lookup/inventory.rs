@@ -3,13 +3,13 @@
 //! The store's listing decides which packs exist. Index objects only avoid reading the blob list at the end of each
 //! pack, so a missing or damaged one costs time but no data, and the packs of a killed run are found without one.
 
-use super::catalogue::{self, Damage, INDEX_VERSION, Indexed, Pack, read_list};
 use super::index::{Index, IndexedPack};
-use super::slot_log::{SlotLog, SlotRange};
-use super::spill::SpillMap;
-use super::{AT_ONCE, INDEX, PACKS, Repository, TREES, each, is_archived, is_damage};
 use crate::format::ids::{BlobId, PackId};
 use crate::format::pack::Slot;
+use crate::repository::catalogue::{self, Damage, INDEX_VERSION, Indexed, Pack, read_list};
+use crate::repository::temporary::slot_log::{SlotLog, SlotRange};
+use crate::repository::temporary::spill::SpillMap;
+use crate::repository::{AT_ONCE, INDEX, PACKS, Repository, TREES, each, is_archived, is_damage};
 use crate::store::Object;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;

@@ -1,6 +1,6 @@
 //! Computes the cluster's capacity and free space, as df(1) shows them.
 
-use super::Client;
+use crate::client::Client;
 use quarry_common::error::Result;
 use quarry_common::limits::CLIENT_FREE_PERCENT;
 use quarry_common::map::{DiskState, Redundancy};

@@ -1,14 +1,16 @@
-//! The state of one garbage collection pass: the existing packs, the live blobs, and the steps that [`super::gc`] orders.
+//! The state of one garbage collection pass: the existing packs, the live blobs, and the steps that [`super`] orders.
 
-use super::blobs::Blobs;
-use super::catalogue::{Index, examine, write_index_from, write_lost};
-use super::inventory::{Inventory, PackInfo};
-use super::reachability::Marker;
-use super::spill::SpillMap;
-use super::writer::{Kind, StoredPacks, Writer};
-use super::{PACKS, Repository, is_archived, is_damage, is_full, is_retained, tree_copies};
 use crate::format::entry::Entry;
 use crate::format::ids::{BackupId, BlobId, PackId};
+use crate::repository::blobs::Blobs;
+use crate::repository::catalogue::{Index, examine, write_index_from, write_lost};
+use crate::repository::lookup::inventory::{Inventory, PackInfo};
+use crate::repository::reachability::Marker;
+use crate::repository::temporary::spill::SpillMap;
+use crate::repository::writer::{Kind, StoredPacks, Writer};
+use crate::repository::{
+    PACKS, Repository, is_archived, is_damage, is_full, is_retained, tree_copies,
+};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::time::Nanos;
 use std::collections::{HashMap, HashSet};
@@ -31,11 +33,11 @@ const LISTED_MAX: usize = 100_000;
 const TREE: [u8; 1] = [1];
 
 /// The existing packs and the live blobs.
-pub(super) struct Sweep {
+pub(in crate::repository) struct Sweep {
     repository: Arc<Repository>,
-    pub(super) inventory: Inventory,
+    pub(in crate::repository) inventory: Inventory,
     /// Packs that are in a garbage list.
-    pub(super) listed: HashSet<PackId>,
+    pub(in crate::repository) listed: HashSet<PackId>,
     index: Arc<Index>,
     /// The live blobs and their kinds.
     needed: SpillMap<1>,
@@ -48,7 +50,7 @@ pub(super) struct Sweep {
 }
 
 /// Reads the root directories of backups.
-pub(super) async fn roots(
+pub(in crate::repository) async fn roots(
     repository: &Repository,
     ids: Vec<BackupId>,
 ) -> Result<Vec<(BackupId, Entry)>> {
@@ -66,7 +68,7 @@ pub(super) async fn roots(
 
 impl Sweep {
     /// Finds the live blobs of all stored backups, after checking damaged packs once more.
-    pub(super) async fn begin(
+    pub(in crate::repository) async fn begin(
         repository: &Arc<Repository>,
         listed: HashSet<PackId>,
     ) -> Result<Sweep> {
@@ -88,7 +90,7 @@ impl Sweep {
     }
 
     /// Finds the blobs that `roots` reference. Writes nothing to the repository.
-    pub(super) async fn mark(
+    pub(in crate::repository) async fn mark(
         repository: &Arc<Repository>,
         inventory: Inventory,
         listed: HashSet<PackId>,
@@ -146,17 +148,17 @@ impl Sweep {
     }
 
     /// Whether a pack holds live blobs that no other pack provides.
-    pub(super) fn is_needed(&self, pack: &PackId) -> bool {
+    pub(in crate::repository) fn is_needed(&self, pack: &PackId) -> bool {
         self.live.contains_key(pack)
     }
 
     /// Whether a pack is archived and may hold live blobs that are in no other pack.
-    pub(super) fn may_hold_lost(&self, pack: &PackId) -> bool {
+    pub(in crate::repository) fn may_hold_lost(&self, pack: &PackId) -> bool {
         !self.lost.is_empty() && self.inventory.opaque.contains_key(pack)
     }
 
     /// Bytes that no backup needs: whole packs, and the dead blobs of the others.
-    pub(super) fn unneeded(&self) -> u64 {
+    pub(in crate::repository) fn unneeded(&self) -> u64 {
         let dead = |pack: &PackInfo| match self.live.get(&pack.id) {
             Some(live) => pack.slots.stored_len.saturating_sub(*live),
             None => pack.len,
@@ -165,7 +167,7 @@ impl Sweep {
     }
 
     /// Selects unlisted packs stored before `since` that are damaged, mostly dead, or short and worth merging.
-    pub(super) fn garbage(&self, since: Nanos) -> HashSet<PackId> {
+    pub(in crate::repository) fn garbage(&self, since: Nanos) -> HashSet<PackId> {
         let is_settled = |pack: &&PackInfo| pack.stored < since && !self.listed.contains(&pack.id);
         let settled: Vec<&PackInfo> = self.inventory.packs.iter().filter(is_settled).collect();
         let short = settled.iter().filter(|pack| pack.len < SHORT_LEN).count();
@@ -181,7 +183,7 @@ impl Sweep {
 
     /// Copies the live blobs of the selected packs into new packs, and returns those. Adds the packs that cannot be read
     /// because they are archived to `archived`: they must stay.
-    pub(super) async fn copy(
+    pub(in crate::repository) async fn copy(
         &self,
         selected: &HashSet<PackId>,
         archived: &mut HashSet<PackId>,
@@ -238,7 +240,7 @@ impl Sweep {
     }
 
     /// Makes the missing tree copies, except for the packs in `replaced`. A full store postpones this.
-    pub(super) async fn copy_trees(&self, replaced: &HashSet<PackId>) -> Result<()> {
+    pub(in crate::repository) async fn copy_trees(&self, replaced: &HashSet<PackId>) -> Result<()> {
         if !self.repository.store.can_archive() {
             return Ok(());
         }
@@ -249,7 +251,7 @@ impl Sweep {
     }
 
     /// Records the live blobs that are lost, so that the next backup checks every file.
-    pub(super) async fn write_lost(&self) -> Result<()> {
+    pub(in crate::repository) async fn write_lost(&self) -> Result<()> {
         if self.lost.is_empty() && self.inventory.lost.is_empty() {
             return Ok(());
         }
@@ -264,7 +266,7 @@ impl Sweep {
     }
 
     /// Whether the index objects need no rewrite if no pack is added or deleted.
-    pub(super) fn is_index_current(&self) -> bool {
+    pub(in crate::repository) fn is_index_current(&self) -> bool {
         let inventory = &self.inventory;
         let is_indexed = |pack: &PackInfo| pack.is_indexed || pack.slots.count == 0;
         inventory.missing.is_empty()
@@ -274,7 +276,7 @@ impl Sweep {
     }
 
     /// Writes index objects for all packs that stay. Returns false if the store has no space for them.
-    pub(super) async fn write_index(
+    pub(in crate::repository) async fn write_index(
         &self,
         run: &BackupId,
         going: &HashSet<PackId>,
@@ -303,7 +305,7 @@ impl Sweep {
 
     /// Bytes of memory held for blobs.
     #[cfg(test)]
-    pub(super) fn resident(&self) -> usize {
+    pub(in crate::repository) fn resident(&self) -> usize {
         self.inventory.resident() + self.index.resident() + self.needed.resident()
     }
 }
@@ -317,7 +319,7 @@ fn archived_backup(error: Error, backup: &BackupId) -> Error {
     Error::new(error.code, text)
 }
 
-pub(super) fn unreadable_backup(error: Error, backup: &BackupId) -> Error {
+pub(in crate::repository) fn unreadable_backup(error: Error, backup: &BackupId) -> Error {
     let text = format!(
         "nothing was removed because backup {backup} cannot be read and the data it needs is unknown: run 'quarry \
          backup verify' for details, or 'quarry backup forget' to drop it ({error})"

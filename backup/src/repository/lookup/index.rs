@@ -1,18 +1,18 @@
 //! The index of a run: maps each readable blob to its location. Large indexes live in a temporary file.
 
-use super::catalogue::Damage;
-use super::spill::SpillMap;
-use super::writer::Kind;
 use crate::format::ids::{BlobId, PackId};
 use crate::format::pack::{HEAD_LEN, Slot};
+use crate::repository::catalogue::Damage;
+use crate::repository::temporary::spill::SpillMap;
+use crate::repository::writer::Kind;
 use quarry_common::error::Result;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The location of a blob in a pack.
 #[derive(Clone, Copy, Debug)]
 pub struct BlobLocation {
-    /// Whether the pack has a [tree copy](super::tree_copies).
-    pub(super) has_copy: bool,
+    /// Whether the pack has a [tree copy](crate::repository::tree_copies).
+    pub(in crate::repository) has_copy: bool,
     is_garbage: bool,
     /// Its offset in the pack.
     pub offset: u32,
@@ -23,10 +23,10 @@ pub struct BlobLocation {
 }
 
 /// A pack in an [`Index`].
-pub(super) struct IndexedPack {
-    pub(super) id: PackId,
-    pub(super) is_garbage: bool,
-    pub(super) has_copy: AtomicBool,
+pub(in crate::repository) struct IndexedPack {
+    pub(in crate::repository) id: PackId,
+    pub(in crate::repository) is_garbage: bool,
+    pub(in crate::repository) has_copy: AtomicBool,
 }
 
 /// The locations of all readable blobs.
@@ -40,7 +40,7 @@ pub struct Index {
 }
 
 impl Index {
-    pub(super) fn new(places: SpillMap<16>, needs_copies: bool) -> Index {
+    pub(in crate::repository) fn new(places: SpillMap<16>, needs_copies: bool) -> Index {
         Index {
             packs: Vec::new(),
             places,
@@ -49,7 +49,7 @@ impl Index {
     }
 
     /// Adds the undamaged blobs of a pack. They take precedence over those of earlier packs.
-    pub(super) fn add(
+    pub(in crate::repository) fn add(
         &mut self,
         pack: IndexedPack,
         slots: &[Slot],
@@ -71,7 +71,7 @@ impl Index {
     }
 
     /// Prepares for lookups after the last [`Index::add`].
-    pub(super) fn finish(mut self) -> Result<Index> {
+    pub(in crate::repository) fn finish(mut self) -> Result<Index> {
         self.places.compact()?;
         Ok(self)
     }
@@ -98,14 +98,14 @@ impl Index {
     }
 
     /// Whether a new backup may refer to the stored blob instead of storing it again.
-    pub(super) fn is_reusable(&self, id: &BlobId, kind: Kind) -> Result<bool> {
+    pub(in crate::repository) fn is_reusable(&self, id: &BlobId, kind: Kind) -> Result<bool> {
         let needs_copy = self.needs_copies && kind == Kind::Tree;
         let found = self.locate(id)?;
         Ok(found.is_some_and(|(_, place)| !place.is_garbage && (place.has_copy || !needs_copy)))
     }
 
     /// Records that the selected packs now have a tree copy.
-    pub(super) fn handle_copied(&self, is_copied: impl Fn(&PackId) -> bool) {
+    pub(in crate::repository) fn handle_copied(&self, is_copied: impl Fn(&PackId) -> bool) {
         for pack in self.packs.iter().filter(|pack| is_copied(&pack.id)) {
             pack.has_copy.store(true, Ordering::Relaxed);
         }
@@ -131,7 +131,7 @@ impl Index {
 
     /// Bytes of memory held for blobs.
     #[cfg(test)]
-    pub(super) fn resident(&self) -> usize {
+    pub(in crate::repository) fn resident(&self) -> usize {
         self.places.resident()
     }
 }

@@ -124,7 +124,7 @@ impl Client {
 
     /// Writes a counter's bytes again so that they are inline, where the metaserver can read them. They are in a chunk
     /// if the file was cut or cloned from a longer one.
-    pub(super) async fn store_counter_inline(&self, path: &[u8]) -> Result<()> {
+    pub(in crate::client) async fn store_counter_inline(&self, path: &[u8]) -> Result<()> {
         let CounterFile {
             inode,
             data_version,

@@ -1,5 +1,13 @@
 //! Opening and reading files by path, and the public constructors of the file layer's types, which take a [`Client`].
 
+mod copy_range;
+mod in_doubt;
+pub mod locate;
+pub mod objects;
+pub mod publish;
+mod shared_files;
+pub(super) mod unnamed;
+
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::file::extents::Window;

@@ -1,0 +1,5 @@
+//! Finds the packs and blobs that a repository already holds.
+
+pub(crate) mod base;
+pub(super) mod index;
+pub(crate) mod inventory;

@@ -1,0 +1,6 @@
+//! Free space, space usage and quotas.
+
+mod quota;
+pub mod space;
+pub mod stored;
+pub mod usage;

@@ -1,0 +1,5 @@
+//! A client's connection: opening it, renewing its certificate, and releasing it while idle.
+
+mod certificate;
+mod connect;
+mod idle;

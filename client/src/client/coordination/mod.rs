@@ -1,0 +1,5 @@
+//! Coordination between clients: locks, counters and transactions.
+
+mod counter;
+pub mod lock;
+mod transact;
