@@ -9,7 +9,7 @@ use crate::meta::atime::ReadTimes;
 use crate::meta::cache::{
     BoxFuture, CacheGeneration, InvalidationHandler, MetadataCache, Names, OwnChange,
 };
-use crate::meta::quorum_probe::{ProbeResult, Role};
+use crate::meta::quorum_probe::ProbeResult;
 use crate::tree::{Transfer, TransferEvent};
 use bytes::Bytes;
 use quarry_common::error::{Error, Result};
@@ -23,6 +23,12 @@ use std::time::Instant;
 pub use crate::meta::cache::InvalidationHandler as Watcher;
 #[doc(hidden)]
 pub use crate::meta::quorum_probe::QuorumProbe as RollCall;
+
+// Variants cannot be imported through a type alias.
+/// Deprecated name of [`Role`](crate::Role).
+pub use crate::meta::quorum_probe::Role as Says;
+/// Deprecated name of [`TransferEvent`].
+pub use crate::tree::TransferEvent as Told;
 
 /// Deprecated name of [`MetadataCache`].
 #[deprecated(note = "renamed to `MetadataCache`")]
@@ -40,10 +46,6 @@ pub type Doing<'a> = BoxFuture<'a>;
 #[deprecated(note = "renamed to `ProbeResult`")]
 pub type Asked = ProbeResult;
 
-/// Deprecated name of [`Role`].
-#[deprecated(note = "renamed to `Role`")]
-pub type Says = Role;
-
 /// Deprecated name of [`MemoryPermit`].
 #[deprecated(note = "renamed to `MemoryPermit`")]
 pub type Reading = MemoryPermit;
@@ -51,10 +53,6 @@ pub type Reading = MemoryPermit;
 /// Deprecated name of [`SequentialReader`].
 #[deprecated(note = "renamed to `SequentialReader`")]
 pub type Sequence = SequentialReader;
-
-/// Deprecated name of [`TransferEvent`].
-#[deprecated(note = "renamed to `TransferEvent`")]
-pub type Told<'a> = TransferEvent<'a>;
 
 /// Deprecated name of [`SnapshotSelector`].
 #[deprecated(note = "renamed to `SnapshotSelector`")]
@@ -202,5 +200,19 @@ impl MetadataCache {
         watched: &Watched,
     ) -> (Vec<OwnChange>, Names) {
         self.handle_reply(sent_at, shown, watched)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Role, TransferEvent};
+    use std::path::Path;
+
+    #[test]
+    fn variants_can_be_imported_through_the_old_names() {
+        use crate::{Says::*, Told::*};
+        assert!(matches!(Leads, Role::Leads));
+        let event = Skipped(Path::new("a"), "a socket");
+        assert!(matches!(event, TransferEvent::Skipped(..)));
     }
 }
