@@ -6,21 +6,28 @@
 
 use fuser::{INodeNo, InitFlags, KernelConfig, Notifier};
 use std::ffi::OsStr;
-use std::sync::LazyLock;
 
 /// For tests: makes a newer kernel behave like one that cannot expire dentries.
-static EMULATES_OLD_KERNEL: LazyLock<bool> =
-    LazyLock::new(|| std::env::var_os("QUARRY_TEST_NO_EXPIRE_ONLY").is_some());
+#[cfg(debug_assertions)]
+fn emulates_old_kernel() -> bool {
+    static IS_SET: std::sync::OnceLock<bool> = std::sync::OnceLock::new();
+    *IS_SET.get_or_init(|| std::env::var_os("QUARRY_TEST_NO_EXPIRE_ONLY").is_some())
+}
+
+#[cfg(not(debug_assertions))]
+fn emulates_old_kernel() -> bool {
+    false
+}
 
 /// Whether the kernel can expire dentries without removing them.
 pub fn can_expire(config: &KernelConfig) -> bool {
     let capabilities = config.capabilities();
-    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) && !*EMULATES_OLD_KERNEL
+    capabilities.contains(InitFlags::FUSE_HAS_EXPIRE_ONLY) && !emulates_old_kernel()
 }
 
 /// Makes the kernel revalidate a dentry on its next use. Requires [`can_expire`].
 pub fn expire(notifier: &Notifier, parent: INodeNo, name: &OsStr) -> std::io::Result<()> {
-    match *EMULATES_OLD_KERNEL {
+    match emulates_old_kernel() {
         true => notifier.inval_entry(parent, name),
         false => notifier.expire_entry(parent, name),
     }
