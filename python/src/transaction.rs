@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use quarry_client::{Client, FileVersion, Removal, Transaction, Upload};
+use quarry_common::byte_path;
 use quarry_common::wire::meta::{Destination, NewMode, Step};
 use quarry_common::{Error, Result};
 use std::ffi::OsString;
@@ -48,10 +49,9 @@ pub(crate) fn build(client: &Client, items: Vec<Item>, umask: u16) -> Result<Tra
             "makedirs" => transaction.mkdir_all(&path, mode(0o777)),
             "rename" => transaction.rename(&path, &argument),
             "move" => {
-                let name = path.rsplit(|byte| *byte == b'/').next().map(<[u8]>::to_vec);
                 let to = Destination {
                     path: argument,
-                    name_in_directory: name,
+                    name_in_directory: Some(byte_path::last_name(&path).to_vec()),
                 };
                 transaction.step(Step::Rename { from: path, to })
             }

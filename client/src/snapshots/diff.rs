@@ -8,6 +8,7 @@
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::meta::unexpected;
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId};
 use quarry_common::wire::meta::{
@@ -131,7 +132,7 @@ impl Side {
                     Err(error) => return Err(error),
                 };
                 let Some(attr) = entry.attr else { continue };
-                let path = join(&path, &entry.name);
+                let path = byte_path::join(&path, &entry.name);
                 if enter(&path, &attr) && attr.kind == FileKind::Directory {
                     stack.push((attr.inode, path));
                 }
@@ -143,13 +144,6 @@ impl Side {
 
 /// Paths below the directory.
 type Paths = HashMap<InodeId, Vec<u8>>;
-
-fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    match dir.is_empty() {
-        true => name.to_vec(),
-        false => [dir, b"/", name].concat(),
-    }
-}
 
 fn is_gone(error: &Error) -> bool {
     matches!(
@@ -448,7 +442,7 @@ impl Comparison {
             let Some(above) = old_dirs.get(&dir) else {
                 continue;
             };
-            let path = join(above, &name);
+            let path = byte_path::join(above, &name);
             if new_dirs.contains_key(&dir) {
                 tops.push((path.clone(), attr.clone()));
             }
@@ -459,7 +453,7 @@ impl Comparison {
             let Some(above) = new_dirs.get(&dir) else {
                 continue;
             };
-            self.handle_new(join(above, &name), attr, &mut lost, &mut created);
+            self.handle_new(byte_path::join(above, &name), attr, &mut lost, &mut created);
         }
         while let Some((path, dir)) = created.pop() {
             let mut inside = Vec::new();

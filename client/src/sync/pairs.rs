@@ -4,8 +4,9 @@ use super::side::{Node, Place, Side};
 use super::{Exclude, Location};
 use crate::client::Client;
 use crate::client::namespace::dir::Detail;
-use crate::client::namespace::walk::{Listing, join};
+use crate::client::namespace::walk::Listing;
 use crate::tree::is_unfinished;
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::View;
 use std::os::unix::ffi::OsStrExt;
@@ -164,7 +165,7 @@ impl Trees {
                 listed.has_temporary = true;
                 continue;
             }
-            let path = join(&directory.path, &name);
+            let path = byte_path::join(&directory.path, &name);
             if self.is_excluded(&path, source.as_ref().or(target.as_ref())) {
                 listed.has_excluded |= target.is_some();
                 continue;
@@ -176,7 +177,7 @@ impl Trees {
                 is_protected: differ && self.is_excluded(&path, target.as_ref()),
                 is_new: false,
                 place: Place {
-                    path: join(&directory.place.path, &name),
+                    path: byte_path::join(&directory.place.path, &name),
                     parent,
                     name,
                 },

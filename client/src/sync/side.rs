@@ -3,9 +3,10 @@
 use crate::client::Client;
 use crate::client::namespace::dir::{Content, Detail};
 use crate::client::namespace::shown;
-use crate::client::namespace::walk::{WalkDir, WalkEntry, join};
+use crate::client::namespace::walk::{WalkDir, WalkEntry};
 use crate::tree::local::{self, Xattrs};
 use crate::tree::{Transfer, local_error};
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::task;
@@ -298,7 +299,7 @@ fn list_local(directory: &Place) -> Result<Vec<Node>> {
         let entry = entry.map_err(directory.failed("list"))?;
         let name = entry.file_name().into_vec();
         let place = Place {
-            path: join(&directory.path, &name),
+            path: byte_path::join(&directory.path, &name),
             parent: InodeId::default(),
             name,
         };

@@ -4,8 +4,8 @@ use super::overlap;
 use super::pairs::{Pair, Trees};
 use super::side::{Node, Place, Side};
 use crate::client::namespace::shown;
-use crate::client::namespace::walk::join;
 use crate::tree::{local, local_error};
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::wire::meta::FileKind;
 use std::ffi::OsStr;
@@ -21,7 +21,7 @@ pub async fn resolve(trees: &Trees) -> Result<Pair> {
     if !source.is_directory() {
         name = split(&trees.source_path).1.to_vec();
         if path.ends_with(b"/") || target.as_ref().is_some_and(Node::is_directory) {
-            path = join(&path, &name);
+            path = byte_path::join(&path, &name);
             target = find_if_exists(&trees.target, &path).await?;
         }
     }
@@ -170,10 +170,7 @@ fn trimmed(mut path: &[u8]) -> &[u8] {
 /// Splits a path into its directory and its last name.
 fn split(path: &[u8]) -> (&[u8], &[u8]) {
     let path = trimmed(path);
-    match path.iter().rposition(|byte| *byte == b'/') {
-        Some(slash) => (&path[..slash.max(1)], &path[slash + 1..]),
-        None => (b".", path),
-    }
+    byte_path::split(path).unwrap_or((b".", path))
 }
 
 #[cfg(test)]

@@ -86,12 +86,6 @@ pub(crate) fn path_of(bytes: &[u8]) -> &Path {
     Path::new(OsStr::from_bytes(bytes))
 }
 
-/// The cluster path of `name` in the directory `dir`.
-pub(crate) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let slash: &[u8] = if dir.ends_with(b"/") { b"" } else { b"/" };
-    [dir, slash, name].concat()
-}
-
 fn same_destination(to: impl Display) -> Error {
     let text = format!("{to}: another source has the same destination; will not overwrite it");
     Error::new(Code::Exists, text)

@@ -1,7 +1,7 @@
 //! Removes directory trees from the cluster.
 
 use crate::client::Client;
-use crate::client::namespace::{not_found, shown};
+use crate::client::namespace::{child_path, not_found, shown};
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
@@ -16,11 +16,6 @@ fn is_refusal(error: &Error) -> bool {
 /// Whether what was to be removed, or the directory that it was in, is there no more: somebody else did it.
 fn is_gone(error: &Error) -> bool {
     matches!(error.code, Code::NotFound | Code::Stale)
-}
-
-fn path_of(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    let slash: &[u8] = if dir.ends_with(b"/") { b"" } else { b"/" };
-    [dir, slash, name].concat()
 }
 
 /// A directory that is being removed.
@@ -181,7 +176,7 @@ impl Client {
             match entry {
                 Some(entry) if entry.kind == FileKind::Directory => below.push(PendingDir {
                     inode: entry.inode,
-                    path: path_of(&dir.path, &entry.name),
+                    path: child_path(&dir.path, &entry.name),
                     parent: dir.inode,
                     name: entry.name,
                     emptied: false,
@@ -248,7 +243,7 @@ impl Client {
                 Err(error) if is_gone(&error) => {}
                 Err(error) if is_refusal(&error) => {
                     all = false;
-                    failed(error.context(shown(&path_of(path, name))));
+                    failed(error.context(shown(&child_path(path, name))));
                 }
                 Err(error) => return Err(error),
             }

@@ -13,6 +13,7 @@ use crate::client::namespace::dir::Dir;
 use crate::client::namespace::escape::escaped;
 use crate::context::attr_of;
 use crate::meta::unexpected;
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{
@@ -24,6 +25,11 @@ use std::borrow::Cow;
 /// Escapes a path for use in a message.
 pub(crate) fn shown(path: &[u8]) -> Cow<'_, str> {
     Cow::Owned(escaped(path))
+}
+
+/// The path of `name` in `dir`. An empty `dir` means the root, as it does for the metaserver.
+pub(crate) fn child_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
+    byte_path::join(if dir.is_empty() { b"/" } else { dir }, name)
 }
 
 /// Returns whether the last component of a path is a name, rather than `/`, `.` or `..`.

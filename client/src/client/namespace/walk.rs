@@ -3,6 +3,7 @@
 use crate::client::Client;
 use crate::client::namespace::dir::{Content, Detail, Dir};
 use crate::client::namespace::shown;
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::Attr;
@@ -146,7 +147,7 @@ impl WalkDir {
             let Some((entry, content)) = entry else {
                 return Ok(None);
             };
-            let path = join(&self.directory.path, &entry.name);
+            let path = byte_path::join(&self.directory.path, &entry.name);
             let attr = match entry.attr {
                 Some(attr) => attr,
                 None => match self.client.lookup(parent, &entry.name).await {
@@ -175,13 +176,5 @@ impl Listing for WalkDir {
     async fn next(&mut self) -> Result<Option<Result<WalkEntry>>> {
         let next = self.next_detailed().await?;
         Ok(next.map(|found| found.map(|(entry, _)| entry)))
-    }
-}
-
-/// Appends a name to a path. An empty `directory` gives the name alone.
-pub(crate) fn join(directory: &[u8], name: &[u8]) -> Vec<u8> {
-    match directory.is_empty() || directory.ends_with(b"/") {
-        true => [directory, name].concat(),
-        false => [directory, b"/", name].concat(),
     }
 }

@@ -3,9 +3,10 @@
 //! Each free name goes to its most recently deleted entry. A deleted directory whose name is taken by another directory
 //! is merged into that one.
 
-use super::walk::{DeletedEntry, UndeleteEvent, ends_walk, join, walk};
+use super::walk::{DeletedEntry, UndeleteEvent, ends_walk, walk};
 use crate::client::Client;
 use crate::client::files::unnamed::RELEASED_PREFIX;
+use crate::client::namespace::child_path;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
@@ -217,7 +218,7 @@ impl Client {
             match slots.get_mut(&entry.name) {
                 Some(slot) => slot.current = Some((entry.inode, entry.kind)),
                 None if entry.kind == FileKind::Directory => visited.below.push(Target {
-                    path: join(&target.path, &entry.name),
+                    path: child_path(&target.path, &entry.name),
                     inode: entry.inode,
                     merged: Vec::new(),
                 }),
@@ -240,7 +241,7 @@ impl Client {
         removed.retain(|removed| options.selects(removed));
         let named = |removed: Removed| {
             let name = removed.name.clone();
-            let candidate = Candidate::deleted(join(path, &name), dir, removed);
+            let candidate = Candidate::deleted(child_path(path, &name), dir, removed);
             (name, candidate)
         };
         Ok(removed.into_iter().map(named).collect())
@@ -262,7 +263,7 @@ impl Client {
                 Some(attr) => attr,
                 None => self.lookup(dir, &entry.name).await?,
             };
-            let path = join(&source.path, &entry.name);
+            let path = child_path(&source.path, &entry.name);
             let candidate = Candidate {
                 entry: DeletedEntry { path, at, attr },
                 dir,

@@ -1,7 +1,8 @@
 //! Purges deleted entries before their undelete period ends.
 
-use super::walk::{DeletedEntry, UndeleteEvent, ends_walk, join, walk};
+use super::walk::{DeletedEntry, UndeleteEvent, ends_walk, walk};
 use crate::client::Client;
+use crate::client::namespace::child_path;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::time::Nanos;
@@ -116,11 +117,11 @@ impl Client {
         let mut entries = self.list(*dir, false);
         while let Some(entry) = entries.next().await? {
             if entry.kind == FileKind::Directory {
-                subdirectories.push((join(path, &entry.name), entry.inode));
+                subdirectories.push((child_path(path, &entry.name), entry.inode));
             }
         }
         let removed = self.removed_from(*dir).await?.into_iter();
-        let removed = removed.map(|removed| (join(path, &removed.name), removed));
+        let removed = removed.map(|removed| (child_path(path, &removed.name), removed));
         let mut visited = self.purge_among(*dir, removed.collect(), options).await?;
         visited.below.extend(subdirectories);
         Ok(visited)

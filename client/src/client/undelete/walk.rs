@@ -94,10 +94,6 @@ pub(super) fn ends_walk(error: &Error) -> bool {
     )
 }
 
-pub(super) fn join(dir: &[u8], name: &[u8]) -> Vec<u8> {
-    [dir, b"/", name].concat()
-}
-
 /// Runs `visit` for each directory in `waiting`, several at a time. `collect` receives each result, and returns further
 /// directories.
 pub(super) async fn walk<D, T, F>(

@@ -4,8 +4,8 @@
 mod reopened;
 
 use crate::client::Client;
-use crate::client::namespace::shown;
-use crate::tree::{Keep, Transfer, copy_file, join, path_of, restore_tree, set_owner, set_xattrs};
+use crate::client::namespace::{child_path, shown};
+use crate::tree::{Keep, Transfer, copy_file, path_of, restore_tree, set_owner, set_xattrs};
 use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -141,7 +141,7 @@ fn undone(error: Error, to: &[u8]) -> Error {
 
 fn aside(dir: &[u8]) -> (Vec<u8>, Vec<u8>) {
     let name = format!("{ASIDE}{:08x}", rand::random::<u32>()).into_bytes();
-    (join(dir, &name), name)
+    (child_path(dir, &name), name)
 }
 
 impl Client {
@@ -422,7 +422,7 @@ impl Client {
                         }),
                     ) if settled.contains(&there.inode) && copied.kind == FileKind::Directory => {
                         waiting.push(Staying {
-                            path: join(&path, &name),
+                            path: child_path(&path, &name),
                             was,
                             copy: copied.inode,
                             dir: there.inode,

@@ -3,13 +3,13 @@
 use super::making::attributes;
 use super::{Context, Entry, Keep, Listed, Listing, Made, owner_of};
 use crate::client::namespace::dir::Content;
-use crate::client::namespace::shown;
+use crate::client::namespace::{child_path, shown};
 use crate::context::attr_of;
 use crate::tree::mismatch::Mismatch;
 use crate::tree::naming::{OWNER_ALL, reopen_directory, set_owner, set_xattrs};
 use crate::tree::transfer::is_silence;
 use crate::tree::xattrs::without_lists;
-use crate::tree::{into_itself, join, path_of};
+use crate::tree::{into_itself, path_of};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
@@ -127,8 +127,8 @@ impl Context {
                     break;
                 }
             };
-            let from = join(&listing.from, &entry.name);
-            let to = join(&listing.to, &entry.name);
+            let from = child_path(&listing.from, &entry.name);
+            let to = child_path(&listing.to, &entry.name);
             let attr = match entry.attr {
                 Some(attr) => Ok(attr),
                 None => self.source.lookup(listing.dir.inode(), &entry.name).await,

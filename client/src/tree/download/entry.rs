@@ -12,6 +12,7 @@ use crate::tree::local::names::lstat_if_exists;
 use crate::tree::local::{self, Mismatch, Names, NewFile, Saved, Stream};
 use crate::tree::transfer::{self, source_of};
 use crate::tree::{Copied, Transfer, path_of, xattrs};
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind};
@@ -117,8 +118,8 @@ impl Downloader<'_> {
         let Some(parent) = entry.parent else {
             return super::stat_file(self.client, &entry.remote).await;
         };
-        let name = entry.remote.rsplit(|byte| *byte == b'/').next();
-        self.client.lookup(parent, name.unwrap_or_default()).await
+        let name = byte_path::last_name(&entry.remote);
+        self.client.lookup(parent, name).await
     }
 
     async fn create(

@@ -12,6 +12,7 @@ use crate::client::namespace::dir::Content;
 use crate::client::namespace::shown;
 use crate::file::progress::Progress;
 use entry::{Downloader, Entry};
+use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind, View};
@@ -203,12 +204,8 @@ pub async fn get_tree(
         links: links.map(|all| all.downloaded.clone()).unwrap_or_default(),
         long_files: Semaphore::new(LONG_FILES_MAX),
     };
-    let mut path = remote.to_vec();
-    while path.len() > 1 && path.ends_with(b"/") {
-        path.pop();
-    }
     let top = Directory {
-        remote: path,
+        remote: byte_path::trim_end(remote).to_vec(),
         attr,
         local: local.to_path_buf(),
         is_new,

@@ -3,11 +3,12 @@
 
 use super::entry::Entry;
 use super::{Context, Directory};
+use crate::client::namespace::child_path;
 use crate::client::namespace::dir::{Content, Detail, Dir};
 use crate::file::progress::Progress;
 use crate::tree::local::{self, Names, local_name};
 use crate::tree::transfer::is_silence;
-use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, join, path_of};
+use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, path_of};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::{Attr, FileKind, View};
@@ -175,7 +176,7 @@ impl Download {
         let Some(found) = self.queued.pop_front() else {
             return false;
         };
-        let remote = join(&found.parent.directory.remote, &found.name);
+        let remote = child_path(&found.parent.directory.remote, &found.name);
         if let Err(error) = self.begin(remote.clone(), found, slot) {
             self.fail(&remote, error);
         }

@@ -4,11 +4,11 @@
 use super::directories::Listed;
 use super::entry::{Entry, Uploader};
 use super::{Context, Directory, name_of};
-use crate::client::namespace::shown;
+use crate::client::namespace::{child_path, shown};
 use crate::file::progress::Progress;
 use crate::tree::transfer::is_silence;
 use crate::tree::xattrs::Xattrs;
-use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, join, path_of};
+use crate::tree::{Copied, Slot, Slots, TreeReport, into_itself, path_of};
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
@@ -111,7 +111,7 @@ impl Upload {
         self.uploading.spawn(Box::pin(async move {
             let name = name_of(&path);
             let entry = Entry {
-                remote: join(&parent.remote, &name),
+                remote: child_path(&parent.remote, &name),
                 path,
                 meta,
                 parent: parent.inode,
@@ -169,7 +169,7 @@ impl Upload {
             let ours = origin.filter(|(of, _)| *of == cluster);
             match ours.is_some_and(|(_, inode)| self.destinations.contains(&inode)) {
                 true => {
-                    let error = into_itself(shown(&join(&parent.remote, &name_of(&path))));
+                    let error = into_itself(shown(&child_path(&parent.remote, &name_of(&path))));
                     self.fail(path, error);
                 }
                 false => below.push((path, meta)),
@@ -195,7 +195,7 @@ impl Upload {
                 Ok((attr, is_new)) => {
                     self.destinations.insert(attr.inode);
                     self.unlisted.push(Directory {
-                        remote: join(&parent.remote, &name_of(&path)),
+                        remote: child_path(&parent.remote, &name_of(&path)),
                         path,
                         meta,
                         attr,
