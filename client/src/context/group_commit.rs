@@ -83,6 +83,7 @@ fn has_few_extents(contents: &Contents) -> bool {
 }
 
 /// Whether a mutation is small, and does not depend on the client's locks.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(super) fn is_groupable(op: &Op) -> bool {
     match op {
         Op::Publish(file) | Op::PublishPath(file) => {
@@ -96,7 +97,37 @@ pub(super) fn is_groupable(op: &Op) -> bool {
         }
         Op::Symlink { .. } | Op::MakeNode { .. } | Op::Object(ObjectOp::Delete { .. }) => true,
         Op::SetAttr { set, .. } => set.size.is_none(),
-        _ => false,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => false,
     }
 }
 

@@ -132,6 +132,7 @@ impl Drop for InUse {
 }
 
 /// Returns the file whose contents an operation changes.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn written_by(op: &Op) -> Option<InodeId> {
     match op {
         Op::CommitExtents { inode, .. } | Op::Append { inode, .. } => Some(*inode),
@@ -139,7 +140,38 @@ pub(crate) fn written_by(op: &Op) -> Option<InodeId> {
         Op::Clone(range) => Some(range.to),
         // No batch changes the contents of two files.
         Op::List { ops, .. } => ops.iter().find_map(written_by),
-        _ => None,
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::GrantRange { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => None,
     }
 }
 

@@ -52,6 +52,7 @@ pub enum Step {
 }
 
 /// The total length of the names and values in an operation.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub fn payload_len(op: &Op) -> u64 {
     let len = match op {
         Op::Create { name, .. }
@@ -66,7 +67,33 @@ pub fn payload_len(op: &Op) -> u64 {
         Op::Rename {
             from_name, to_name, ..
         } => from_name.len() + to_name.len(),
-        _ => 0,
+        Op::RemoveTree { .. }
+        | Op::SetAttr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::List { .. }
+        | Op::Lock { .. }
+        | Op::Unlock { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => 0,
     };
     len as u64
 }

@@ -239,6 +239,7 @@ impl State {
     ///
     /// # Errors
     /// The error that the metaserver would return, or that of a loss that a rename would hide.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn change(&mut self, request: &Request, now: Now) -> Result<Answer<Attr>> {
         let (inode, other) = match &request.op {
             Op::SetAttr { inode, set } if set.size.is_some() => {
@@ -259,7 +260,32 @@ impl State {
             Op::Link { inode, parent, .. } => (*parent, *inode),
             Op::Rename { from, to, .. } => (*from, *to),
             // Anything else may concern any tree.
-            _ => return Ok(self.return_all()),
+            Op::RemoveTree { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::List { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Transact(_)
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => return Ok(self.return_all()),
         };
         if self.return_moved(request)? {
             return Ok(Answer::Wait);
@@ -285,6 +311,7 @@ impl State {
     ///
     /// # Errors
     /// A rename may publish a tree that has lost changes.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn return_moved(&mut self, request: &Request) -> Result<bool> {
         let places = match &request.op {
             Op::Rmdir { parent, name } => [(*parent, name); 2],
@@ -302,7 +329,41 @@ impl State {
                 })?;
                 [(*from, from_name), (*to, to_name)]
             }
-            _ => return Ok(false),
+            Op::Create { .. }
+            | Op::Mkdir { .. }
+            | Op::MakeNode { .. }
+            | Op::Symlink { .. }
+            | Op::Link { .. }
+            | Op::Unlink { .. }
+            | Op::RemoveTree { .. }
+            | Op::SetAttr { .. }
+            | Op::SetXattr { .. }
+            | Op::RemoveXattr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::List { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Transact(_)
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => return Ok(false),
         };
         let mut is_any = false;
         for held in &mut self.delegations {

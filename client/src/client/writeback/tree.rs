@@ -233,6 +233,7 @@ impl Tree {
     ///
     /// # Errors
     /// The error that the metaserver would return. Nothing is changed.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn apply(&mut self, op: &Op, change: Change<'_>) -> Result<Option<Effect>> {
         let Change { caller, time, .. } = change;
         let only = |subject: &InodeId| {
@@ -292,7 +293,34 @@ impl Tree {
                 (self.node_mut(*inode).inode).remove_xattr(caller, name, time)?;
                 only(inode)
             }
-            _ => None,
+            Op::Symlink { .. }
+            | Op::RemoveTree { .. }
+            | Op::SetAttr { .. }
+            | Op::Publish(_)
+            | Op::CreateUnnamed { .. }
+            | Op::CommitExtents { .. }
+            | Op::Append { .. }
+            | Op::Clone(_)
+            | Op::GrantRange { .. }
+            | Op::List { .. }
+            | Op::Lock { .. }
+            | Op::Unlock { .. }
+            | Op::TakeSnapshot { .. }
+            | Op::ChangeSnapshot { .. }
+            | Op::Undelete { .. }
+            | Op::SetUndelete { .. }
+            | Op::AddSchedule { .. }
+            | Op::ChangeSchedule { .. }
+            | Op::ReleaseUnnamed { .. }
+            | Op::PurgeRemoved { .. }
+            | Op::Transact(_)
+            | Op::Delegation(_)
+            | Op::Lease(_)
+            | Op::Once { .. }
+            | Op::PublishPath(_)
+            | Op::Object(_)
+            | Op::MkdirInShard { .. }
+            | Op::SetQuota { .. } => None,
         };
         if effect.is_some() {
             self.memory += payload_len(op);
