@@ -17,8 +17,8 @@ use crate::context::RequestContext;
 use crate::data::budget::MemoryPermit;
 use crate::file::{Prefetcher, SharedFiles};
 use crate::meta::cache::{InvalidationHandler, MetadataCache};
+use crate::meta::expect_reply;
 use crate::meta::shards::valid;
-use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::map::ClusterMap;
@@ -175,12 +175,9 @@ impl Client {
         let meta = &self.context.shared.shards.get(shard).meta;
         let body = MetaBody::Admin(op);
         let caller = self.context.act_as.as_deref();
-        match meta
+        let reply = meta
             .call(caller, body, self.context.meta_deadline())
-            .await?
-        {
-            MetaReply::Admin(reply) => Ok(reply),
-            _ => Err(unexpected("the result of an administration request")),
-        }
+            .await?;
+        expect_reply!(reply, MetaReply::Admin(reply) => reply, "the result of an administration request")
     }
 }

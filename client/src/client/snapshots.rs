@@ -6,7 +6,7 @@
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::context::SnapshotView;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;
@@ -277,10 +277,8 @@ impl Client {
 
     /// The directories of a tree that have snapshots, schedules or a policy of their own, and those that lead to them, its top included.
     pub(crate) async fn settled(&self, top: InodeId) -> Result<Vec<Settled>> {
-        match self.read(Read::Settled { dir: top }).await? {
-            ReadReply::Settled(settled) => Ok(settled),
-            _ => Err(unexpected("directories")),
-        }
+        let reply = self.read(Read::Settled { dir: top }).await?;
+        expect_reply!(reply, ReadReply::Settled(settled) => settled, "directories")
     }
 
     /// Takes a snapshot of the directory at `path`.
@@ -290,11 +288,9 @@ impl Client {
     pub async fn take_snapshot(&self, path: &[u8], name: &[u8]) -> Result<Snapshot> {
         let dir = self.directory(path).await?;
         let name = name.to_vec();
-        match self.mutate(Op::TakeSnapshot { dir, name }).await {
-            Ok(OpReply::Snapshot(snapshot)) => Ok(snapshot),
-            Ok(_) => Err(unexpected("a snapshot")),
-            Err(error) => Err(error.context(shown(path))),
-        }
+        let reply = self.mutate(Op::TakeSnapshot { dir, name }).await;
+        let reply = reply.map_err(|error| error.context(shown(path)))?;
+        expect_reply!(reply, OpReply::Snapshot(snapshot) => snapshot, "a snapshot")
     }
 
     /// Renames, holds, releases, locks or deletes a snapshot.
@@ -317,11 +313,9 @@ impl Client {
     /// As [`Client::snapshots`].
     pub async fn snapshot_usage(&self, path: &[u8]) -> Result<SnapshotUsage> {
         let dir = self.directory(path).await?;
-        match self.read(Read::SnapshotUsage { dir }).await {
-            Ok(ReadReply::SnapshotUsage(usage)) => Ok(usage),
-            Ok(_) => Err(unexpected("snapshot usage")),
-            Err(error) => Err(error.context(shown(path))),
-        }
+        let reply = self.read(Read::SnapshotUsage { dir }).await;
+        let reply = reply.map_err(|error| error.context(shown(path)))?;
+        expect_reply!(reply, ReadReply::SnapshotUsage(usage) => usage, "snapshot usage")
     }
 }
 

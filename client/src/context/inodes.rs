@@ -1,7 +1,7 @@
 //! The requests about single inodes that open files depend on: attributes, open-file tokens and range clones.
 
 use super::RequestContext;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
 use quarry_common::token::OpenFileToken;
@@ -9,10 +9,7 @@ use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, 
 
 /// Extracts the attributes from a mutation's reply.
 pub(crate) fn attr_of(reply: OpReply) -> Result<Attr> {
-    match reply {
-        OpReply::Attr(attr) | OpReply::Made { attr, .. } => Ok(attr),
-        _ => Err(unexpected("attributes")),
-    }
+    expect_reply!(reply, OpReply::Attr(attr) | OpReply::Made { attr, .. } => attr, "attributes")
 }
 
 impl RequestContext {
@@ -33,10 +30,8 @@ impl RequestContext {
             view: self.view(),
             inodes: inodes.to_vec(),
         };
-        match self.read(read).await? {
-            ReadReply::Attrs(attrs) if attrs.len() == inodes.len() => Ok(attrs),
-            _ => Err(unexpected("attributes")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Attrs(attrs) if attrs.len() == inodes.len() => attrs, "attributes")
     }
 
     /// Sets attributes of an inode.
@@ -92,10 +87,8 @@ impl RequestContext {
         want: u8,
     ) -> Result<(Attr, Option<OpenFileToken>)> {
         let view = self.view();
-        match self.read(Read::Open { view, inode, want }).await? {
-            ReadReply::Opened { attr, opening } => Ok((attr, opening)),
-            _ => Err(unexpected("the result of an open request")),
-        }
+        let reply = self.read(Read::Open { view, inode, want }).await?;
+        expect_reply!(reply, ReadReply::Opened { attr, opening } => (attr, opening), "the result of an open request")
     }
 
     /// Renews all of this context's tokens, since the local clock cannot tell when they expire by the leader's. A token

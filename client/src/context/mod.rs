@@ -19,7 +19,7 @@ use crate::meta::locks::{Locks, written_by};
 use crate::meta::session::Sessions;
 use crate::meta::shards::Shards;
 use crate::meta::tokens::{Credentials, OpenFileTokens};
-use crate::meta::{MetaLink, unexpected};
+use crate::meta::{MetaLink, expect_reply};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId, Version};
 use quarry_common::token::OpenFileToken;
@@ -148,10 +148,8 @@ impl RequestContext {
         let body = MetaBody::Read(read);
         let opened = self.tokens.all();
         let caller = self.credentials(&opened);
-        match meta.call(caller, body, self.meta_deadline()).await? {
-            MetaReply::Read(reply) => Ok(reply),
-            _ => Err(unexpected("the result of a read request")),
-        }
+        let reply = meta.call(caller, body, self.meta_deadline()).await?;
+        expect_reply!(reply, MetaReply::Read(reply) => reply, "the result of a read request")
     }
 
     /// Applies a mutation exactly once, in the shard of its main inode. That shard coordinates any others.

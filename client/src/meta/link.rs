@@ -73,13 +73,6 @@ pub struct MetaLink {
     pub(crate) file_ops: Support,
 }
 
-/// The error for a reply whose type does not match the request.
-pub fn unexpected(what: &str) -> Error {
-    Error::malformed(format!(
-        "unexpected reply from the metaserver: expected {what}"
-    ))
-}
-
 /// How long a reply may take before the leader is suspected. A healthy leader holds back lock waits.
 fn probe_delay(body: &MetaBody) -> Duration {
     match body {

@@ -9,10 +9,12 @@ pub mod locks;
 pub mod map_cache;
 pub mod older_leader;
 pub mod quorum_probe;
+mod reply;
 mod retry_policy;
 pub mod session;
 pub mod shards;
 pub mod stall_warning;
 pub mod tokens;
 
-pub use link::{MetaLink, unexpected};
+pub use link::MetaLink;
+pub(crate) use reply::{expect_reply, unexpected};

@@ -7,7 +7,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId};
@@ -291,10 +291,8 @@ impl Client {
             base,
             inodes: inodes.to_vec(),
         };
-        match self.read(read).await? {
-            ReadReply::Paths(paths) if paths.len() == inodes.len() => Ok(paths),
-            _ => Err(unexpected("paths")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Paths(paths) if paths.len() == inodes.len() => paths, "paths")
     }
 
     /// Returns one page of the inodes and names that may differ between `older` and `newer` (the live directory if
@@ -314,10 +312,8 @@ impl Client {
             newer: newer.map(|newer| newer.at),
             after,
         };
-        match self.read(read).await? {
-            ReadReply::Touched { touched, next } => Ok((touched, next)),
-            _ => Err(unexpected("a list of changes")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Touched { touched, next } => (touched, next), "a list of changes")
     }
 
     /// Returns the changes between `older` and `newer` (the live directory if `None`), sorted by path. A modified file

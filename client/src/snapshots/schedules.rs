@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::retention::Retention;
@@ -50,9 +50,8 @@ impl Client {
             Some(path) => Some(self.stat(path).await?.inode),
             None => None,
         };
-        let ReadReply::Schedules(all) = self.read(Read::Schedules { dir }).await? else {
-            return Err(unexpected("schedules"));
-        };
+        let reply = self.read(Read::Schedules { dir }).await?;
+        let all = expect_reply!(reply, ReadReply::Schedules(all) => all, "schedules")?;
         let mut found = Vec::with_capacity(all.len());
         for schedule in all {
             let path = match path {

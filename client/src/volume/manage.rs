@@ -6,7 +6,7 @@ use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::client::namespace::{not_found, shown};
 use crate::context::attr_of;
 use crate::file::SharedFile;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::wire::meta::{
@@ -145,10 +145,8 @@ impl Client {
             session: SessionId::default(),
             lock: exclusive_lock(),
         };
-        match self.read(read).await? {
-            ReadReply::Blocker(holder) => Ok(holder.is_some()),
-            _ => Err(unexpected("a lock")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Blocker(holder) => holder.is_some(), "a lock")
     }
 
     /// Removes a volume that has no writer. Its clones are not affected, and undelete keeps it like any file.

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::config::client_file::ClientFile;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Gid, ServerId};
 use quarry_common::wire::meta::account::{
@@ -192,10 +192,8 @@ impl Client {
     /// otherwise the same as [`Client::admin`].
     pub async fn access_keys(&self, user: Option<&str>) -> Result<Vec<AccessKey>> {
         let op = AccountOp::AccessKeys(user.map(str::to_owned));
-        match self.account(op).await? {
-            AccountReply::AccessKeys(keys) => Ok(keys),
-            _ => Err(unexpected("access keys")),
-        }
+        let reply = self.account(op).await?;
+        expect_reply!(reply, AccountReply::AccessKeys(keys) => keys, "access keys")
     }
 
     /// Removes an access key of a user. Gateways refuse it within seconds.
@@ -215,10 +213,8 @@ impl Client {
     /// `NotPermitted` unless the caller is a gateway or an administrator; `NotSupported` before feature level 2;
     /// otherwise the same as [`Client::admin`].
     pub async fn keyring(&self, known: Option<u64>) -> Result<Option<Keyring>> {
-        match self.account(AccountOp::Keyring { known }).await? {
-            AccountReply::Keyring(keyring) => Ok(keyring),
-            _ => Err(unexpected("a keyring")),
-        }
+        let reply = self.account(AccountOp::Keyring { known }).await?;
+        expect_reply!(reply, AccountReply::Keyring(keyring) => keyring, "a keyring")
     }
 
     /// Applies a change to users, groups or revocations once, across retries and failovers.
@@ -228,16 +224,12 @@ impl Client {
     /// error of the change, or the same as [`Client::admin`].
     pub async fn change_accounts(&self, change: AccountChange) -> Result<()> {
         let request = rand::random();
-        match self.account(AccountOp::Change { request, change }).await? {
-            AccountReply::Done => Ok(()),
-            _ => Err(unexpected("confirmation of the change")),
-        }
+        let reply = self.account(AccountOp::Change { request, change }).await?;
+        expect_reply!(reply, AccountReply::Done => (), "confirmation of the change")
     }
 
     async fn account(&self, op: AccountOp) -> Result<AccountReply> {
-        match self.admin(AdminOp::Account(op)).await? {
-            AdminReply::Account(reply) => Ok(reply),
-            _ => Err(unexpected("a reply about accounts")),
-        }
+        let reply = self.admin(AdminOp::Account(op)).await?;
+        expect_reply!(reply, AdminReply::Account(reply) => reply, "a reply about accounts")
     }
 }

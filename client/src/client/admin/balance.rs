@@ -1,7 +1,7 @@
 //! Administration of the balancer.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
@@ -14,9 +14,7 @@ impl Client {
     /// `NotSupported` if the leader runs the first release. Changes fail with `NotPermitted` unless the
     /// user is an admin, and with `NotSupported` below feature level 2.
     pub async fn balance(&self, op: BalanceOp) -> Result<BalanceStatus> {
-        match self.admin(AdminOp::Balance(op)).await? {
-            AdminReply::Balance(status) => Ok(status),
-            _ => Err(unexpected("the status of the balancer")),
-        }
+        let reply = self.admin(AdminOp::Balance(op)).await?;
+        expect_reply!(reply, AdminReply::Balance(status) => status, "the status of the balancer")
     }
 }

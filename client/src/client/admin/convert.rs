@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::AdminOp;
@@ -18,11 +18,9 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `AccessDenied`; `NotSupported` if the leader runs the first release.
     pub async fn redundancy(&self, path: &[u8]) -> Result<Option<DirectoryPolicy>> {
         let dir = self.directory(path).await?;
-        match self.convert(ConvertOp::Policy(dir)).await {
-            Ok(ConvertReply::Policy(policy)) => Ok(policy),
-            Ok(_) => Err(unexpected("a redundancy policy")),
-            Err(error) => Err(error.context(shown(path))),
-        }
+        let reply = self.convert(ConvertOp::Policy(dir)).await;
+        let reply = reply.map_err(|error| error.context(shown(path)))?;
+        expect_reply!(reply, ConvertReply::Policy(policy) => policy, "a redundancy policy")
     }
 
     /// Sets the redundancy policy of the directory at `path` and of the descendants that do not override it. `None`
@@ -69,10 +67,8 @@ impl Client {
     /// # Errors
     /// `NotSupported` if the leader runs the first release; `Busy` if a shard has no leader.
     pub async fn convert_status(&self) -> Result<ConvertStatus> {
-        match self.convert(ConvertOp::Status).await? {
-            ConvertReply::Status(status) => Ok(status),
-            _ => Err(unexpected("the status of conversion")),
-        }
+        let reply = self.convert(ConvertOp::Status).await?;
+        expect_reply!(reply, ConvertReply::Status(status) => status, "the status of conversion")
     }
 
     /// Returns the absolute path of a policy's directory, or `None` if it was removed or the caller may not see it.
@@ -86,9 +82,7 @@ impl Client {
     }
 
     async fn convert(&self, op: ConvertOp) -> Result<ConvertReply> {
-        match self.admin(AdminOp::Convert(op)).await? {
-            AdminReply::Convert(reply) => Ok(reply),
-            _ => Err(unexpected("a reply about conversion")),
-        }
+        let reply = self.admin(AdminOp::Convert(op)).await?;
+        expect_reply!(reply, AdminReply::Convert(reply) => reply, "a reply about conversion")
     }
 }

@@ -1,7 +1,7 @@
 //! Requests of the web dashboard.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Result};
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::dashboard::{DashboardOp, DashboardReply};
@@ -13,10 +13,8 @@ impl Client {
     /// # Errors
     /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
     pub async fn dashboard(&self, op: DashboardOp) -> Result<DashboardReply> {
-        match self.admin(AdminOp::Dashboard(op)).await? {
-            AdminReply::Dashboard(reply) => Ok(reply),
-            _ => Err(unexpected("a reply for the dashboard")),
-        }
+        let reply = self.admin(AdminOp::Dashboard(op)).await?;
+        expect_reply!(reply, AdminReply::Dashboard(reply) => reply, "a reply for the dashboard")
     }
 
     /// Like [`Client::status`], for a program that polls: the leader does not count [`Status::orphans`].

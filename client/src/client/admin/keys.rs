@@ -1,7 +1,7 @@
 //! Administration of the keys that sign capabilities and receipts.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
@@ -25,9 +25,7 @@ impl Client {
     }
 
     async fn keys(&self, op: KeysOp) -> Result<KeyStatus> {
-        match self.admin(AdminOp::Keys(op)).await? {
-            AdminReply::Keys(status) => Ok(status),
-            _ => Err(unexpected("the status of the keys")),
-        }
+        let reply = self.admin(AdminOp::Keys(op)).await?;
+        expect_reply!(reply, AdminReply::Keys(status) => status, "the status of the keys")
     }
 }

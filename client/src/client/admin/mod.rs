@@ -18,7 +18,7 @@ mod workers;
 
 use crate::client::Client;
 use crate::config::client_file::{ClientFile, MetaAddress};
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::JoinToken;
 use quarry_common::ids::{PgId, PoolId, ServerId};
@@ -35,10 +35,8 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn status(&self) -> Result<Status> {
-        match self.admin(AdminOp::Status).await? {
-            AdminReply::Status(status) => Ok(*status),
-            _ => Err(unexpected("the status")),
-        }
+        let reply = self.admin(AdminOp::Status).await?;
+        expect_reply!(reply, AdminReply::Status(status) => *status, "the status")
     }
 
     /// Returns the cluster's current warnings, each with the action that resolves it.
@@ -60,10 +58,8 @@ impl Client {
     /// # Errors
     /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
     pub async fn servers(&self) -> Result<Servers> {
-        match self.admin(AdminOp::Servers).await? {
-            AdminReply::Servers(servers) => Ok(servers),
-            _ => Err(unexpected("the servers")),
-        }
+        let reply = self.admin(AdminOp::Servers).await?;
+        expect_reply!(reply, AdminReply::Servers(servers) => servers, "the servers")
     }
 
     /// Returns the settings that the leader uses.
@@ -71,10 +67,8 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn settings(&self) -> Result<Settings> {
-        match self.admin(AdminOp::Settings).await? {
-            AdminReply::Settings(settings) => Ok(settings),
-            _ => Err(unexpected("the settings")),
-        }
+        let reply = self.admin(AdminOp::Settings).await?;
+        expect_reply!(reply, AdminReply::Settings(settings) => settings, "the settings")
     }
 
     /// Returns the status of up to 4,096 placement groups of a pool, starting at `from`.
@@ -82,10 +76,8 @@ impl Client {
     /// # Errors
     /// `NotFound` if the pool does not exist.
     pub async fn pgs(&self, pool: PoolId, from: PgId) -> Result<Vec<PgStatus>> {
-        match self.admin(AdminOp::Pgs { pool, from }).await? {
-            AdminReply::Pgs(pgs) => Ok(pgs),
-            _ => Err(unexpected("placement groups")),
-        }
+        let reply = self.admin(AdminOp::Pgs { pool, from }).await?;
+        expect_reply!(reply, AdminReply::Pgs(pgs) => pgs, "placement groups")
     }
 
     /// Returns the status of all placement groups of a pool.
@@ -147,10 +139,8 @@ impl Client {
     /// # Errors
     /// `Exists` if a metaserver already has that address; `NotPermitted` unless the caller is an administrator.
     pub async fn add_metaserver(&self, address: String) -> Result<NewMetaserver> {
-        match self.admin(AdminOp::AddMetaserver(address)).await? {
-            AdminReply::NewMetaserver(new) => Ok(*new),
-            _ => Err(unexpected("a new metaserver")),
-        }
+        let reply = self.admin(AdminOp::AddMetaserver(address)).await?;
+        expect_reply!(reply, AdminReply::NewMetaserver(new) => *new, "a new metaserver")
     }
 
     /// Creates a token that enrols one server of `role`, or of either role, within the next hour.
@@ -191,10 +181,8 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn metaservers(&self) -> Result<Vec<MetaserverStatus>> {
-        match self.admin(AdminOp::Metaservers).await? {
-            AdminReply::Metaservers(metaservers) => Ok(metaservers),
-            _ => Err(unexpected("metaservers")),
-        }
+        let reply = self.admin(AdminOp::Metaservers).await?;
+        expect_reply!(reply, AdminReply::Metaservers(metaservers) => metaservers, "metaservers")
     }
 
     /// Returns all users.
@@ -202,10 +190,8 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`].
     pub async fn users(&self) -> Result<Vec<User>> {
-        match self.admin(AdminOp::Users).await? {
-            AdminReply::Users(users) => Ok(users),
-            _ => Err(unexpected("users")),
-        }
+        let reply = self.admin(AdminOp::Users).await?;
+        expect_reply!(reply, AdminReply::Users(users) => users, "users")
     }
 
     /// Returns the user named in this client's certificate.

@@ -1,7 +1,7 @@
 //! Creates erasure pools.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::erasure::Scheme;
 use quarry_common::error::Result;
 use quarry_common::ids::PoolId;
@@ -19,12 +19,9 @@ impl Client {
     /// has fewer hosts than the scheme has fragments.
     pub async fn create_erasure_pool(&self, name: &str, scheme: Scheme) -> Result<PoolId> {
         let name = name.to_owned();
-        match self
+        let reply = self
             .admin(AdminOp::CreatePool(NewPool { name, scheme }))
-            .await?
-        {
-            AdminReply::Pool(id) => Ok(id),
-            _ => Err(unexpected("a new pool")),
-        }
+            .await?;
+        expect_reply!(reply, AdminReply::Pool(id) => id, "a new pool")
     }
 }

@@ -1,7 +1,7 @@
 //! Administration of the encryption of large reads over TCP.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
@@ -28,9 +28,7 @@ impl Client {
     }
 
     async fn ask_read_encryption(&self, op: ReadEncryptionOp) -> Result<bool> {
-        match self.admin(AdminOp::ReadEncryption(op)).await? {
-            AdminReply::ReadEncryption(on) => Ok(on),
-            _ => Err(unexpected("the setting of read encryption")),
-        }
+        let reply = self.admin(AdminOp::ReadEncryption(op)).await?;
+        expect_reply!(reply, AdminReply::ReadEncryption(on) => on, "the setting of read encryption")
     }
 }

@@ -1,7 +1,7 @@
 //! Checkpoints of the metadata, and the confirmation of a restore.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use bytes::Bytes;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
@@ -16,10 +16,8 @@ impl Client {
     /// # Errors
     /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
     pub async fn recovery_status(&self) -> Result<RecoveryStatus> {
-        match self.recovery(RecoveryOp::Status).await? {
-            RecoveryReply::Status(status) => Ok(*status),
-            _ => Err(unexpected("the status of checkpoints")),
-        }
+        let reply = self.recovery(RecoveryOp::Status).await?;
+        expect_reply!(reply, RecoveryReply::Status(status) => *status, "the status of checkpoints")
     }
 
     /// Reads one frame of a checkpoint, and returns it with the position of the next. `None` begins a new checkpoint.
@@ -31,10 +29,8 @@ impl Client {
         &self,
         at: Option<ExportCursor>,
     ) -> Result<(Bytes, Option<ExportCursor>)> {
-        match self.recovery(RecoveryOp::Export(at)).await? {
-            RecoveryReply::Frame { payload, next } => Ok((payload, next)),
-            _ => Err(unexpected("a part of a checkpoint")),
-        }
+        let reply = self.recovery(RecoveryOp::Export(at)).await?;
+        expect_reply!(reply, RecoveryReply::Frame { payload, next } => (payload, next), "a part of a checkpoint")
     }
 
     /// Records a checkpoint for [`Client::recovery_status`]. Does nothing at feature level 1.
@@ -69,9 +65,7 @@ impl Client {
     }
 
     async fn recovery(&self, op: RecoveryOp) -> Result<RecoveryReply> {
-        match self.admin(AdminOp::Recovery(op)).await? {
-            AdminReply::Recovery(reply) => Ok(reply),
-            _ => Err(unexpected("a reply about checkpoints")),
-        }
+        let reply = self.admin(AdminOp::Recovery(op)).await?;
+        expect_reply!(reply, AdminReply::Recovery(reply) => reply, "a reply about checkpoints")
     }
 }

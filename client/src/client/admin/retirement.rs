@@ -1,7 +1,7 @@
 //! Taking disks and dataservers out of service.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::ids::ServerId;
 use quarry_common::wire::meta::AdminOp;
@@ -70,16 +70,12 @@ impl Client {
     /// `NotFound`; `NotPermitted` unless the user is an admin.
     pub async fn what_if(&self, devices: Vec<Device>, racks: Vec<String>) -> Result<Impact> {
         let op = RetirementOp::WhatIf { devices, racks };
-        match self.admin(AdminOp::Retirement(op)).await? {
-            AdminReply::Retirement(RetirementReply::Impact(impact)) => Ok(impact),
-            _ => Err(unexpected("the effect of a failure")),
-        }
+        let reply = self.admin(AdminOp::Retirement(op)).await?;
+        expect_reply!(reply, AdminReply::Retirement(RetirementReply::Impact(impact)) => impact, "the effect of a failure")
     }
 
     async fn retire(&self, op: RetirementOp) -> Result<Retirements> {
-        match self.admin(AdminOp::Retirement(op)).await? {
-            AdminReply::Retirement(RetirementReply::List(list)) => Ok(list),
-            _ => Err(unexpected("the drains")),
-        }
+        let reply = self.admin(AdminOp::Retirement(op)).await?;
+        expect_reply!(reply, AdminReply::Retirement(RetirementReply::List(list)) => list, "the drains")
     }
 }

@@ -1,7 +1,7 @@
 //! Administration of scrubbing.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::AdminOp;
 use quarry_common::wire::meta::admin::AdminReply;
@@ -25,9 +25,7 @@ impl Client {
     }
 
     async fn scrub(&self, op: ScrubOp) -> Result<ScrubStatus> {
-        match self.admin(AdminOp::Scrub(op)).await? {
-            AdminReply::Scrub(ScrubReply::Status(status)) => Ok(status),
-            _ => Err(unexpected("the status of scrubbing")),
-        }
+        let reply = self.admin(AdminOp::Scrub(op)).await?;
+        expect_reply!(reply, AdminReply::Scrub(ScrubReply::Status(status)) => status, "the status of scrubbing")
     }
 }

@@ -1,7 +1,7 @@
 //! Lists, adds and moves metadata shards.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::wire::meta::AdminOp;
@@ -44,10 +44,8 @@ impl Client {
     /// # Errors
     /// Same as [`Client::shard_table`].
     pub async fn shard_status(&self) -> Result<Vec<ShardStatus>> {
-        match self.admin(AdminOp::Shards(ShardsOp::Status)).await? {
-            AdminReply::Shards(ShardsReply::Status(shards)) => Ok(shards),
-            _ => Err(unexpected("the status of the shards")),
-        }
+        let reply = self.admin(AdminOp::Shards(ShardsOp::Status)).await?;
+        expect_reply!(reply, AdminReply::Shards(ShardsReply::Status(shards)) => shards, "the status of the shards")
     }
 
     /// Adds a shard on the metaservers `on`, or on up to three with the fewest shards if that is empty. Returns its
@@ -102,17 +100,13 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin_in`].
     pub async fn transactions_in_doubt(&self, shard: ShardId) -> Result<Vec<InDoubt>> {
-        match self.admin_in(shard, AdminOp::InDoubt).await? {
-            AdminReply::InDoubt(transactions) => Ok(transactions),
-            _ => Err(unexpected("the transactions in doubt")),
-        }
+        let reply = self.admin_in(shard, AdminOp::InDoubt).await?;
+        expect_reply!(reply, AdminReply::InDoubt(transactions) => transactions, "the transactions in doubt")
     }
 
     async fn ask_for_table(&self, op: ShardsOp) -> Result<ShardTable> {
-        match self.admin(AdminOp::Shards(op)).await? {
-            AdminReply::Shards(ShardsReply::Table(table)) => Ok(table),
-            _ => Err(unexpected("the shard table")),
-        }
+        let reply = self.admin(AdminOp::Shards(op)).await?;
+        expect_reply!(reply, AdminReply::Shards(ShardsReply::Table(table)) => table, "the shard table")
     }
 }
 

@@ -1,7 +1,7 @@
 //! Splits the placement groups of a pool.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::ids::PoolId;
 use quarry_common::wire::meta::AdminOp;
@@ -15,9 +15,7 @@ impl Client {
     /// `NotPermitted` unless the user is an admin; `NotSupported` below feature level 2; `NotFound` if the pool does not
     /// exist; `Invalid` if it has fewer than `from` groups; `TooBig` if the cluster map would become too large.
     pub async fn split_groups(&self, pool: PoolId, from: u32) -> Result<()> {
-        match self.admin(AdminOp::Split { pool, from }).await? {
-            AdminReply::Done => Ok(()),
-            _ => Err(unexpected("the result of a split")),
-        }
+        let reply = self.admin(AdminOp::Split { pool, from }).await?;
+        expect_reply!(reply, AdminReply::Done => (), "the result of a split")
     }
 }

@@ -3,7 +3,7 @@
 use crate::client::Client;
 use crate::config::client_file::ClientFile;
 use crate::config::origins;
-use crate::meta::{MetaLink, unexpected};
+use crate::meta::{MetaLink, expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::renewal::{Issuer, RenewalStatus, Renewer};
 use quarry_common::identity::{Credential, Identity};
@@ -24,13 +24,10 @@ impl Client {
     /// # Errors
     /// `NotSupported` if the leader runs the first release; otherwise the same as [`Client::admin`].
     pub async fn certificates(&self) -> Result<Certificates> {
-        match self
+        let reply = self
             .admin(AdminOp::Certificate(CertificateOp::List))
-            .await?
-        {
-            AdminReply::Certificate(CertificateReply::Certificates(all)) => Ok(all),
-            _ => Err(unexpected("certificates")),
-        }
+            .await?;
+        expect_reply!(reply, AdminReply::Certificate(CertificateReply::Certificates(all)) => all, "certificates")
     }
 
     /// Returns the dates of this client's certificate and what, if anything, prevents its renewal. `None` if the

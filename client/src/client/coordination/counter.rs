@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::client::namespace::shown;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::counter;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{FileOffset, InodeId, Version};
@@ -97,9 +97,8 @@ impl Client {
                 offset: FileOffset(0),
                 len: counter::LEN_MAX,
             };
-            let ReadReply::Extents(page) = self.read(read).await? else {
-                return Err(unexpected("extents"));
-            };
+            let reply = self.read(read).await?;
+            let page = expect_reply!(reply, ReadReply::Extents(page) => page, "extents")?;
             if page.size > counter::LEN_MAX {
                 return Err(counter::not_a_counter());
             }

@@ -1,7 +1,7 @@
 //! Sends a transaction whose files are already staged. [`Transaction`](crate::Transaction) builds on this.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{InodeId, SessionId};
 use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Step, Transaction};
@@ -41,9 +41,8 @@ impl Client {
         let mut repairs_left = transaction.steps.len() + 2;
         loop {
             let op = Op::Transact(transaction.clone());
-            let OpReply::Transacted(outcome) = self.context.mutate_in(only, op).await? else {
-                return Err(unexpected("the outcome of a transaction"));
-            };
+            let reply = self.context.mutate_in(only, op).await?;
+            let outcome = expect_reply!(reply, OpReply::Transacted(outcome) => outcome, "the outcome of a transaction")?;
             match &outcome {
                 Outcome::Aborted {
                     at: at @ Position::Step(step),

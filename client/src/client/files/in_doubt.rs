@@ -3,7 +3,7 @@
 
 use super::publish::{Destination, PublishOptions};
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, FileOffset, InodeId};
 use quarry_common::token::Receipt;
@@ -106,10 +106,8 @@ impl Client {
             offset,
             len,
         };
-        match self.read(read).await? {
-            ReadReply::Extents(page) => Ok(page.extents),
-            _ => Err(unexpected("extents")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Extents(page) => page.extents, "extents")
     }
 }
 

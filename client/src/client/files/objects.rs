@@ -10,7 +10,7 @@ use crate::data::assembler::{Assembler, Batch, Written};
 use crate::file::extents::Window;
 use crate::file::source::Buffered;
 use crate::file::{Piece, Reader, SequentialReader};
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId, Version};
@@ -162,10 +162,8 @@ impl Client {
     /// `NotFound` if the bucket is missing; `AccessDenied` if a directory on the way cannot be searched.
     pub async fn find_object(&self, path: &ObjectPath) -> Result<ObjectLookup> {
         let (view, read) = (self.view(), FileRead::Object(path.clone()));
-        match self.read(Read::Files { view, read }).await? {
-            ReadReply::Files(FileReply::Object(lookup)) => Ok(*lookup),
-            _ => Err(unexpected("an object")),
-        }
+        let reply = self.read(Read::Files { view, read }).await?;
+        expect_reply!(reply, ReadReply::Files(FileReply::Object(lookup)) => *lookup, "an object")
     }
 
     /// Starts to read `range`, which lies within the file that `attr` describes. `extents` are those that

@@ -6,8 +6,8 @@ use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written, any_lost};
 use crate::file::progress::Progress;
 use crate::file::source::{Piece, ReaderSource, Source};
+use crate::meta::expect_reply;
 use crate::meta::older_leader::Support;
-use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, SMALL_CHUNK_LEN_MAX};
@@ -383,10 +383,8 @@ impl Client {
             Destination::Name(..) => Op::Publish(file),
             Destination::Path(_) => Op::PublishPath(file),
         };
-        match self.context.commit(op).await? {
-            OpReply::Attr(attr) => Ok(attr),
-            _ => Err(unexpected("attributes")),
-        }
+        let reply = self.context.commit(op).await?;
+        expect_reply!(reply, OpReply::Attr(attr) => attr, "attributes")
     }
 
     /// Maps an unknown outcome to a definite error. The step is invisible until publication, so its outcome does not
@@ -460,10 +458,8 @@ impl Client {
             size,
             mtime,
         };
-        match self.context.commit(op).await? {
-            OpReply::Attr(attr) => Ok(attr),
-            _ => Err(unexpected("attributes")),
-        }
+        let reply = self.context.commit(op).await?;
+        expect_reply!(reply, OpReply::Attr(attr) => attr, "attributes")
     }
 }
 

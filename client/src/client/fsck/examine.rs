@@ -8,7 +8,7 @@ use super::FsckOptions;
 use super::disks::{Disks, Location, PoolAccess};
 use super::judge::{Finding, Verdicts, expected_locations, fallback_locations};
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::{ChunkId, PoolId, ShardId};
 use quarry_common::map::DiskState;
@@ -83,10 +83,8 @@ impl Checker {
 
     /// Sends a request that is answered with chunks.
     pub async fn page(&self, shard: ShardId, op: FsckOp) -> Result<ChunkPage> {
-        match self.client.fsck_request(shard, op).await? {
-            FsckReply::Chunks(page) => Ok(page),
-            _ => Err(unexpected("a page of chunks")),
-        }
+        let reply = self.client.fsck_request(shard, op).await?;
+        expect_reply!(reply, FsckReply::Chunks(page) => page, "a page of chunks")
     }
 
     /// Those of `chunks` that are referenced now, and a map that is at least as new as that answer.

@@ -19,7 +19,7 @@ pub use report::{
 };
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use examine::{Checker, Examined};
 use judge::Finding;
 use quarry_common::error::{Error, Result};
@@ -116,10 +116,8 @@ impl Client {
     }
 
     async fn fsck_request(&self, shard: ShardId, op: FsckOp) -> Result<FsckReply> {
-        match Box::pin(self.admin_in(shard, AdminOp::Fsck(op))).await? {
-            AdminReply::Fsck(reply) => Ok(reply),
-            _ => Err(unexpected("the reply to a check")),
-        }
+        let reply = Box::pin(self.admin_in(shard, AdminOp::Fsck(op))).await?;
+        expect_reply!(reply, AdminReply::Fsck(reply) => reply, "the reply to a check")
     }
 }
 

@@ -1,7 +1,7 @@
 //! Lists a tree in the order of an object store.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::Result;
 use quarry_common::wire::meta::key_listing::{KeyPage, KeyQuery};
 use quarry_common::wire::meta::{GatewayAnswer, GatewayRead};
@@ -13,12 +13,9 @@ impl Client {
     /// # Errors
     /// `NotFound`, `NotDirectory`, `AccessDenied`; `Invalid` for a malformed query.
     pub async fn list_keys(&self, query: KeyQuery) -> Result<KeyPage> {
-        match self
+        let reply = self
             .gateway_read(GatewayRead::Keys(Box::new(query)))
-            .await?
-        {
-            GatewayAnswer::Keys(page) => Ok(*page),
-            _ => Err(unexpected("a page of keys")),
-        }
+            .await?;
+        expect_reply!(reply, GatewayAnswer::Keys(page) => *page, "a page of keys")
     }
 }

@@ -1,7 +1,7 @@
 //! Acquires, renews and ends write leases.
 
 use crate::client::Client;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::Result;
 use quarry_common::ids::{InodeId, Uid, Version};
 use quarry_common::wire::meta::{
@@ -56,10 +56,8 @@ impl Client {
     }
 
     async fn leased(&self, op: LeaseOp) -> Result<(Attr, WriteLease)> {
-        match self.mutate(Op::Lease(op)).await? {
-            OpReply::Leased { attr, lease } => Ok((attr, *lease)),
-            _ => Err(unexpected("a write lease")),
-        }
+        let reply = self.mutate(Op::Lease(op)).await?;
+        expect_reply!(reply, OpReply::Leased { attr, lease } => (attr, *lease), "a write lease")
     }
 
     /// Ends the user's own lease.
@@ -80,10 +78,8 @@ impl Client {
     }
 
     async fn ended(&self, op: LeaseOp) -> Result<Attr> {
-        match self.mutate(Op::Lease(op)).await? {
-            OpReply::Attr(attr) => Ok(attr),
-            _ => Err(unexpected("attributes")),
-        }
+        let reply = self.mutate(Op::Lease(op)).await?;
+        expect_reply!(reply, OpReply::Attr(attr) => attr, "attributes")
     }
 
     /// Returns the write lease of a file.
@@ -91,10 +87,8 @@ impl Client {
     /// # Errors
     /// `Stale` if the file is gone.
     pub async fn write_lease(&self, inode: InodeId) -> Result<Option<WriteLease>> {
-        match self.gateway_read(GatewayRead::Lease(inode)).await? {
-            GatewayAnswer::Lease(lease) => Ok(lease),
-            _ => Err(unexpected("a write lease")),
-        }
+        let reply = self.gateway_read(GatewayRead::Lease(inode)).await?;
+        expect_reply!(reply, GatewayAnswer::Lease(lease) => lease, "a write lease")
     }
 
     /// Like [`Client::write_lease`], before the holder starts a block. A file without a stored layout has blocks of
@@ -108,10 +102,8 @@ impl Client {
         default_len: u64,
     ) -> Result<Option<WriteLease>> {
         let read = GatewayRead::LeaseForBlock { inode, default_len };
-        match self.gateway_read(read).await? {
-            GatewayAnswer::Lease(lease) => Ok(lease),
-            _ => Err(unexpected("a write lease")),
-        }
+        let reply = self.gateway_read(read).await?;
+        expect_reply!(reply, GatewayAnswer::Lease(lease) => lease, "a write lease")
     }
 
     /// Reports that a holder of leases is alive. This writes nothing to the log.

@@ -9,7 +9,7 @@ pub use locations::HostShare;
 pub use writer::{Commit, LeasedWriter};
 
 use super::Client;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::admin::AdminReply;
@@ -21,17 +21,13 @@ use quarry_common::wire::meta::{
 impl Client {
     async fn gateway_read(&self, read: GatewayRead) -> Result<GatewayAnswer> {
         let view = self.view();
-        match self.read(Read::Gateway { view, read }).await? {
-            ReadReply::Gateway(answer) => Ok(answer),
-            _ => Err(unexpected("an answer for a gateway")),
-        }
+        let reply = self.read(Read::Gateway { view, read }).await?;
+        expect_reply!(reply, ReadReply::Gateway(answer) => answer, "an answer for a gateway")
     }
 
     async fn gateway_request(&self, op: GatewayOp) -> Result<GatewayReply> {
-        match self.admin(AdminOp::Gateway(op)).await? {
-            AdminReply::Gateway(reply) => Ok(reply),
-            _ => Err(unexpected("a reply for a gateway")),
-        }
+        let reply = self.admin(AdminOp::Gateway(op)).await?;
+        expect_reply!(reply, AdminReply::Gateway(reply) => reply, "a reply for a gateway")
     }
 
     /// Applies operations atomically, unless the user's call `key` was applied in the last ten minutes by any client.
@@ -65,10 +61,8 @@ impl Client {
     /// # Errors
     /// Those of any metaserver request.
     pub async fn was_applied(&self, key: CallKey) -> Result<bool> {
-        match self.gateway_read(GatewayRead::Applied(key)).await? {
-            GatewayAnswer::Applied(is_applied) => Ok(is_applied),
-            _ => Err(unexpected("the state of a call")),
-        }
+        let reply = self.gateway_read(GatewayRead::Applied(key)).await?;
+        expect_reply!(reply, GatewayAnswer::Applied(is_applied) => is_applied, "the state of a call")
     }
 
     /// Returns the layout of each file that has one. Only a file with extended attributes can.
@@ -118,10 +112,8 @@ impl Client {
     }
 
     async fn listed_gateways(&self, op: GatewayOp) -> Result<Vec<GatewayInfo>> {
-        match self.gateway_request(op).await? {
-            GatewayReply::Gateways(gateways) => Ok(gateways),
-            _ => Err(unexpected("a list of gateways")),
-        }
+        let reply = self.gateway_request(op).await?;
+        expect_reply!(reply, GatewayReply::Gateways(gateways) => gateways, "a list of gateways")
     }
 
     /// Returns the secret that all gateways share, for short-lived tokens. It changes when the cluster's keys are
@@ -144,9 +136,7 @@ impl Client {
     }
 
     async fn secret(&self, op: GatewayOp) -> Result<[u8; 32]> {
-        match self.gateway_request(op).await? {
-            GatewayReply::Secret(secret) => Ok(secret),
-            _ => Err(unexpected("a secret")),
-        }
+        let reply = self.gateway_request(op).await?;
+        expect_reply!(reply, GatewayReply::Secret(secret) => secret, "a secret")
     }
 }

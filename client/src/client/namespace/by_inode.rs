@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::context::attr_of;
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::acl::{ACCESS, DEFAULT};
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
@@ -183,10 +183,8 @@ impl Client {
             limit,
             with_attrs,
         };
-        match self.read(read).await? {
-            ReadReply::Page(page) => Ok(page),
-            _ => Err(unexpected("directory entries")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Page(page) => page, "directory entries")
     }
 
     /// Returns the target of a symbolic link.
@@ -195,10 +193,8 @@ impl Client {
     /// `Invalid` if the inode is not a symbolic link; `Stale`.
     pub async fn read_link_inode(&self, inode: InodeId) -> Result<Vec<u8>> {
         let view = self.view();
-        match self.read(Read::ReadLink { view, inode }).await? {
-            ReadReply::Bytes(target) => Ok(target),
-            _ => Err(unexpected("a symbolic link target")),
-        }
+        let reply = self.read(Read::ReadLink { view, inode }).await?;
+        expect_reply!(reply, ReadReply::Bytes(target) => target, "a symbolic link target")
     }
 
     /// Returns the value of an extended attribute.
@@ -211,10 +207,8 @@ impl Client {
             inode,
             name: name.to_vec(),
         };
-        match self.read(read).await? {
-            ReadReply::Bytes(value) => Ok(value),
-            _ => Err(unexpected("an extended attribute value")),
-        }
+        let reply = self.read(read).await?;
+        expect_reply!(reply, ReadReply::Bytes(value) => value, "an extended attribute value")
     }
 
     /// Returns the names of an inode's extended attributes.
@@ -223,10 +217,8 @@ impl Client {
     /// `Stale`.
     pub async fn list_xattr_inode(&self, inode: InodeId) -> Result<Vec<Vec<u8>>> {
         let view = self.view();
-        match self.read(Read::ListXattr { view, inode }).await? {
-            ReadReply::Names(names) => Ok(names),
-            _ => Err(unexpected("extended attribute names")),
-        }
+        let reply = self.read(Read::ListXattr { view, inode }).await?;
+        expect_reply!(reply, ReadReply::Names(names) => names, "extended attribute names")
     }
 
     /// Sets an extended attribute.

@@ -2,7 +2,7 @@
 
 use crate::client::Client;
 use crate::file::extents::Window;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
 use quarry_common::wire::meta::files::{FileRead, FileReply, ListedContents};
@@ -116,10 +116,8 @@ impl Dir {
             limit: PAGE,
             with_attrs: self.detail >= Detail::Attrs,
         };
-        match self.client.read(read).await? {
-            ReadReply::Page(page) => Ok(page),
-            _ => Err(unexpected("directory entries")),
-        }
+        let reply = self.client.read(read).await?;
+        expect_reply!(reply, ReadReply::Page(page) => page, "directory entries")
     }
 
     /// Returns `None` if contents are not wanted, or the leader cannot list them.

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::client::namespace::dir::Dir;
 use crate::client::namespace::escape::escaped;
 use crate::context::attr_of;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -78,11 +78,9 @@ impl Client {
             base,
             path: rest.to_vec(),
         };
-        match self.read(read).await {
-            Ok(ReadReply::Resolved(resolved)) => Ok(resolved),
-            Ok(_) => Err(unexpected("a resolved path")),
-            Err(error) => Err(error.context(shown(path))),
-        }
+        let reply = self.read(read).await;
+        let reply = reply.map_err(|error| error.context(shown(path)))?;
+        expect_reply!(reply, ReadReply::Resolved(resolved) => resolved, "a resolved path")
     }
 
     /// Resolves the name that a write to `path` would replace. If `path` is a symbolic link, that is the link's target,
@@ -136,11 +134,9 @@ impl Client {
             parent,
             name: name.to_vec(),
         };
-        match self.read(read).await {
-            Ok(ReadReply::Attr(attr)) => Ok(attr),
-            Ok(_) => Err(unexpected("attributes")),
-            Err(error) => Err(error.context(shown(name))),
-        }
+        let reply = self.read(read).await;
+        let reply = reply.map_err(|error| error.context(shown(name)))?;
+        expect_reply!(reply, ReadReply::Attr(attr) => attr, "attributes")
     }
 
     /// Lists a directory by inode, in byte order of the names. If `with_attrs` is set, entries include their

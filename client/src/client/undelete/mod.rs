@@ -11,7 +11,7 @@ pub use walk::{DeletedEntry, UndeleteEvent};
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::context::attr_of;
-use crate::meta::unexpected;
+use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::wire::meta::{Attr, FileKind, Op, Policy, Read, ReadReply, Removed, Resolved};
@@ -54,9 +54,8 @@ impl Client {
         loop {
             let after = all.last().map_or(Version(0), |last| last.at);
             let after = Some((name.to_vec(), after));
-            let ReadReply::Removed(page) = self.read(Read::Removed { dir, after }).await? else {
-                return Err(unexpected("deleted entries"));
-            };
+            let reply = self.read(Read::Removed { dir, after }).await?;
+            let page = expect_reply!(reply, ReadReply::Removed(page) => page, "deleted entries")?;
             let is_last = page.last().is_none_or(|last| last.name != name);
             all.extend(page.into_iter().take_while(|removed| removed.name == name));
             if is_last {
@@ -159,11 +158,9 @@ impl Client {
     /// `NotFound`, `NotDirectory`, `AccessDenied`.
     pub async fn policy(&self, path: &[u8]) -> Result<Policy> {
         let dir = self.stat(path).await?.inode;
-        match self.read(Read::Policy { dir }).await {
-            Ok(ReadReply::Policy(policy)) => Ok(policy),
-            Ok(_) => Err(unexpected("a policy")),
-            Err(error) => Err(error.context(shown(path))),
-        }
+        let reply = self.read(Read::Policy { dir }).await;
+        let reply = reply.map_err(|error| error.context(shown(path)))?;
+        expect_reply!(reply, ReadReply::Policy(policy) => policy, "a policy")
     }
 
     /// Sets how many seconds files deleted from the directory at `path` and its subdirectories stay restorable. 0

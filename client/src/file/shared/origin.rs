@@ -6,7 +6,7 @@
 
 use super::SharedFile;
 use crate::data::assembler::{Batch, Written};
-use crate::meta::unexpected;
+use crate::meta::expect_reply;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, SessionId, Version};
 use quarry_common::limits::LIST_OPS_MAX;
@@ -113,9 +113,7 @@ impl SharedFile {
         {
             reply = only;
         }
-        let OpReply::Attr(attr) = reply else {
-            return Err(unexpected("attributes"));
-        };
+        let attr = expect_reply!(reply, OpReply::Attr(attr) => attr, "attributes")?;
         self.handle_changed_in(Some(session), &attr);
         let Some(since) = since else {
             return Ok(());
