@@ -5,6 +5,7 @@ use super::streams::hello::Hello;
 use crate::error::{Code, Error, Result};
 use crate::identity::{Credential, PeerName, tls};
 use crate::ids::ProcessNumber;
+use crate::net::SyncFuture;
 use crate::time::Nanos;
 use crate::version::Build;
 use crate::wire::Revision;
@@ -225,33 +226,40 @@ impl Connection {
     /// # Errors
     /// `Disconnected`; `Overloaded`: for ten seconds the peer had as many streams open as it allows.
     pub async fn open(&self, kind: StreamType) -> Result<(SendStream, RecvStream)> {
-        let opened = tokio::time::timeout(OPEN_TIMEOUT, self.inner.quic.open_bi()).await;
-        let (mut send, recv) = opened
-            .map_err(|_| {
+        self.open_boxed(kind).await
+    }
+
+    #[inline(never)]
+    fn open_boxed(&self, kind: StreamType) -> SyncFuture<'_, Result<(SendStream, RecvStream)>> {
+        Box::pin(async move {
+            let opened = tokio::time::timeout(OPEN_TIMEOUT, self.inner.quic.open_bi()).await;
+            let (mut send, recv) = opened
+                .map_err(|_| {
+                    Error::new(
+                        Code::Overloaded,
+                        format!(
+                            "cannot open a stream to {}: too many streams are open",
+                            self.peer()
+                        ),
+                    )
+                })?
+                .map_err(|error| self.lost(error))?;
+            let lost = |error: &dyn fmt::Display| {
                 Error::new(
-                    Code::Overloaded,
+                    Code::Disconnected,
                     format!(
-                        "cannot open a stream to {}: too many streams are open",
+                        "a new stream to {} was closed immediately ({error})",
                         self.peer()
                     ),
                 )
-            })?
-            .map_err(|error| self.lost(error))?;
-        let lost = |error: &dyn fmt::Display| {
-            Error::new(
-                Code::Disconnected,
-                format!(
-                    "a new stream to {} was closed immediately ({error})",
-                    self.peer()
-                ),
-            )
-        };
-        send.set_priority(kind.priority())
-            .map_err(|error| lost(&error))?;
-        send.write_all(&[kind as u8])
-            .await
-            .map_err(|error| lost(&error))?;
-        Ok((send, recv))
+            };
+            send.set_priority(kind.priority())
+                .map_err(|error| lost(&error))?;
+            send.write_all(&[kind as u8])
+                .await
+                .map_err(|error| lost(&error))?;
+            Ok((send, recv))
+        })
     }
 
     /// The next stream that the peer opened. One of an unknown kind is refused and skipped; one

@@ -17,6 +17,7 @@ use super::connect::peers::Peer;
 use super::connect::probe::{Listener, who_listens};
 use super::connection::Connection;
 use crate::error::{Code, Error, Result};
+use crate::net::SyncFuture;
 use bytes::Bytes;
 use std::net::SocketAddr;
 use std::sync::{Mutex, MutexGuard};
@@ -177,24 +178,27 @@ impl Peer {
     }
 
     /// Ends with the first sign of life, or the reason why there is none.
-    async fn ask(&self, ping: &Bytes) -> Option<Error> {
-        let probed = async {
-            sleep(PROBE_AFTER).await;
-            match who_listens(self.connection.remote_address(), PROBE_EVERY).await {
-                Listener::Quic => {
-                    *self.asking.answered_at() = Some(Instant::now());
-                    None
+    #[inline(never)]
+    fn ask<'a>(&'a self, ping: &'a Bytes) -> SyncFuture<'a, Option<Error>> {
+        Box::pin(async move {
+            let probed = async {
+                sleep(PROBE_AFTER).await;
+                match who_listens(self.connection.remote_address(), PROBE_EVERY).await {
+                    Listener::Quic => {
+                        *self.asking.answered_at() = Some(Instant::now());
+                        None
+                    }
+                    Listener::Nobody(error) => Some(error.context(self.connection.peer())),
+                    // Anybody can send such an answer.
+                    Listener::Other => std::future::pending().await,
                 }
-                Listener::Nobody(error) => Some(error.context(self.connection.peer())),
-                // Anybody can send such an answer.
-                Listener::Other => std::future::pending().await,
+            };
+            tokio::select! {
+                // Whatever it answers, and if the stream has ended its user knows as well.
+                _ = self.requests.call(ping.clone(), GONE_AFTER) => None,
+                gone = probed => gone,
             }
-        };
-        tokio::select! {
-            // Whatever it answers, and if the stream has ended its user knows as well.
-            _ = self.requests.call(ping.clone(), GONE_AFTER) => None,
-            gone = probed => gone,
-        }
+        })
     }
 
     fn gave_no_sign(&self, after: Duration) -> Error {
@@ -238,15 +242,18 @@ impl Peer {
     /// Whether a process answers at the peer's address in a quarter of the time that a round trip takes, as the connection
     /// believes, and then not the peer in half of it. A connection that only had to wait in a line, which is gone, hears
     /// the peer as soon as others do.
-    async fn answers_sooner(&self, believed: Duration, ping: &Bytes) -> bool {
-        let address: SocketAddr = self.connection.remote_address();
-        let answer = timeout(believed / 4, who_listens(address, believed / 8)).await;
-        if !matches!(answer, Ok(Listener::Quic)) {
-            return false;
-        }
-        let acknowledged = || self.connection.stats().frame_rx.acks;
-        let before = acknowledged();
-        let pinged = timeout(believed / 2, self.requests.call(ping.clone(), believed)).await;
-        pinged.is_err() && acknowledged() == before
+    #[inline(never)]
+    fn answers_sooner<'a>(&'a self, believed: Duration, ping: &'a Bytes) -> SyncFuture<'a, bool> {
+        Box::pin(async move {
+            let address: SocketAddr = self.connection.remote_address();
+            let answer = timeout(believed / 4, who_listens(address, believed / 8)).await;
+            if !matches!(answer, Ok(Listener::Quic)) {
+                return false;
+            }
+            let acknowledged = || self.connection.stats().frame_rx.acks;
+            let before = acknowledged();
+            let pinged = timeout(believed / 2, self.requests.call(ping.clone(), believed)).await;
+            pinged.is_err() && acknowledged() == before
+        })
     }
 }

@@ -35,3 +35,6 @@ pub use streams::bulk::{BulkReader, BulkWriter, refuse_stream};
 pub use streams::meta_call::MetaCall;
 pub use streams::request::Requests;
 pub use streams::serve::serve;
+
+/// Like [`BoxFuture`](crate::task::BoxFuture), but keeps the public futures that await it `Sync`.
+type SyncFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;

@@ -4,6 +4,7 @@ use super::peers::{Peer, Peers};
 use super::race::Race;
 use crate::error::Result;
 use crate::identity::PeerName;
+use crate::net::SyncFuture;
 use crate::net::connection::Connection;
 use crate::net::endpoint::Endpoint;
 use std::net::SocketAddr;
@@ -70,7 +71,18 @@ impl Dial {
     /// # Errors
     /// As [`Dial::get`].
     pub async fn anew(&self, name: &PeerName, address: &str) -> Result<Connection> {
-        let race = Race::resolve(self.peers.resolver(), name, address).await?;
-        race.connect(self.peers.endpoint(), None).await
+        self.anew_boxed(name, address).await
+    }
+
+    #[inline(never)]
+    fn anew_boxed<'a>(
+        &'a self,
+        name: &'a PeerName,
+        address: &'a str,
+    ) -> SyncFuture<'a, Result<Connection>> {
+        Box::pin(async move {
+            let race = Race::resolve(self.peers.resolver(), name, address).await?;
+            race.connect(self.peers.endpoint(), None).await
+        })
     }
 }

@@ -4,6 +4,7 @@ use super::race::Race;
 use super::resolver::Resolver;
 use crate::error::{Code, Error, Result};
 use crate::identity::{PeerName, Role};
+use crate::net::SyncFuture;
 use crate::net::connection::{Connection, StreamType};
 use crate::net::endpoint::Endpoint;
 use crate::net::liveness::Asking;
@@ -152,23 +153,35 @@ impl Peers {
         if let Some(peer) = self.connected(name) {
             return Ok(peer);
         }
-        let mut attempt = self.attempt(name, address);
-        let is_resolved = |now: &Progress| !matches!(now, Progress::Resolving);
-        let has_ended = |now: &Progress| is_resolved(now) && !matches!(now, Progress::Connecting);
-        // Whichever way these waits end, the progress decides.
-        drop(attempt.wait_for(is_resolved).await);
-        drop(tokio::time::timeout(HANDSHAKE_WAIT, attempt.wait_for(has_ended)).await);
-        match &*attempt.borrow() {
-            Progress::Connected(peer) => Ok(peer.clone()),
-            Progress::Failed(error, _) => Err(error.clone()),
-            Progress::Resolving | Progress::Connecting => {
-                let text = format!(
-                    "{name} at {address} has not answered within {} ms",
-                    HANDSHAKE_WAIT.as_millis()
-                );
-                Err(Error::new(Code::Unreachable, text))
+        self.wait_for_attempt(name, address).await
+    }
+
+    #[inline(never)]
+    fn wait_for_attempt<'a>(
+        &'a self,
+        name: &'a PeerName,
+        address: &'a str,
+    ) -> SyncFuture<'a, Result<Peer>> {
+        Box::pin(async move {
+            let mut attempt = self.attempt(name, address);
+            let is_resolved = |now: &Progress| !matches!(now, Progress::Resolving);
+            let has_ended =
+                |now: &Progress| is_resolved(now) && !matches!(now, Progress::Connecting);
+            // Whichever way these waits end, the progress decides.
+            drop(attempt.wait_for(is_resolved).await);
+            drop(tokio::time::timeout(HANDSHAKE_WAIT, attempt.wait_for(has_ended)).await);
+            match &*attempt.borrow() {
+                Progress::Connected(peer) => Ok(peer.clone()),
+                Progress::Failed(error, _) => Err(error.clone()),
+                Progress::Resolving | Progress::Connecting => {
+                    let text = format!(
+                        "{name} at {address} has not answered within {} ms",
+                        HANDSHAKE_WAIT.as_millis()
+                    );
+                    Err(Error::new(Code::Unreachable, text))
+                }
             }
-        }
+        })
     }
 
     pub(in crate::net) fn connected(&self, name: &PeerName) -> Option<Peer> {

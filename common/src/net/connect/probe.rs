@@ -6,6 +6,7 @@
 //! service.
 
 use crate::error::{Code, Error};
+use crate::net::SyncFuture;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::time::Duration;
@@ -40,16 +41,22 @@ pub(in crate::net) enum Listener {
 
 /// Asks every so often who listens there, until somebody answers. Anybody can send such an answer; it says nothing
 /// about a connection that there is.
-pub(in crate::net) async fn who_listens(address: SocketAddr, every: Duration) -> Listener {
-    match ask(address, every).await {
-        Ok(listener) => listener,
-        Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
-            let text = "nothing is listening at this address: is the server running?";
-            Listener::Nobody(Error::new(Code::Unreachable, text).with_source(error))
+#[inline(never)]
+pub(in crate::net) fn who_listens(
+    address: SocketAddr,
+    every: Duration,
+) -> SyncFuture<'static, Listener> {
+    Box::pin(async move {
+        match ask(address, every).await {
+            Ok(listener) => listener,
+            Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
+                let text = "nothing is listening at this address: is the server running?";
+                Listener::Nobody(Error::new(Code::Unreachable, text).with_source(error))
+            }
+            // A probe that fails otherwise says nothing.
+            Err(_) => std::future::pending().await,
         }
-        // A probe that fails otherwise says nothing.
-        Err(_) => std::future::pending().await,
-    }
+    })
 }
 
 /// Ends when the peer's machine says that nothing listens there: a server that was stopped is known at once.

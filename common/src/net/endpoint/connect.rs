@@ -7,9 +7,9 @@ use crate::identity::{PeerName, Role, tls};
 use crate::ids::ProcessNumber;
 use crate::net::connect::probe::{ASK_EVERY, Listener, who_listens};
 use crate::net::connection::{Connection, EndCode, negotiated_revision};
-use crate::net::distance;
 use crate::net::profile::{Link, LinkProfile};
 use crate::net::streams::hello::Hello;
+use crate::net::{SyncFuture, distance};
 use crate::wire::Revision;
 use quinn::crypto::rustls::QuicClientConfig;
 use std::net::SocketAddr;
@@ -25,24 +25,35 @@ impl Endpoint {
     /// answers there. `Configuration`: one of the two certificates is refused. `WrongRole`: the peer does not admit
     /// this endpoint, because of a revocation or its role. `Overloaded`: the peer has too many connections.
     pub async fn connect(&self, address: SocketAddr, peer: &PeerName) -> Result<Connection> {
-        let failed = |error: Error| error.context(format!("connect to {peer} at {address}"));
-        let attempt = async {
-            tokio::select! {
-                biased;
-                connected = self.handshake(address, peer) => connected,
-                refused = not_ours(address) => Err(refused),
+        self.connect_boxed(address, peer).await
+    }
+
+    #[inline(never)]
+    fn connect_boxed<'a>(
+        &'a self,
+        address: SocketAddr,
+        peer: &'a PeerName,
+    ) -> SyncFuture<'a, Result<Connection>> {
+        Box::pin(async move {
+            let failed = |error: Error| error.context(format!("connect to {peer} at {address}"));
+            let attempt = async {
+                tokio::select! {
+                    biased;
+                    connected = self.handshake(address, peer) => connected,
+                    refused = not_ours(address) => Err(refused),
+                }
+            };
+            match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
+                Ok(connected) => connected.map_err(failed),
+                Err(_) => Err(failed(Error::new(
+                    Code::Unreachable,
+                    format!(
+                        "no answer within {} s: check that the server is running and that no firewall blocks UDP ('quarry doctor' tests the path)",
+                        CONNECT_TIMEOUT.as_secs()
+                    ),
+                ))),
             }
-        };
-        match tokio::time::timeout(CONNECT_TIMEOUT, attempt).await {
-            Ok(connected) => connected.map_err(failed),
-            Err(_) => Err(failed(Error::new(
-                Code::Unreachable,
-                format!(
-                    "no answer within {} s: check that the server is running and that no firewall blocks UDP ('quarry doctor' tests the path)",
-                    CONNECT_TIMEOUT.as_secs()
-                ),
-            ))),
-        }
+        })
     }
 
     async fn handshake(&self, address: SocketAddr, peer: &PeerName) -> Result<Connection> {
