@@ -12,6 +12,7 @@ use quarry_client::local::Xattrs;
 use quarry_client::{Client, Progress, Reader, SequentialReader, escaped, local};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::{self, File, Metadata};
@@ -166,85 +167,88 @@ impl Links {
 }
 
 /// Recursively compares a directory in the cluster with a local one.
-async fn compare(
+#[inline(never)]
+fn compare(
     client: &Client,
     top: InodeId,
     place: PathBuf,
     preserved: Preserved,
-) -> Result<BTreeMap<Vec<u8>, String>> {
-    let (mut wrong, mut links) = (BTreeMap::new(), Links::default());
-    let pair = Pair {
-        attr: client.stat_inode(top).await?,
-        copy: lstat(&place)?,
-        place: place.clone(),
-        path: b"/".to_vec(),
-    };
-    wrong.extend(compare_pair(client, pair, preserved).await?);
-    let mut stack = vec![(top, place, Vec::new())];
-    while let Some((inode, folder, path)) = stack.pop() {
-        // Its mode was compared with those of its siblings.
-        reopen(&folder).map_err(|error| failed(&folder, error))?;
-        let mut left: HashSet<Vec<u8>> = HashSet::new();
-        for entry in fs::read_dir(&folder).map_err(|error| failed(&folder, error))? {
-            let entry = entry.map_err(|error| failed(&folder, error))?;
-            left.insert(entry.file_name().as_bytes().to_vec());
-        }
-        let mut entries = client.list(inode, true);
-        let mut all = Vec::new();
-        loop {
-            let entry = match entries.next().await {
-                Ok(Some(entry)) => entry,
-                Ok(None) => break,
-                // The others are compared.
-                Err(error) if error.code == Code::AccessDenied => {
-                    wrong.insert(path.clone(), not_compared(&error));
-                    left.clear();
-                    break;
-                }
-                Err(error) => return Err(error),
-            };
-            let path = [&path[..], b"/", &entry.name].concat();
-            let place = folder.join(local::local_name(&entry.name)?);
-            if !left.remove(&entry.name) {
-                wrong.insert(path, "is in the snapshot but was not restored".to_owned());
-                continue;
+) -> BoxFuture<'_, Result<BTreeMap<Vec<u8>, String>>> {
+    Box::pin(async move {
+        let (mut wrong, mut links) = (BTreeMap::new(), Links::default());
+        let pair = Pair {
+            attr: client.stat_inode(top).await?,
+            copy: lstat(&place)?,
+            place: place.clone(),
+            path: b"/".to_vec(),
+        };
+        wrong.extend(compare_pair(client, pair, preserved).await?);
+        let mut stack = vec![(top, place, Vec::new())];
+        while let Some((inode, folder, path)) = stack.pop() {
+            // Its mode was compared with those of its siblings.
+            reopen(&folder).map_err(|error| failed(&folder, error))?;
+            let mut left: HashSet<Vec<u8>> = HashSet::new();
+            for entry in fs::read_dir(&folder).map_err(|error| failed(&folder, error))? {
+                let entry = entry.map_err(|error| failed(&folder, error))?;
+                left.insert(entry.file_name().as_bytes().to_vec());
             }
-            let attr = match entry.attr {
-                Some(attr) => attr,
-                None => client.stat_inode(entry.inode).await?,
-            };
-            let copy = lstat(&place)?;
-            if attr.kind == FileKind::Directory && copy.is_dir() {
-                stack.push((attr.inode, place.clone(), path.clone()));
-            } else if attr.links > 1 || copy.nlink() > 1 {
-                match links.handle(attr.inode, copy.ino(), &path) {
-                    Link::New => {}
-                    // It was compared by its first name.
-                    Link::Known => continue,
-                    Link::Wrong(why) => {
-                        wrong.insert(path, why);
-                        continue;
+            let mut entries = client.list(inode, true);
+            let mut all = Vec::new();
+            loop {
+                let entry = match entries.next().await {
+                    Ok(Some(entry)) => entry,
+                    Ok(None) => break,
+                    // The others are compared.
+                    Err(error) if error.code == Code::AccessDenied => {
+                        wrong.insert(path.clone(), not_compared(&error));
+                        left.clear();
+                        break;
+                    }
+                    Err(error) => return Err(error),
+                };
+                let path = [&path[..], b"/", &entry.name].concat();
+                let place = folder.join(local::local_name(&entry.name)?);
+                if !left.remove(&entry.name) {
+                    wrong.insert(path, "is in the snapshot but was not restored".to_owned());
+                    continue;
+                }
+                let attr = match entry.attr {
+                    Some(attr) => attr,
+                    None => client.stat_inode(entry.inode).await?,
+                };
+                let copy = lstat(&place)?;
+                if attr.kind == FileKind::Directory && copy.is_dir() {
+                    stack.push((attr.inode, place.clone(), path.clone()));
+                } else if attr.links > 1 || copy.nlink() > 1 {
+                    match links.handle(attr.inode, copy.ino(), &path) {
+                        Link::New => {}
+                        // It was compared by its first name.
+                        Link::Known => continue,
+                        Link::Wrong(why) => {
+                            wrong.insert(path, why);
+                            continue;
+                        }
                     }
                 }
+                all.push(Pair {
+                    attr,
+                    copy,
+                    place,
+                    path,
+                });
             }
-            all.push(Pair {
-                attr,
-                copy,
-                place,
-                path,
+            for name in left {
+                let path = [&path[..], b"/", &name].concat();
+                wrong.insert(path, "was restored but is not in the snapshot".to_owned());
+            }
+            let compared = each(all, AT_ONCE, |pair| {
+                let client = client.clone();
+                async move { compare_pair(&client, pair, preserved).await }
             });
+            wrong.extend(compared.await?.into_iter().flatten());
         }
-        for name in left {
-            let path = [&path[..], b"/", &name].concat();
-            wrong.insert(path, "was restored but is not in the snapshot".to_owned());
-        }
-        let compared = each(all, AT_ONCE, |pair| {
-            let client = client.clone();
-            async move { compare_pair(&client, pair, preserved).await }
-        });
-        wrong.extend(compared.await?.into_iter().flatten());
-    }
-    Ok(wrong)
+        Ok(wrong)
+    })
 }
 
 fn lstat(place: &Path) -> Result<Metadata> {

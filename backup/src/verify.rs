@@ -14,6 +14,7 @@ use crate::repository::{
 };
 use quarry_client::Progress;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task::BoxFuture;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -67,26 +68,37 @@ pub async fn verify(
     deep: bool,
     progress: &Arc<Progress>,
 ) -> Result<VerifyReport> {
-    let findings = match deep {
-        true => check_all_packs(repository, progress).await?,
-        false => Findings::default(),
-    };
-    let report = loop {
-        let before = pack_names(repository).await?;
-        let report = check_structure(repository, &findings).await?;
-        // A blob that a prune moves meanwhile may be seen in neither pack.
-        if report.is_clean() || pack_names(repository).await?.is_superset(&before) {
-            break report;
+    verify_boxed(repository, deep, progress).await
+}
+
+#[inline(never)]
+fn verify_boxed<'a>(
+    repository: &'a Arc<Repository>,
+    deep: bool,
+    progress: &'a Arc<Progress>,
+) -> BoxFuture<'a, Result<VerifyReport>> {
+    Box::pin(async move {
+        let findings = match deep {
+            true => check_all_packs(repository, progress).await?,
+            false => Findings::default(),
+        };
+        let report = loop {
+            let before = pack_names(repository).await?;
+            let report = check_structure(repository, &findings).await?;
+            // A blob that a prune moves meanwhile may be seen in neither pack.
+            if report.is_clean() || pack_names(repository).await?.is_superset(&before) {
+                break report;
+            }
+        };
+        if let Some((count, error)) = findings.archived {
+            let text = format!("{count} of {} packs were not read", report.packs);
+            if report.is_clean() {
+                return Err(error.context(format!("no damage found, but {text}")));
+            }
+            tracing::warn!("{text}: {error}");
         }
-    };
-    if let Some((count, error)) = findings.archived {
-        let text = format!("{count} of {} packs were not read", report.packs);
-        if report.is_clean() {
-            return Err(error.context(format!("no damage found, but {text}")));
-        }
-        tracing::warn!("{text}: {error}");
-    }
-    Ok(report)
+        Ok(report)
+    })
 }
 
 async fn pack_names(repository: &Repository) -> Result<HashSet<String>> {

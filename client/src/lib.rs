@@ -66,6 +66,10 @@
 //! | [`transport`] | The network interface and its QUIC implementation |
 //! | `config` | [`ClientFile`] and [`Options`] |
 
+// The body of an `async fn` is compiled in every crate that awaits it, with everything that it awaits in turn. Large
+// operations therefore pass through a function that is neither generic nor `async`, and returns a boxed `dyn Future`.
+// `#[inline(never)]` keeps that function in this crate. Hits in the memory caches return before they reach one.
+
 /// Compiles the examples of the manual as documentation tests.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/connect/library.md")]

@@ -7,6 +7,7 @@ use crate::convert::exception;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 use quarry_common::sync::lock;
+use quarry_common::task::BoxFuture;
 use quarry_common::{Error, Result};
 use std::num::NonZero;
 use std::sync::Mutex;
@@ -62,6 +63,13 @@ impl ProcessRuntime {
 pub(crate) fn run<T: Send + 'static>(
     py: Python<'_>,
     work: impl Future<Output = Result<T>> + Send + 'static,
+) -> PyResult<T> {
+    run_boxed(py, Box::pin(work))
+}
+
+fn run_boxed<T: Send + 'static>(
+    py: Python<'_>,
+    work: BoxFuture<'static, Result<T>>,
 ) -> PyResult<T> {
     let runtime = ProcessRuntime::current(py)?.runtime;
     let mut task = runtime.spawn(work);

@@ -27,6 +27,7 @@ use jobs::Jobs;
 use quarry_client::{Client, Progress, SnapshotSelector};
 use quarry_common::error::{Code, Result};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use source::Source;
 use std::sync::Arc;
@@ -44,21 +45,34 @@ pub async fn create(
     at: Option<&SnapshotSelector>,
     progress: &Arc<Progress>,
 ) -> Result<(BackupId, Manifest)> {
-    let run = Run::begin(repository, Task::Create).await?;
-    let made = async {
-        let source = Source::take(&run, client, path, at).await?;
-        let made = Box::pin(make(&run, &source, progress)).await;
-        // However it went: what the next one begins with stays. Who does not answer would only be waited for once more.
-        match &made {
-            Err(error) if error.code == Code::Unreachable => {}
-            _ => source.let_go(&run, client).await,
-        }
-        made
-    };
-    let made = made.await;
-    let id = run.id.clone();
-    run.end().await;
-    made.map(|manifest| (id, manifest))
+    create_boxed(repository, client, path, at, progress).await
+}
+
+#[inline(never)]
+fn create_boxed<'a>(
+    repository: &'a Arc<Repository>,
+    client: &'a Client,
+    path: &'a [u8],
+    at: Option<&'a SnapshotSelector>,
+    progress: &'a Arc<Progress>,
+) -> BoxFuture<'a, Result<(BackupId, Manifest)>> {
+    Box::pin(async move {
+        let run = Run::begin(repository, Task::Create).await?;
+        let made = async {
+            let source = Source::take(&run, client, path, at).await?;
+            let made = Box::pin(make(&run, &source, progress)).await;
+            // However it went: what the next one begins with stays. Who does not answer would only be waited for once more.
+            match &made {
+                Err(error) if error.code == Code::Unreachable => {}
+                _ => source.let_go(&run, client).await,
+            }
+            made
+        };
+        let made = made.await;
+        let id = run.id.clone();
+        run.end().await;
+        made.map(|manifest| (id, manifest))
+    })
 }
 
 async fn make(run: &Run, source: &Source, progress: &Arc<Progress>) -> Result<Manifest> {

@@ -13,7 +13,7 @@ use quarry_client::{Piece, Source};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::FILE_LEN_MAX;
 use quarry_common::sync::{lock, read_lock, write_lock};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::ops::Range;
 use std::sync::{Arc, Mutex, RwLock};
@@ -150,36 +150,47 @@ impl Blobs {
     }
 
     /// Where a blob is whose pack has gone: a prune has copied it before.
-    async fn find_again(
-        &self,
-        id: &BlobId,
+    #[inline(never)]
+    fn find_again<'a>(
+        &'a self,
+        id: &'a BlobId,
         pack: PackId,
-    ) -> Result<Option<(PackId, BlobLocation)>> {
-        let Some(gone) = &self.gone else {
-            return Ok(None);
-        };
-        let mut gone = gone.lock().await;
-        let is_old = self
-            .index()
-            .locate(id)?
-            .is_some_and(|(home, _)| home == pack);
-        // Another task may have reloaded the index while this one waited.
-        if is_old && gone.insert(pack) {
-            let inventory = Inventory::load(&self.repository).await?;
-            let now = Arc::new(inventory.index(&HashSet::new())?);
-            *write_lock(&self.index) = now;
-        }
-        Ok(self.index().locate(id)?.filter(|(home, _)| *home != pack))
+    ) -> BoxFuture<'a, Result<Option<(PackId, BlobLocation)>>> {
+        Box::pin(async move {
+            let Some(gone) = &self.gone else {
+                return Ok(None);
+            };
+            let mut gone = gone.lock().await;
+            let is_old = self
+                .index()
+                .locate(id)?
+                .is_some_and(|(home, _)| home == pack);
+            // Another task may have reloaded the index while this one waited.
+            if is_old && gone.insert(pack) {
+                let inventory = Inventory::load(&self.repository).await?;
+                let now = Arc::new(inventory.index(&HashSet::new())?);
+                *write_lock(&self.index) = now;
+            }
+            Ok(self.index().locate(id)?.filter(|(home, _)| *home != pack))
+        })
     }
 
-    async fn read_at(&self, id: &BlobId, pack: PackId, place: BlobLocation) -> Result<Bytes> {
-        if place.has_copy {
-            match self.read_from(id, (TREES, pack), place).await {
-                Err(error) if error.code == Code::NotFound || is_unreadable(&error) => {}
-                read => return read,
+    #[inline(never)]
+    fn read_at<'a>(
+        &'a self,
+        id: &'a BlobId,
+        pack: PackId,
+        place: BlobLocation,
+    ) -> BoxFuture<'a, Result<Bytes>> {
+        Box::pin(async move {
+            if place.has_copy {
+                match self.read_from(id, (TREES, pack), place).await {
+                    Err(error) if error.code == Code::NotFound || is_unreadable(&error) => {}
+                    read => return read,
+                }
             }
-        }
-        self.read_from(id, (PACKS, pack), place).await
+            self.read_from(id, (PACKS, pack), place).await
+        })
     }
 
     async fn read_from(&self, id: &BlobId, pack: PackObject, place: BlobLocation) -> Result<Bytes> {

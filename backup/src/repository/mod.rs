@@ -37,6 +37,7 @@ use crate::store::Store;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ClusterId, InodeId};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use run::GarbageList;
 use serde::{Serialize, de::DeserializeOwned};
@@ -219,22 +220,29 @@ impl Repository {
     /// # Errors
     /// Store errors.
     pub async fn backups(self: &Arc<Self>) -> Result<Vec<ListedBackup>> {
-        let ids = self.ids().await?;
-        let read = each(ids, AT_ONCE, |id| {
-            let repository = self.clone();
-            async move {
-                let manifest = repository.manifest(&id).await;
-                match manifest {
-                    // It was forgotten just now.
-                    Err(error) if error.code == Code::NotFound => Ok(None),
-                    Err(error) if !is_damage(&error) => Err(error),
-                    manifest => Ok(Some(ListedBackup { id, manifest })),
+        self.backups_boxed().await
+    }
+
+    #[inline(never)]
+    fn backups_boxed(self: &Arc<Self>) -> BoxFuture<'_, Result<Vec<ListedBackup>>> {
+        Box::pin(async move {
+            let ids = self.ids().await?;
+            let read = each(ids, AT_ONCE, |id| {
+                let repository = self.clone();
+                async move {
+                    let manifest = repository.manifest(&id).await;
+                    match manifest {
+                        // It was forgotten just now.
+                        Err(error) if error.code == Code::NotFound => Ok(None),
+                        Err(error) if !is_damage(&error) => Err(error),
+                        manifest => Ok(Some(ListedBackup { id, manifest })),
+                    }
                 }
-            }
-        });
-        let mut listed: Vec<ListedBackup> = read.await?.into_iter().flatten().collect();
-        listed.sort_by(|a, b| a.id.cmp(&b.id));
-        Ok(listed)
+            });
+            let mut listed: Vec<ListedBackup> = read.await?.into_iter().flatten().collect();
+            listed.sort_by(|a, b| a.id.cmp(&b.id));
+            Ok(listed)
+        })
     }
 
     /// Reads a manifest.

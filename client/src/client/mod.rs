@@ -22,6 +22,7 @@ use crate::meta::shards::valid;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::map::ClusterMap;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{
     AdminOp, Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, admin::AdminReply,
 };
@@ -166,18 +167,25 @@ impl Client {
     /// # Errors
     /// Same as [`Client::admin`]; `Stale` if the cluster has no such shard.
     pub async fn admin_in(&self, shard: ShardId, op: AdminOp) -> Result<AdminReply> {
-        if valid(shard) != shard {
-            return Err(Error::new(
-                Code::Stale,
-                format!("shard {shard} does not exist"),
-            ));
-        }
-        let meta = &self.context.shared.shards.get(shard).meta;
-        let body = MetaBody::Admin(op);
-        let caller = self.context.act_as.as_deref();
-        let reply = meta
-            .call(caller, body, self.context.meta_deadline())
-            .await?;
-        expect_reply!(reply, MetaReply::Admin(reply) => reply, "the result of an administration request")
+        self.admin_in_boxed(shard, op).await
+    }
+
+    #[inline(never)]
+    fn admin_in_boxed(&self, shard: ShardId, op: AdminOp) -> BoxFuture<'_, Result<AdminReply>> {
+        Box::pin(async move {
+            if valid(shard) != shard {
+                return Err(Error::new(
+                    Code::Stale,
+                    format!("shard {shard} does not exist"),
+                ));
+            }
+            let meta = &self.context.shared.shards.get(shard).meta;
+            let body = MetaBody::Admin(op);
+            let caller = self.context.act_as.as_deref();
+            let reply = meta
+                .call(caller, body, self.context.meta_deadline())
+                .await?;
+            expect_reply!(reply, MetaReply::Admin(reply) => reply, "the result of an administration request")
+        })
     }
 }

@@ -9,6 +9,7 @@ use crate::context::SnapshotView;
 use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
     Op, OpReply, Read, ReadReply, Settled, Snapshot, SnapshotChange, SnapshotUsage, View,
@@ -169,37 +170,44 @@ impl Client {
     /// # Errors
     /// `NotFound` if the directory or snapshot does not exist; `IsDirectory` for `.snapshot` itself.
     pub async fn for_path(&self, path: &[u8]) -> Result<Client> {
-        let end = folder_end(path).filter(|_| self.context.snapshot_view.is_none());
-        let Some(end) = end else {
-            return Ok(self.clone());
-        };
-        let rest = &path[end..];
-        let begin = rest.iter().position(|byte| *byte != b'/');
-        let Some(begin) = begin else {
-            let text = format!(
-                "{}: is the directory of snapshots: append a snapshot name",
-                shown(path)
-            );
-            return Err(Error::new(Code::IsDirectory, text));
-        };
-        check_has_no_way_up(path, &rest[begin..])?;
-        let name = rest[begin..].split(|byte| *byte == b'/').next();
-        let name = name.unwrap_or_default();
-        let dir = &path[..end - FOLDER.len()];
-        let all = self.snapshots(dir).await?;
-        let found = all.iter().find(|snapshot| snapshot.name == name);
-        let path = &path[..end + begin + name.len()];
-        match found {
-            Some(snapshot) => Ok(self.in_snapshot(snapshot, path)),
-            None => {
+        self.for_path_boxed(path).await
+    }
+
+    #[inline(never)]
+    fn for_path_boxed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Client>> {
+        Box::pin(async move {
+            let end = folder_end(path).filter(|_| self.context.snapshot_view.is_none());
+            let Some(end) = end else {
+                return Ok(self.clone());
+            };
+            let rest = &path[end..];
+            let begin = rest.iter().position(|byte| *byte != b'/');
+            let Some(begin) = begin else {
                 let text = format!(
-                    "{}: no such snapshot (see 'quarry snapshot list {}')",
-                    shown(path),
-                    shown(dir)
+                    "{}: is the directory of snapshots: append a snapshot name",
+                    shown(path)
                 );
-                Err(Error::new(Code::NotFound, text))
+                return Err(Error::new(Code::IsDirectory, text));
+            };
+            check_has_no_way_up(path, &rest[begin..])?;
+            let name = rest[begin..].split(|byte| *byte == b'/').next();
+            let name = name.unwrap_or_default();
+            let dir = &path[..end - FOLDER.len()];
+            let all = self.snapshots(dir).await?;
+            let found = all.iter().find(|snapshot| snapshot.name == name);
+            let path = &path[..end + begin + name.len()];
+            match found {
+                Some(snapshot) => Ok(self.in_snapshot(snapshot, path)),
+                None => {
+                    let text = format!(
+                        "{}: no such snapshot (see 'quarry snapshot list {}')",
+                        shown(path),
+                        shown(dir)
+                    );
+                    Err(Error::new(Code::NotFound, text))
+                }
             }
-        }
+        })
     }
 
     /// Returns a view of `path` in a snapshot of that directory or of one of its ancestors. A name selects the nearest
@@ -208,29 +216,40 @@ impl Client {
     /// # Errors
     /// `NotFound` if no snapshot matches; `Invalid` if the path contains `..`.
     pub async fn at(&self, path: &[u8], wanted: &SnapshotSelector) -> Result<Client> {
-        check_has_no_way_up(path, path)?;
-        let (mut levels, mut dir) = (Vec::new(), Some(path));
-        while let Some(at) = dir {
-            let all = match self.snapshots(at).await {
-                // It is no directory any more, or never was one.
-                Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
-                    Vec::new()
-                }
-                all => all?,
-            };
-            let is_named = all.iter().any(|snapshot| snapshot.name == wanted.name);
-            levels.push((at, all));
-            dir = above(at).filter(|_| !is_named);
-        }
-        if let Some((dir, snapshot)) = wanted.find_above(&levels) {
-            return Ok(self.in_snapshot(snapshot, dir));
-        }
-        let text = format!(
-            "{}: neither this path nor any parent directory has a snapshot {}: see 'quarry snapshot list'",
-            shown(path),
-            wanted.shown()
-        );
-        Err(Error::new(Code::NotFound, text))
+        self.at_boxed(path, wanted).await
+    }
+
+    #[inline(never)]
+    fn at_boxed<'a>(
+        &'a self,
+        path: &'a [u8],
+        wanted: &'a SnapshotSelector,
+    ) -> BoxFuture<'a, Result<Client>> {
+        Box::pin(async move {
+            check_has_no_way_up(path, path)?;
+            let (mut levels, mut dir) = (Vec::new(), Some(path));
+            while let Some(at) = dir {
+                let all = match self.snapshots(at).await {
+                    // It is no directory any more, or never was one.
+                    Err(error) if matches!(error.code, Code::NotFound | Code::NotDirectory) => {
+                        Vec::new()
+                    }
+                    all => all?,
+                };
+                let is_named = all.iter().any(|snapshot| snapshot.name == wanted.name);
+                levels.push((at, all));
+                dir = above(at).filter(|_| !is_named);
+            }
+            if let Some((dir, snapshot)) = wanted.find_above(&levels) {
+                return Ok(self.in_snapshot(snapshot, dir));
+            }
+            let text = format!(
+                "{}: neither this path nor any parent directory has a snapshot {}: see 'quarry snapshot list'",
+                shown(path),
+                wanted.shown()
+            );
+            Err(Error::new(Code::NotFound, text))
+        })
     }
 
     /// Lists the snapshots of the directory at `path`, oldest first.

@@ -10,6 +10,7 @@ use super::group_commit::is_groupable;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::SessionId;
 use quarry_common::retry::Backoff;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Op, OpReply};
 use std::time::{Duration, Instant};
 
@@ -30,30 +31,37 @@ impl RequestContext {
     ///
     /// # Errors
     /// `SessionLost` if that session has ended, in which case nothing was committed; otherwise as for `commit`.
-    pub(crate) async fn commit_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
-        let begun = Instant::now();
-        let deadline = begun + self.shared.options.data_deadline;
-        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
-        loop {
-            let result = match only.is_none() && is_groupable(&op) {
-                true => self.mutate_grouped(op.clone()).await,
-                false => Box::pin(self.mutate_in(only, op.clone())).await,
-            };
-            match result {
-                Err(error)
-                    if matches!(
-                        error.code,
-                        Code::TooFewDisks | Code::NotYet | Code::Overloaded
-                    ) && Instant::now() < deadline =>
-                {
-                    tracing::debug!(%error, "commit delayed, retrying");
-                    self.shared.data.stall_warning.warn(begun, deadline, || {
-                        format!("cannot commit the written data yet ({error})")
-                    });
-                    backoff.wait(deadline).await;
+    #[inline(never)]
+    pub(crate) fn commit_in(
+        &self,
+        only: Option<SessionId>,
+        op: Op,
+    ) -> BoxFuture<'_, Result<OpReply>> {
+        Box::pin(async move {
+            let begun = Instant::now();
+            let deadline = begun + self.shared.options.data_deadline;
+            let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(250));
+            loop {
+                let result = match only.is_none() && is_groupable(&op) {
+                    true => self.mutate_grouped(op.clone()).await,
+                    false => self.mutate_in(only, op.clone()).await,
+                };
+                match result {
+                    Err(error)
+                        if matches!(
+                            error.code,
+                            Code::TooFewDisks | Code::NotYet | Code::Overloaded
+                        ) && Instant::now() < deadline =>
+                    {
+                        tracing::debug!(%error, "commit delayed, retrying");
+                        self.shared.data.stall_warning.warn(begun, deadline, || {
+                            format!("cannot commit the written data yet ({error})")
+                        });
+                        backoff.wait(deadline).await;
+                    }
+                    other => return other,
                 }
-                other => return other,
             }
-        }
+        })
     }
 }

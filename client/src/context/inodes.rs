@@ -4,6 +4,7 @@ use super::RequestContext;
 use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::task::BoxFuture;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, CloneRange, Op, OpReply, Read, ReadReply, SetAttr};
 
@@ -45,39 +46,42 @@ impl RequestContext {
     }
 
     /// Clones as much of a range as one mutation allows, and returns the length cloned.
-    pub async fn clone_range(
+    #[inline(never)]
+    pub fn clone_range(
         &self,
         (from, from_offset): (InodeId, u64),
         (to, to_offset): (InodeId, u64),
         len: u64,
-    ) -> Result<(u64, Option<Attr>)> {
-        if from.shard() != to.shard() {
-            let text = format!(
-                "files in shards {} and {} cannot share chunks: copy the data instead",
-                from.shard(),
-                to.shard()
-            );
-            return Err(Error::new(Code::CrossDevice, text));
-        }
-        let size = self.stat_inode(from).await?.size;
-        let mut len = len.min(size.saturating_sub(from_offset));
-        while len > 0 {
-            let range = CloneRange {
-                view: self.view(),
-                from,
-                from_offset: FileOffset(from_offset),
-                len,
-                to,
-                to_offset: FileOffset(to_offset),
-            };
-            match self.with_view(None).mutate(Op::Clone(range)).await {
-                Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
-                // The range has more extents than one mutation allows.
-                Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,
-                Err(error) => return Err(error),
+    ) -> BoxFuture<'_, Result<(u64, Option<Attr>)>> {
+        Box::pin(async move {
+            if from.shard() != to.shard() {
+                let text = format!(
+                    "files in shards {} and {} cannot share chunks: copy the data instead",
+                    from.shard(),
+                    to.shard()
+                );
+                return Err(Error::new(Code::CrossDevice, text));
             }
-        }
-        Ok((0, None))
+            let size = self.stat_inode(from).await?.size;
+            let mut len = len.min(size.saturating_sub(from_offset));
+            while len > 0 {
+                let range = CloneRange {
+                    view: self.view(),
+                    from,
+                    from_offset: FileOffset(from_offset),
+                    len,
+                    to,
+                    to_offset: FileOffset(to_offset),
+                };
+                match self.with_view(None).mutate(Op::Clone(range)).await {
+                    Ok(reply) => return Ok((len, Some(attr_of(reply)?))),
+                    // The range has more extents than one mutation allows.
+                    Err(error) if error.code == Code::TooBig && len > 1 => len /= 2,
+                    Err(error) => return Err(error),
+                }
+            }
+            Ok((0, None))
+        })
     }
 
     /// Checks access to an inode (`want` holds access(2) bits), and returns its attributes and an open-file token.

@@ -3,14 +3,13 @@
 //! fails.
 
 use super::RequestContext;
-use crate::meta::cache::BoxFuture;
 use crate::meta::locks::{InUse, Locker};
 use crate::meta::tokens::Credentials;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::locks::LockKind;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{Attr, Expectation, Lock, Op, OpReply};
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -28,100 +27,110 @@ const AT_ONCE: usize = 500;
 /// Lets the file layer fail an open file whose locks could not be reacquired.
 pub(crate) trait LockLossHandler: Send + Sync {
     /// Looks up the files that are open for `inode` at the time of the call, and returns a future that fails them with `why`.
-    fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static>;
+    fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static, ()>;
 }
 
 impl RequestContext {
     /// Acquires a lock in the session that holds the file's other locks.
-    pub(crate) async fn acquire_lock(
-        &self,
-        locked: &InUse,
+    #[inline(never)]
+    pub(crate) fn acquire_lock<'a>(
+        &'a self,
+        locked: &'a InUse,
         lock: Lock,
         waits: bool,
-    ) -> Result<Attr> {
-        let deadline = self.meta_deadline();
-        let tokens = self.tokens.all();
-        let locker = Locker {
-            act_as: self.act_as.clone(),
-            tokens: self.tokens.clone(),
-        };
-        let sessions = self.shared.sessions_of(locked.inode());
-        let _turn = locked.turn().await;
-        loop {
-            let only = self.lock_session_in_turn(locked, deadline).await?;
-            let inode = locked.inode();
-            let op = Op::Lock { inode, lock, waits };
-            let caller = self.credentials(&tokens);
-            let done = sessions.mutate_in(only, caller, op, deadline);
-            match done.await {
-                Ok((session, OpReply::Attr(attr))) => {
-                    locked.handle_locked(session, lock, attr.data_version);
-                    locked.set_locker(&lock, locker);
-                    return Ok(attr);
-                }
-                Ok(_) => return Err(unexpected("attributes")),
-                Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
-                    if let (Code::UnknownOutcome, Some(session)) = (error.code, sessions.current())
-                    {
-                        // The lock may have been granted. Record it, so that the next close releases it.
-                        locked.handle_doubted(session, lock);
+    ) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let deadline = self.meta_deadline();
+            let tokens = self.tokens.all();
+            let locker = Locker {
+                act_as: self.act_as.clone(),
+                tokens: self.tokens.clone(),
+            };
+            let sessions = self.shared.sessions_of(locked.inode());
+            let _turn = locked.turn().await;
+            loop {
+                let only = self.lock_session_in_turn(locked, deadline).await?;
+                let inode = locked.inode();
+                let op = Op::Lock { inode, lock, waits };
+                let caller = self.credentials(&tokens);
+                let done = sessions.mutate_in(only, caller, op, deadline);
+                match done.await {
+                    Ok((session, OpReply::Attr(attr))) => {
+                        locked.handle_locked(session, lock, attr.data_version);
                         locked.set_locker(&lock, locker);
+                        return Ok(attr);
                     }
-                    return Err(error);
+                    Ok(_) => return Err(unexpected("attributes")),
+                    Err(error) if !is_session_gone(&error) || Instant::now() >= deadline => {
+                        if let (Code::UnknownOutcome, Some(session)) =
+                            (error.code, sessions.current())
+                        {
+                            // The lock may have been granted. Record it, so that the next close releases it.
+                            locked.handle_doubted(session, lock);
+                            locked.set_locker(&lock, locker);
+                        }
+                        return Err(error);
+                    }
+                    // Any lock that was granted ended with the session: retry.
+                    Err(_) => {}
                 }
-                // Any lock that was granted ended with the session: retry.
-                Err(_) => {}
             }
-        }
+        })
     }
 
     /// Releases a range of locks, unless their session has already ended.
-    pub(crate) async fn release_lock(
-        &self,
-        locked: &InUse,
+    #[inline(never)]
+    pub(crate) fn release_lock<'a>(
+        &'a self,
+        locked: &'a InUse,
         kind: LockKind,
         owner: LockOwner,
         range: Range<u64>,
-    ) -> Result<()> {
-        let _turn = locked.turn().await;
-        let Some(session) = locked.holds(kind, owner) else {
-            return Ok(());
-        };
-        let op = Op::Unlock {
-            inode: locked.inode(),
-            kind,
-            owner,
-            start: range.start,
-            end: range.end,
-        };
-        let deadline = self.meta_deadline();
-        let sessions = self.shared.sessions_of(locked.inode());
-        let done = sessions.mutate_in(Some(session), None, op, deadline);
-        match done.await {
-            Ok(_) => {}
-            // The lock ended with the session.
-            Err(error) if is_session_gone(&error) => {}
-            Err(error) => return Err(error),
-        }
-        locked.handle_unlocked(kind, owner, &range);
-        Ok(())
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let _turn = locked.turn().await;
+            let Some(session) = locked.holds(kind, owner) else {
+                return Ok(());
+            };
+            let op = Op::Unlock {
+                inode: locked.inode(),
+                kind,
+                owner,
+                start: range.start,
+                end: range.end,
+            };
+            let deadline = self.meta_deadline();
+            let sessions = self.shared.sessions_of(locked.inode());
+            let done = sessions.mutate_in(Some(session), None, op, deadline);
+            match done.await {
+                Ok(_) => {}
+                // The lock ended with the session.
+                Err(error) if is_session_gone(&error) => {}
+                Err(error) => return Err(error),
+            }
+            locked.handle_unlocked(kind, owner, &range);
+            Ok(())
+        })
     }
 
     /// Returns the session that holds a file's locks, after reacquiring them if necessary, or `None` if there are no
     /// locks.
-    pub(crate) async fn lock_session(
-        &self,
-        locked: &InUse,
+    #[inline(never)]
+    pub(crate) fn lock_session<'a>(
+        &'a self,
+        locked: &'a InUse,
         deadline: Instant,
-    ) -> Result<Option<SessionId>> {
-        let sessions = self.shared.sessions_of(locked.inode());
-        match locked.session()? {
-            Some(session) if sessions.current() != Some(session) => {
-                let _turn = locked.turn().await;
-                self.lock_session_in_turn(locked, deadline).await
+    ) -> BoxFuture<'a, Result<Option<SessionId>>> {
+        Box::pin(async move {
+            let sessions = self.shared.sessions_of(locked.inode());
+            match locked.session()? {
+                Some(session) if sessions.current() != Some(session) => {
+                    let _turn = locked.turn().await;
+                    self.lock_session_in_turn(locked, deadline).await
+                }
+                session => Ok(session),
             }
-            session => Ok(session),
-        }
+        })
     }
 
     /// Like `lock_session`, for a caller that already holds the file's turn.

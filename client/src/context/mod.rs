@@ -22,6 +22,7 @@ use crate::meta::tokens::{Credentials, OpenFileTokens};
 use crate::meta::{MetaLink, expect_reply};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId, Version};
+use quarry_common::task::BoxFuture;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Caller, MetaBody, MetaReply, Op, OpReply, Read, ReadReply, View};
 use std::sync::Arc;
@@ -159,18 +160,21 @@ impl RequestContext {
 
     /// Applies a mutation exactly once, and only in session `only` if that is given. `SessionLost` means that the given
     /// session has ended and the mutation was not applied.
-    pub async fn mutate_in(&self, only: Option<SessionId>, op: Op) -> Result<OpReply> {
-        self.check_writable()?;
-        let shard = only.map_or_else(|| shard_of(&op), SessionId::shard);
-        let sessions = &self.shared.shards.enter(shard).await.sessions;
-        let opened = self.tokens.all();
-        let caller = self.credentials(&opened);
-        let written = written_by(&op);
-        if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
-            return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
-        }
-        let done = sessions.mutate_in(only, caller, op, self.meta_deadline());
-        Ok(done.await?.1)
+    #[inline(never)]
+    pub fn mutate_in(&self, only: Option<SessionId>, op: Op) -> BoxFuture<'_, Result<OpReply>> {
+        Box::pin(async move {
+            self.check_writable()?;
+            let shard = only.map_or_else(|| shard_of(&op), SessionId::shard);
+            let sessions = &self.shared.shards.enter(shard).await.sessions;
+            let opened = self.tokens.all();
+            let caller = self.credentials(&opened);
+            let written = written_by(&op);
+            if let Some(locked) = written.and_then(|inode| self.shared.locks.find(inode)) {
+                return Box::pin(self.mutate_locked(&locked, only, caller, op)).await;
+            }
+            let done = sessions.mutate_in(only, caller, op, self.meta_deadline());
+            Ok(done.await?.1)
+        })
     }
 }
 

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, ShardId};
 use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
@@ -198,34 +199,37 @@ impl Assembler {
     ///
     /// # Errors
     /// `FileTooBig`, or the failure of an earlier range.
-    pub async fn write(&mut self, mut offset: u64, mut bytes: Bytes) -> Result<()> {
-        if offset.saturating_add(bytes.len() as u64) > FILE_LEN_MAX {
-            return Err(Error::new(
-                Code::FileTooBig,
-                "the file would exceed the maximum file size",
-            ));
-        }
-        while !bytes.is_empty() {
-            let stride = u64::from(CHUNK_LEN_MAX);
-            let continues = self
-                .current
-                .as_ref()
-                .is_some_and(|current| current.base + current.len == offset);
-            if !continues || offset.is_multiple_of(stride) {
-                self.end_range().await?;
+    #[inline(never)]
+    pub fn write(&mut self, mut offset: u64, mut bytes: Bytes) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            if offset.saturating_add(bytes.len() as u64) > FILE_LEN_MAX {
+                return Err(Error::new(
+                    Code::FileTooBig,
+                    "the file would exceed the maximum file size",
+                ));
             }
-            let room = stride - offset % stride;
-            let piece = bytes.split_to(room.min(bytes.len() as u64) as usize);
-            let current = self.current.get_or_insert_with(|| Current {
-                base: offset,
-                len: 0,
-                inline: Vec::new(),
-                writer: None,
-            });
-            offset += piece.len() as u64;
-            current.write(&self.link, self.shard, piece).await;
-        }
-        Ok(())
+            while !bytes.is_empty() {
+                let stride = u64::from(CHUNK_LEN_MAX);
+                let continues = self
+                    .current
+                    .as_ref()
+                    .is_some_and(|current| current.base + current.len == offset);
+                if !continues || offset.is_multiple_of(stride) {
+                    self.end_range().await?;
+                }
+                let room = stride - offset % stride;
+                let piece = bytes.split_to(room.min(bytes.len() as u64) as usize);
+                let current = self.current.get_or_insert_with(|| Current {
+                    base: offset,
+                    len: 0,
+                    inline: Vec::new(),
+                    writer: None,
+                });
+                offset += piece.len() as u64;
+                current.write(&self.link, self.shard, piece).await;
+            }
+            Ok(())
+        })
     }
 
     /// Like [`Assembler::write`], but lets a short write share a chunk with others. Its extent is collected out of
@@ -333,11 +337,14 @@ impl Assembler {
     ///
     /// # Errors
     /// The failure of any range. The other ranges are then lost too.
-    pub async fn take(&mut self) -> Result<Vec<Written>> {
-        self.end_pack().await?;
-        self.end_range().await?;
-        self.settle(0, 0).await?;
-        Ok(self.take_done())
+    #[inline(never)]
+    pub fn take(&mut self) -> BoxFuture<'_, Result<Vec<Written>>> {
+        Box::pin(async move {
+            self.end_pack().await?;
+            self.end_range().await?;
+            self.settle(0, 0).await?;
+            Ok(self.take_done())
+        })
     }
 }
 

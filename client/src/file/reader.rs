@@ -14,7 +14,7 @@ use bytes::{Bytes, BytesMut};
 use quarry_common::erasure::Scheme;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::{Arc, Mutex};
@@ -140,23 +140,26 @@ impl Reader {
         let cached = self.cache().find(offset);
         match cached.filter(|window| window.covers(&self.context, self.inode, offset)) {
             Some(window) => Ok(window),
-            None => Box::pin(self.fetch_window(offset, len)).await,
+            None => self.fetch_window(offset, len).await,
         }
     }
 
-    async fn fetch_window(&self, offset: u64, len: u64) -> Result<Arc<Window>> {
-        let (ahead, invalidations) = {
-            let cache = self.cache();
-            (cache.ahead(), cache.invalidations())
-        };
-        let fetched = Window::fetch(&self.context, self.inode, offset, len.max(ahead)).await;
-        let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
-        let mut cache = self.cache();
-        cache.insert(fetched.clone(), invalidations);
-        if cache.is_large() {
-            drop_later(&self.window, &fetched);
-        }
-        Ok(fetched)
+    #[inline(never)]
+    fn fetch_window(&self, offset: u64, len: u64) -> BoxFuture<'_, Result<Arc<Window>>> {
+        Box::pin(async move {
+            let (ahead, invalidations) = {
+                let cache = self.cache();
+                (cache.ahead(), cache.invalidations())
+            };
+            let fetched = Window::fetch(&self.context, self.inode, offset, len.max(ahead)).await;
+            let fetched = Arc::new(fetched.map_err(|error| error.context(&self.name))?);
+            let mut cache = self.cache();
+            cache.insert(fetched.clone(), invalidations);
+            if cache.is_large() {
+                drop_later(&self.window, &fetched);
+            }
+            Ok(fetched)
+        })
     }
 
     /// Returns the length of the file in bytes.
@@ -190,55 +193,58 @@ impl Reader {
         }
     }
 
-    async fn load(self: Arc<Self>, offset: u64, segment: Segment) -> Result<Loaded> {
-        let mut range = match segment {
-            Segment::Hole(len) => return Ok(Loaded::Zeros(len)),
-            Segment::Inline(bytes) => return Ok(Loaded::Data(vec![bytes])),
-            Segment::Chunk(range) => range,
-        };
-        let data = &self.context.shared.data;
-        let (mut refusals, mut moves) = (Refusals::new(), 0);
-        while moves < 3 {
-            let error = match data.fetch(&self.name, &range).await {
-                Ok(pieces) => return Ok(Loaded::Data(pieces)),
-                Err(error) => error,
+    #[inline(never)]
+    fn load(self: Arc<Self>, offset: u64, segment: Segment) -> BoxFuture<'static, Result<Loaded>> {
+        Box::pin(async move {
+            let mut range = match segment {
+                Segment::Hole(len) => return Ok(Loaded::Zeros(len)),
+                Segment::Inline(bytes) => return Ok(Loaded::Data(vec![bytes])),
+                Segment::Chunk(range) => range,
             };
-            let is_lost = match error.code {
-                // The capability or its key has expired. Fresh extents carry new ones.
-                Code::BadCapability => match refusals.handle(Instant::now()) {
-                    Some(pause) => {
-                        tokio::time::sleep(pause).await;
-                        false
+            let data = &self.context.shared.data;
+            let (mut refusals, mut moves) = (Refusals::new(), 0);
+            while moves < 3 {
+                let error = match data.fetch(&self.name, &range).await {
+                    Ok(pieces) => return Ok(Loaded::Data(pieces)),
+                    Err(error) => error,
+                };
+                let is_lost = match error.code {
+                    // The capability or its key has expired. Fresh extents carry new ones.
+                    Code::BadCapability => match refusals.handle(Instant::now()) {
+                        Some(pause) => {
+                            tokio::time::sleep(pause).await;
+                            false
+                        }
+                        None => return Err(error.context(&self.name)),
+                    },
+                    // Extent merging or a conversion may have moved the data to another chunk and deleted this one.
+                    Code::Io => true,
+                    _ => return Err(error),
+                };
+                moves += u32::from(is_lost);
+                self.forget();
+                // A window that another read has just cached might end within the range.
+                let len = u64::from(range.len);
+                let again = match self.fetch_window(offset, len).await {
+                    Err(_) if is_lost => return Err(error),
+                    again => again?.at(offset, len),
+                };
+                match again {
+                    Some(Segment::Chunk(again))
+                        if is_lost && (again.pool, again.chunk) == (range.pool, range.chunk) =>
+                    {
+                        return Err(error);
                     }
-                    None => return Err(error.context(&self.name)),
-                },
-                // Extent merging or a conversion may have moved the data to another chunk and deleted this one.
-                Code::Io => true,
-                _ => return Err(error),
-            };
-            moves += u32::from(is_lost);
-            self.forget();
-            // A window that another read has just cached might end within the range.
-            let len = u64::from(range.len);
-            let again = match Box::pin(self.fetch_window(offset, len)).await {
-                Err(_) if is_lost => return Err(error),
-                again => again?.at(offset, len),
-            };
-            match again {
-                Some(Segment::Chunk(again))
-                    if is_lost && (again.pool, again.chunk) == (range.pool, range.chunk) =>
-                {
-                    return Err(error);
+                    Some(Segment::Chunk(again)) if again.len == range.len => range = again,
+                    _ => break,
                 }
-                Some(Segment::Chunk(again)) if again.len == range.len => range = again,
-                _ => break,
             }
-        }
-        let text = format!(
-            "{}: the file was modified while it was being read",
-            self.name
-        );
-        Err(Error::new(Code::Stale, text))
+            let text = format!(
+                "{}: the file was modified while it was being read",
+                self.name
+            );
+            Err(Error::new(Code::Stale, text))
+        })
     }
 
     /// Reads up to `len` bytes at `offset`. The result is shorter only at the end of the file.
@@ -345,41 +351,45 @@ impl SequentialReader {
         }
     }
 
-    async fn read_ahead(&mut self) -> Result<()> {
-        while !self.rest.is_empty() && self.in_flight_len < self.window.limit() {
-            let offset = self.rest.start;
-            let left = self.rest.end - offset;
-            let Some(segment) = self.reader.segment(offset, left).await? else {
-                // The end of the file.
-                self.rest.end = offset;
-                break;
-            };
-            let (len, held_len, in_flight) = match segment {
-                // A hole takes no memory, whatever its length.
-                Segment::Hole(len) => (len, 0, ReadAhead::Here(Loaded::Zeros(len))),
-                Segment::Inline(bytes) => {
-                    let len = bytes.len() as u64;
-                    (len, len, ReadAhead::Here(Loaded::Data(vec![bytes])))
-                }
-                Segment::Chunk(mut range) => {
-                    let scheme = scheme_of(&self.reader.context.shared.data.map.get(), range.pool);
-                    range.len = range.len.min(unit_len(scheme, range.offset));
-                    let len = u64::from(range.len);
-                    let segment = Segment::Chunk(range);
-                    if len == left && self.in_flight.is_empty() {
-                        (len, len, ReadAhead::Last(offset, segment))
-                    } else {
-                        let load = task::spawn(self.reader.clone().load(offset, segment));
-                        (len, len, ReadAhead::Loading(AbortOnDropHandle::new(load)))
+    #[inline(never)]
+    fn read_ahead(&mut self) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            while !self.rest.is_empty() && self.in_flight_len < self.window.limit() {
+                let offset = self.rest.start;
+                let left = self.rest.end - offset;
+                let Some(segment) = self.reader.segment(offset, left).await? else {
+                    // The end of the file.
+                    self.rest.end = offset;
+                    break;
+                };
+                let (len, held_len, in_flight) = match segment {
+                    // A hole takes no memory, whatever its length.
+                    Segment::Hole(len) => (len, 0, ReadAhead::Here(Loaded::Zeros(len))),
+                    Segment::Inline(bytes) => {
+                        let len = bytes.len() as u64;
+                        (len, len, ReadAhead::Here(Loaded::Data(vec![bytes])))
                     }
-                }
-            };
-            self.rest.start += len;
-            let cost = held_len.max(PIECE_COST_MIN);
-            self.in_flight_len += cost;
-            self.in_flight.push_back((cost, in_flight));
-        }
-        Ok(())
+                    Segment::Chunk(mut range) => {
+                        let scheme =
+                            scheme_of(&self.reader.context.shared.data.map.get(), range.pool);
+                        range.len = range.len.min(unit_len(scheme, range.offset));
+                        let len = u64::from(range.len);
+                        let segment = Segment::Chunk(range);
+                        if len == left && self.in_flight.is_empty() {
+                            (len, len, ReadAhead::Last(offset, segment))
+                        } else {
+                            let load = task::spawn(self.reader.clone().load(offset, segment));
+                            (len, len, ReadAhead::Loading(AbortOnDropHandle::new(load)))
+                        }
+                    }
+                };
+                self.rest.start += len;
+                let cost = held_len.max(PIECE_COST_MIN);
+                self.in_flight_len += cost;
+                self.in_flight.push_back((cost, in_flight));
+            }
+            Ok(())
+        })
     }
 
     /// Returns the next piece, or `None` at the end.
@@ -398,7 +408,7 @@ impl SequentialReader {
             let loaded = match in_flight {
                 ReadAhead::Here(loaded) => loaded,
                 ReadAhead::Last(offset, segment) => {
-                    Box::pin(self.reader.clone().load(offset, segment)).await?
+                    self.reader.clone().load(offset, segment).await?
                 }
                 ReadAhead::Loading(load) => load
                     .await

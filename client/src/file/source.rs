@@ -3,6 +3,7 @@
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::BLOCK_LEN;
+use quarry_common::task::BoxFuture;
 use std::collections::VecDeque;
 use std::future::Future;
 use tokio::io::{AsyncRead, AsyncReadExt};
@@ -26,6 +27,30 @@ pub enum Piece {
 pub trait Source: Send {
     /// Returns the next piece, or `None` at the end.
     fn next(&mut self) -> impl Future<Output = Result<Option<Piece>>> + Send;
+}
+
+/// The dyn-compatible form of [`Source`].
+trait DynSource: Send {
+    fn next_boxed(&mut self) -> BoxFuture<'_, Result<Option<Piece>>>;
+}
+
+impl<S: Source> DynSource for S {
+    fn next_boxed(&mut self) -> BoxFuture<'_, Result<Option<Piece>>> {
+        Box::pin(self.next())
+    }
+}
+
+/// A [`Source`] of any type, so that the code of an upload is compiled once.
+pub(crate) struct BoxedSource<'a>(Box<dyn DynSource + 'a>);
+
+impl<'a> BoxedSource<'a> {
+    pub(crate) fn new(source: impl Source + 'a) -> BoxedSource<'a> {
+        BoxedSource(Box::new(source))
+    }
+
+    pub(crate) fn next(&mut self) -> BoxFuture<'_, Result<Option<Piece>>> {
+        self.0.next_boxed()
+    }
 }
 
 /// Splits block-aligned data into literal data and runs of zero blocks. A partial block counts as data.

@@ -4,6 +4,7 @@
 use crate::meta::shards::Shards;
 use quarry_common::ids::InodeId;
 use quarry_common::limits::ACCESSED_MAX;
+use quarry_common::task::BoxFuture;
 use quarry_common::time::{Nanos, read_counts};
 use quarry_common::wire::meta::{Attr, Caller, MetaBody};
 use std::collections::HashMap;
@@ -106,48 +107,51 @@ impl AccessTimes {
     }
 
     /// Sends the recorded access times to the leaders. A failure is only logged, and ends the flush for its shard.
-    pub async fn flush(&self, shards: &Shards) {
-        let mut all: Vec<_> = {
-            let recorded = self.lock();
-            let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
-            new.map(|(inode, recorded)| (recorded.act_as.clone(), (*inode, recorded.at)))
-                .collect()
-        };
-        all.sort_by_key(|(act_as, (inode, _))| {
-            (inode.shard(), act_as.as_ref().map(|caller| caller.uid.0))
-        });
-        let by_user = all.chunk_by(|(one, (of_one, _)), (other, (of_other, _))| {
-            one == other && of_one.shard() == of_other.shard()
-        });
-        let batches: Vec<_> = by_user
-            .flat_map(|reads| reads.chunks(ACCESSED_MAX))
-            .collect();
-        let mut failed = None;
-        for some in batches {
-            let (act_as, (first, _)) = &some[0];
-            let shard = first.shard();
-            if failed == Some(shard) {
-                continue;
-            }
-            let body = MetaBody::Accessed(some.iter().map(|(_, read)| *read).collect());
-            let meta = &shards.get(shard).meta;
-            let flushed = meta
-                .call(act_as.as_deref(), body, Instant::now() + FLUSH_TIMEOUT)
-                .await;
-            let mut recorded = self.lock();
-            for (_, (inode, at)) in some {
-                if let Some(recorded) = recorded
-                    .get_mut(inode)
-                    .filter(|recorded| recorded.at == *at)
-                {
-                    recorded.is_flushed = true;
+    #[inline(never)]
+    pub fn flush<'a>(&'a self, shards: &'a Shards) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut all: Vec<_> = {
+                let recorded = self.lock();
+                let new = recorded.iter().filter(|(_, recorded)| !recorded.is_flushed);
+                new.map(|(inode, recorded)| (recorded.act_as.clone(), (*inode, recorded.at)))
+                    .collect()
+            };
+            all.sort_by_key(|(act_as, (inode, _))| {
+                (inode.shard(), act_as.as_ref().map(|caller| caller.uid.0))
+            });
+            let by_user = all.chunk_by(|(one, (of_one, _)), (other, (of_other, _))| {
+                one == other && of_one.shard() == of_other.shard()
+            });
+            let batches: Vec<_> = by_user
+                .flat_map(|reads| reads.chunks(ACCESSED_MAX))
+                .collect();
+            let mut failed = None;
+            for some in batches {
+                let (act_as, (first, _)) = &some[0];
+                let shard = first.shard();
+                if failed == Some(shard) {
+                    continue;
+                }
+                let body = MetaBody::Accessed(some.iter().map(|(_, read)| *read).collect());
+                let meta = &shards.get(shard).meta;
+                let flushed = meta
+                    .call(act_as.as_deref(), body, Instant::now() + FLUSH_TIMEOUT)
+                    .await;
+                let mut recorded = self.lock();
+                for (_, (inode, at)) in some {
+                    if let Some(recorded) = recorded
+                        .get_mut(inode)
+                        .filter(|recorded| recorded.at == *at)
+                    {
+                        recorded.is_flushed = true;
+                    }
+                }
+                drop(recorded);
+                if let Err(error) = flushed {
+                    tracing::debug!(%shard, %error, "cannot send access times: some are lost");
+                    failed = Some(shard);
                 }
             }
-            drop(recorded);
-            if let Err(error) = flushed {
-                tracing::debug!(%shard, %error, "cannot send access times: some are lost");
-                failed = Some(shard);
-            }
-        }
+        })
     }
 }

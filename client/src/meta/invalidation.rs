@@ -6,7 +6,7 @@ use super::cache::{InvalidationHandler, Phase, SharedCache};
 use crate::transport::{InvalidationStream, Peer};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::{INVALIDATION_LEASE, INVALIDATION_PING_INTERVAL};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{Push, PushReply};
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -97,9 +97,12 @@ pub(crate) async fn resume(cache: &SharedCache) {
 }
 
 /// Like [`resume`], but [`is_running`] holds afterwards even if the stream is still being opened.
-pub(crate) async fn resume_once(cache: &SharedCache) {
-    resume(cache).await;
-    advance(cache, Phase::Resuming, Phase::Running);
+#[inline(never)]
+pub(crate) fn resume_once(cache: &SharedCache) -> BoxFuture<'_, ()> {
+    Box::pin(async move {
+        resume(cache).await;
+        advance(cache, Phase::Resuming, Phase::Running);
+    })
 }
 
 /// Whether the stream is open, or is being reopened after a failure.

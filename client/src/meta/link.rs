@@ -13,6 +13,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::limits::{LOCK_WAIT, REQUESTS_IN_FLIGHT_MAX};
 use quarry_common::retry::{Backoff, LeaderTracker, redirect_target};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{MetaAnswer, MetaBody, MetaReply, MetaRequest};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -183,7 +184,7 @@ impl MetaLink {
         body: MetaBody,
         deadline: Instant,
     ) -> Result<MetaReply> {
-        self.call_with(credentials.into(), || body.clone(), deadline)
+        self.call_with(credentials.into(), &|| body.clone(), deadline)
             .await
     }
 
@@ -195,57 +196,60 @@ impl MetaLink {
     /// no metaserver was ever reached and other servers respond at their addresses. At the deadline:
     /// `UnknownOutcome` for a mutation that may have been applied, `Overloaded` if every attempt was refused
     /// as overloaded, and otherwise `Unreachable`.
-    pub async fn call_with(
-        &self,
-        credentials: Credentials<'_>,
-        body: impl Fn() -> MetaBody,
+    #[inline(never)]
+    pub fn call_with<'a>(
+        &'a self,
+        credentials: Credentials<'a>,
+        body: &'a (dyn Fn() -> MetaBody + Sync),
         deadline: Instant,
-    ) -> Result<MetaReply> {
-        let mut policy = RetryPolicy::new(Instant::now(), deadline);
-        let (mut backoff, mut overload_backoff) = (BACKOFF, OVERLOAD_BACKOFF);
-        let mut first = Some(body());
-        let _place = match &first {
-            Some(MetaBody::Read(_) | MetaBody::Mutate { .. } | MetaBody::WaitForLock(_)) => {
-                Some(self.enter_window(deadline).await?)
-            }
-            _ => None,
-        };
-        let mut pending = self.cache.begin_request();
-        loop {
-            let request = MetaRequest {
-                shard: self.shard,
-                seen: self.seen(),
-                act_as: credentials.act_as.cloned(),
-                opened: credentials.opened.to_vec(),
-                body: first.take().unwrap_or_else(&body),
-            };
-            let peer = self.leader();
-            let sent_at = Instant::now();
-            let timeout = policy.attempt_timeout(sent_at);
-            let (replied, error) = match self.attempt(&peer, &request, timeout, &mut pending).await
-            {
-                Ok(Ok(reply)) => return Ok(reply),
-                Ok(Err(error)) => (true, error),
-                Err(error) => (false, error),
-            };
-            let attempt = Attempt {
-                server: peer.server,
-                error: &error,
-                replied,
-                duration: sent_at.elapsed(),
-                is_mutation: matches!(request.body, MetaBody::Mutate { .. }),
-            };
-            match self.handle_failure(&mut policy, &peer, &attempt) {
-                Step::RetryNow => {}
-                Step::BackOff if error.code == Code::Overloaded => {
-                    overload_backoff.wait(deadline).await;
+    ) -> BoxFuture<'a, Result<MetaReply>> {
+        Box::pin(async move {
+            let mut policy = RetryPolicy::new(Instant::now(), deadline);
+            let (mut backoff, mut overload_backoff) = (BACKOFF, OVERLOAD_BACKOFF);
+            let mut first = Some(body());
+            let _place = match &first {
+                Some(MetaBody::Read(_) | MetaBody::Mutate { .. } | MetaBody::WaitForLock(_)) => {
+                    Some(self.enter_window(deadline).await?)
                 }
-                Step::BackOff => backoff.wait(deadline).await,
-                Step::GiveUp(failure) => {
-                    return Err(Box::pin(self.explain(failure, &policy, &peer, error)).await);
+                _ => None,
+            };
+            let mut pending = self.cache.begin_request();
+            loop {
+                let request = MetaRequest {
+                    shard: self.shard,
+                    seen: self.seen(),
+                    act_as: credentials.act_as.cloned(),
+                    opened: credentials.opened.to_vec(),
+                    body: first.take().unwrap_or_else(body),
+                };
+                let peer = self.leader();
+                let sent_at = Instant::now();
+                let timeout = policy.attempt_timeout(sent_at);
+                let (replied, error) =
+                    match self.attempt(&peer, &request, timeout, &mut pending).await {
+                        Ok(Ok(reply)) => return Ok(reply),
+                        Ok(Err(error)) => (true, error),
+                        Err(error) => (false, error),
+                    };
+                let attempt = Attempt {
+                    server: peer.server,
+                    error: &error,
+                    replied,
+                    duration: sent_at.elapsed(),
+                    is_mutation: matches!(request.body, MetaBody::Mutate { .. }),
+                };
+                match self.handle_failure(&mut policy, &peer, &attempt) {
+                    Step::RetryNow => {}
+                    Step::BackOff if error.code == Code::Overloaded => {
+                        overload_backoff.wait(deadline).await;
+                    }
+                    Step::BackOff => backoff.wait(deadline).await,
+                    Step::GiveUp(failure) => {
+                        return Err(Box::pin(self.explain(failure, &policy, &peer, error)).await);
+                    }
                 }
             }
-        }
+        })
     }
 
     /// Waits for a place among the requests in flight. A request keeps it while it backs off.

@@ -4,6 +4,7 @@ use crate::meta::MetaLink;
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::Epoch;
 use quarry_common::map::ClusterMap;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{MetaBody, MetaReply};
 use std::sync::{Arc, RwLock};
 use std::time::Instant;
@@ -38,51 +39,54 @@ impl MapCache {
     ///
     /// # Errors
     /// Same as any metadata request.
-    pub async fn fetch(
-        &self,
-        meta: &MetaLink,
+    #[inline(never)]
+    pub fn fetch<'a>(
+        &'a self,
+        meta: &'a MetaLink,
         wanted: Option<Epoch>,
         deadline: Instant,
-    ) -> Result<Arc<ClusterMap>> {
-        let asked_at = self.get().epoch;
-        let _one = self
-            .fetching
-            .acquire()
-            .await
-            .expect("the semaphore is never closed");
-        let have = self.get();
-        let brought = match wanted {
-            Some(wanted) => have.epoch >= wanted,
-            None => have.epoch > asked_at,
-        };
-        if brought {
-            return Ok(have);
-        }
-        let mut map = ClusterMap::clone(&have);
-        let since = map.epoch;
-        let (mut from, mut epoch) = (None, None);
-        loop {
-            let body = MetaBody::Map { since, from };
-            let MetaReply::Map(update) = meta.call(None, body, deadline).await? else {
-                return Err(crate::meta::unexpected("the cluster map"));
+    ) -> BoxFuture<'a, Result<Arc<ClusterMap>>> {
+        Box::pin(async move {
+            let asked_at = self.get().epoch;
+            let _one = self
+                .fetching
+                .acquire()
+                .await
+                .expect("the semaphore is never closed");
+            let have = self.get();
+            let brought = match wanted {
+                Some(wanted) => have.epoch >= wanted,
+                None => have.epoch > asked_at,
             };
-            if update.next.is_some() && update.next <= from {
-                return Err(Error::malformed(
-                    "the pages of the cluster map arrived out of order",
-                ));
+            if brought {
+                return Ok(have);
             }
-            from = update.next;
-            // A later page may come from a newer map than the first. Keeping the first epoch makes the next fetch pick
-            // up changes to earlier rows.
-            epoch = epoch.or(Some(update.epoch));
-            map.apply(update)?;
-            if from.is_none() {
-                break;
+            let mut map = ClusterMap::clone(&have);
+            let since = map.epoch;
+            let (mut from, mut epoch) = (None, None);
+            loop {
+                let body = MetaBody::Map { since, from };
+                let MetaReply::Map(update) = meta.call(None, body, deadline).await? else {
+                    return Err(crate::meta::unexpected("the cluster map"));
+                };
+                if update.next.is_some() && update.next <= from {
+                    return Err(Error::malformed(
+                        "the pages of the cluster map arrived out of order",
+                    ));
+                }
+                from = update.next;
+                // A later page may come from a newer map than the first. Keeping the first epoch makes the next fetch pick
+                // up changes to earlier rows.
+                epoch = epoch.or(Some(update.epoch));
+                map.apply(update)?;
+                if from.is_none() {
+                    break;
+                }
             }
-        }
-        map.epoch = epoch.unwrap_or(since);
-        let map = Arc::new(map);
-        *self.current.write().expect("no holder of this lock panics") = map.clone();
-        Ok(map)
+            map.epoch = epoch.unwrap_or(since);
+            let map = Arc::new(map);
+            *self.current.write().expect("no holder of this lock panics") = map.clone();
+            Ok(map)
+        })
     }
 }

@@ -5,6 +5,7 @@ use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::retry::{LeaderTracker, Learned, redirect_target};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{
     AdminOp, Members, MetaBody, MetaReply, MetaRequest, no_leader_reason,
@@ -97,44 +98,54 @@ impl Diagnosis {
 
     /// Like [`Diagnosis::of`], over a custom transport and starting from `servers`.
     pub async fn over(transport: Arc<dyn Transport>, servers: Vec<Peer>) -> Diagnosis {
-        let mut probes = JoinSet::new();
-        let mut known = LeaderTracker::default();
-        let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
-            if known.learn(peer.clone()) == Learned::Added {
-                let transport = Arc::clone(&transport);
-                probes.spawn(async move { ask(&*transport, peer).await });
+        Self::over_boxed(transport, servers).await
+    }
+
+    #[inline(never)]
+    fn over_boxed(
+        transport: Arc<dyn Transport>,
+        servers: Vec<Peer>,
+    ) -> BoxFuture<'static, Diagnosis> {
+        Box::pin(async move {
+            let mut probes = JoinSet::new();
+            let mut known = LeaderTracker::default();
+            let mut ask = |probes: &mut JoinSet<_>, peer: Peer| {
+                if known.learn(peer.clone()) == Learned::Added {
+                    let transport = Arc::clone(&transport);
+                    probes.spawn(async move { ask(&*transport, peer).await });
+                }
+            };
+            servers.into_iter().for_each(|peer| ask(&mut probes, peer));
+            let (mut found, mut obstacle) = (Vec::new(), None);
+            let mut newest = Members::default();
+            while let Some(answer) = probes.join_next().await {
+                // A panic ends the process.
+                let Ok(answer) = answer else { continue };
+                found.push(answer.result);
+                obstacle = obstacle.or(answer.obstacle);
+                let members = answer.members.voters.iter();
+                let members = members.map(|(server, address)| Peer {
+                    server: *server,
+                    address: address.clone(),
+                });
+                let named = members.chain(answer.leader);
+                named.for_each(|peer| ask(&mut probes, peer));
+                // A metaserver that has not joined the group yet reports no members.
+                if !answer.members.voters.is_empty() && answer.members.at >= newest.at {
+                    newest = answer.members;
+                }
             }
-        };
-        servers.into_iter().for_each(|peer| ask(&mut probes, peer));
-        let (mut found, mut obstacle) = (Vec::new(), None);
-        let mut newest = Members::default();
-        while let Some(answer) = probes.join_next().await {
-            // A panic ends the process.
-            let Ok(answer) = answer else { continue };
-            found.push(answer.result);
-            obstacle = obstacle.or(answer.obstacle);
-            let members = answer.members.voters.iter();
-            let members = members.map(|(server, address)| Peer {
-                server: *server,
-                address: address.clone(),
-            });
-            let named = members.chain(answer.leader);
-            named.for_each(|peer| ask(&mut probes, peer));
-            // A metaserver that has not joined the group yet reports no members.
-            if !answer.members.voters.is_empty() && answer.members.at >= newest.at {
-                newest = answer.members;
+            let votes = |id| newest.voters.iter().any(|(voter, _)| *voter == id);
+            for result in &mut found {
+                result.is_removed = !newest.voters.is_empty() && !votes(result.server);
             }
-        }
-        let votes = |id| newest.voters.iter().any(|(voter, _)| *voter == id);
-        for result in &mut found {
-            result.is_removed = !newest.voters.is_empty() && !votes(result.server);
-        }
-        found.sort_by_key(|result| result.server);
-        let probe = QuorumProbe(found);
-        Diagnosis {
-            obstacle: obstacle.filter(|_| !probe.has_leader()),
-            probe,
-        }
+            found.sort_by_key(|result| result.server);
+            let probe = QuorumProbe(found);
+            Diagnosis {
+                obstacle: obstacle.filter(|_| !probe.has_leader()),
+                probe,
+            }
+        })
     }
 
     /// The obstacle if one is known, and otherwise [`QuorumProbe::verdict`].

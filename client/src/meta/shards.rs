@@ -9,7 +9,7 @@ use crate::meta::{MetaLink, invalidation};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::SHARDS_MAX;
 use quarry_common::map::ClusterMap;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::mpsc;
@@ -126,7 +126,7 @@ impl Shards {
             && invalidation::is_wanted(&self.first.meta.cache)
         {
             shard.start_invalidations(handler);
-            Box::pin(invalidation::resume_once(&shard.meta.cache)).await;
+            invalidation::resume_once(&shard.meta.cache).await;
         }
         shard
     }
@@ -151,13 +151,16 @@ impl Shards {
     }
 
     /// Closes all sessions. A shard that is down does not delay the others.
-    pub async fn close_sessions(&self) {
-        let mut others = JoinSet::new();
-        for shard in self.used().skip(1) {
-            let sessions = shard.sessions.clone();
-            others.spawn(async move { sessions.close().await });
-        }
-        self.first.sessions.close().await;
-        while others.join_next().await.is_some() {}
+    #[inline(never)]
+    pub fn close_sessions(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let mut others = JoinSet::new();
+            for shard in self.used().skip(1) {
+                let sessions = shard.sessions.clone();
+                others.spawn(async move { sessions.close().await });
+            }
+            self.first.sessions.close().await;
+            while others.join_next().await.is_some() {}
+        })
     }
 }

@@ -11,6 +11,7 @@ use crate::meta::expect_reply;
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, ChunkOffset, FileOffset, InodeId, PoolId};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{
     Attr, ExtentSource, FileKind, Read, ReadReply, Snapshot, Touched, View,
 };
@@ -326,44 +327,55 @@ impl Client {
         older: &Snapshot,
         newer: Option<&Snapshot>,
     ) -> Result<Vec<Difference>> {
-        if let Some(newer) = newer.filter(|newer| newer.at < older.at) {
-            let text = format!(
-                "snapshot '{}' is older than '{}': name the older one first",
-                shown(&newer.name),
-                shown(&older.name)
-            );
-            return Err(Error::new(Code::Invalid, text));
-        }
-        let (mut inodes, mut names) = (BTreeSet::new(), BTreeSet::new());
-        let mut after = None;
-        loop {
-            let (touched, next) = self.touched(older, newer, after).await?;
-            for one in touched {
-                match one {
-                    Touched::Inode(inode) => drop(inodes.insert(inode)),
-                    Touched::Name(dir, name) => drop(names.insert((dir, name))),
+        self.diff_boxed(older, newer).await
+    }
+
+    #[inline(never)]
+    fn diff_boxed<'a>(
+        &'a self,
+        older: &'a Snapshot,
+        newer: Option<&'a Snapshot>,
+    ) -> BoxFuture<'a, Result<Vec<Difference>>> {
+        Box::pin(async move {
+            if let Some(newer) = newer.filter(|newer| newer.at < older.at) {
+                let text = format!(
+                    "snapshot '{}' is older than '{}': name the older one first",
+                    shown(&newer.name),
+                    shown(&older.name)
+                );
+                return Err(Error::new(Code::Invalid, text));
+            }
+            let (mut inodes, mut names) = (BTreeSet::new(), BTreeSet::new());
+            let mut after = None;
+            loop {
+                let (touched, next) = self.touched(older, newer, after).await?;
+                for one in touched {
+                    match one {
+                        Touched::Inode(inode) => drop(inodes.insert(inode)),
+                        Touched::Name(dir, name) => drop(names.insert((dir, name))),
+                    }
+                }
+                match next {
+                    Some(next) => after = Some(next),
+                    None => break,
                 }
             }
-            match next {
-                Some(next) => after = Some(next),
-                None => break,
-            }
-        }
-        let then = match newer {
-            Some(newer) => self.in_snapshot(newer, b"/"),
-            None => self.live(),
-        };
-        let side = |client| Side {
-            client,
-            dir: older.dir,
-        };
-        let comparison = Comparison {
-            old: side(self.in_snapshot(older, b"/")),
-            new: side(then),
-            found: BTreeMap::new(),
-            left: HashSet::new(),
-        };
-        comparison.run(inodes, &names).await
+            let then = match newer {
+                Some(newer) => self.in_snapshot(newer, b"/"),
+                None => self.live(),
+            };
+            let side = |client| Side {
+                client,
+                dir: older.dir,
+            };
+            let comparison = Comparison {
+                old: side(self.in_snapshot(older, b"/")),
+                new: side(then),
+                found: BTreeMap::new(),
+                left: HashSet::new(),
+            };
+            comparison.run(inodes, &names).await
+        })
     }
 }
 

@@ -6,7 +6,7 @@ use super::{Exclude, Location, top};
 use crate::client::namespace::not_found;
 use crate::client::namespace::walk::{Step, Walk};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::FileKind;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -76,49 +76,61 @@ pub async fn check(
     options: &CheckOptions,
     mut found: impl FnMut(CheckEvent<'_>) + Send,
 ) -> Result<CheckReport> {
-    let trees = Trees::new(source, target, options.exclude.clone())?;
-    let top = Box::pin(top::resolve(&trees)).await?;
-    if top.target.is_none() {
-        return Err(not_found(&top.place.path));
-    }
-    let checker = Arc::new(Checker {
-        trees,
-        size_only: options.size_only,
-        long_files: LongFiles::new(None),
-    });
-    let mut report = CheckReport::default();
-    let mut waiting: VecDeque<(Vec<u8>, Verdict)> = VecDeque::new();
-    let mut walk = Walk::new(Entries::new(0, vec![top]));
-    loop {
-        let step = walk.next().await;
-        let limit = if step.is_some() { JOBS } else { 0 };
-        while waiting.len() > limit
-            && let Some((path, verdict)) = waiting.pop_front()
-        {
-            record(&mut report, &path, verdict.wait().await, &mut found)?;
+    check_boxed(source, target, options, &mut found).await
+}
+
+#[inline(never)]
+fn check_boxed<'a>(
+    source: &'a Location,
+    target: &'a Location,
+    options: &'a CheckOptions,
+    found: &'a mut (dyn FnMut(CheckEvent<'_>) + Send),
+) -> BoxFuture<'a, Result<CheckReport>> {
+    Box::pin(async move {
+        let trees = Trees::new(source, target, options.exclude.clone())?;
+        let top = Box::pin(top::resolve(&trees)).await?;
+        if top.target.is_none() {
+            return Err(not_found(&top.place.path));
         }
-        let pair = match step {
-            Some(Step::Entry((_, pair))) if pair.source.is_some() || !options.one_way => pair,
-            Some(_) => continue,
-            None => return Ok(report),
-        };
-        let path = pair.path.clone();
-        let mismatch = by_attributes(&pair);
-        if mismatch.is_some() {
-            waiting.push_back((path.clone(), Verdict::Known(Ok(mismatch))));
-        }
-        let is_directory = pair.source_is_directory() || pair.target_is_directory();
-        if is_directory && !matches!(mismatch, Some(CheckMismatch::Kind(..))) {
-            match Box::pin(checker.trees.list(&pair)).await {
-                Ok(listed) => walk.enter(Entries::new(0, listed.pairs)),
-                Err(error) if error.code == Code::Unreachable => return Err(error),
-                Err(error) => waiting.push_back((path, Verdict::Known(Err(error)))),
+        let checker = Arc::new(Checker {
+            trees,
+            size_only: options.size_only,
+            long_files: LongFiles::new(None),
+        });
+        let mut report = CheckReport::default();
+        let mut waiting: VecDeque<(Vec<u8>, Verdict)> = VecDeque::new();
+        let mut walk = Walk::new(Entries::new(0, vec![top]));
+        loop {
+            let step = walk.next().await;
+            let limit = if step.is_some() { JOBS } else { 0 };
+            while waiting.len() > limit
+                && let Some((path, verdict)) = waiting.pop_front()
+            {
+                record(&mut report, &path, verdict.wait().await, found)?;
             }
-        } else if mismatch.is_none() {
-            let task = task::spawn(checker.clone().by_contents(pair));
-            waiting.push_back((path, Verdict::Pending(AbortOnDropHandle::new(task))));
+            let pair = match step {
+                Some(Step::Entry((_, pair))) if pair.source.is_some() || !options.one_way => pair,
+                Some(_) => continue,
+                None => return Ok(report),
+            };
+            let path = pair.path.clone();
+            let mismatch = by_attributes(&pair);
+            if mismatch.is_some() {
+                waiting.push_back((path.clone(), Verdict::Known(Ok(mismatch))));
+            }
+            let is_directory = pair.source_is_directory() || pair.target_is_directory();
+            if is_directory && !matches!(mismatch, Some(CheckMismatch::Kind(..))) {
+                match Box::pin(checker.trees.list(&pair)).await {
+                    Ok(listed) => walk.enter(Entries::new(0, listed.pairs)),
+                    Err(error) if error.code == Code::Unreachable => return Err(error),
+                    Err(error) => waiting.push_back((path, Verdict::Known(Err(error)))),
+                }
+            } else if mismatch.is_none() {
+                let task = task::spawn(checker.clone().by_contents(pair));
+                waiting.push_back((path, Verdict::Pending(AbortOnDropHandle::new(task))));
+            }
         }
-    }
+    })
 }
 
 enum Verdict {
@@ -141,7 +153,7 @@ fn record(
     report: &mut CheckReport,
     path: &[u8],
     verdict: Result<Option<CheckMismatch>>,
-    found: &mut impl FnMut(CheckEvent<'_>),
+    found: &mut dyn FnMut(CheckEvent<'_>),
 ) -> Result<()> {
     match verdict {
         Ok(None) => report.equal += 1,

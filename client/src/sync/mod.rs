@@ -20,6 +20,7 @@ use crate::client::Client;
 use crate::tree::Transfer;
 use pairs::Trees;
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::FileKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -120,12 +121,25 @@ pub async fn sync(
     transfer: &Arc<Transfer>,
     mut changed: impl FnMut(SyncChange<'_>) + Send,
 ) -> Result<SyncReport> {
-    if !transfer.options.replace {
-        let text = "a sync replaces files: set TreeOptions::replace";
-        return Err(Error::new(Code::Invalid, text));
-    }
-    let trees = Trees::new(source, target, options.exclude.clone())?;
-    let top = Box::pin(top::prepare(&trees, options.dry_run)).await?;
-    let jobs = jobs::Jobs::new(trees, options.clone(), transfer.clone());
-    Ok(Box::pin(schedule::run(jobs, top, &mut changed)).await)
+    sync_boxed(source, target, options, transfer, &mut changed).await
+}
+
+#[inline(never)]
+fn sync_boxed<'a>(
+    source: &'a Location,
+    target: &'a Location,
+    options: &'a SyncOptions,
+    transfer: &'a Arc<Transfer>,
+    changed: &'a mut (dyn FnMut(SyncChange<'_>) + Send),
+) -> BoxFuture<'a, Result<SyncReport>> {
+    Box::pin(async move {
+        if !transfer.options.replace {
+            let text = "a sync replaces files: set TreeOptions::replace";
+            return Err(Error::new(Code::Invalid, text));
+        }
+        let trees = Trees::new(source, target, options.exclude.clone())?;
+        let top = Box::pin(top::prepare(&trees, options.dry_run)).await?;
+        let jobs = jobs::Jobs::new(trees, options.clone(), transfer.clone());
+        Ok(Box::pin(schedule::run(jobs, top, changed)).await)
+    })
 }

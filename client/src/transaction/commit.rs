@@ -10,6 +10,7 @@ use quarry_common::codec;
 use quarry_common::error::{Code, Error};
 use quarry_common::ids::SessionId;
 use quarry_common::limits::{INLINE_LEN_MAX, MUTATION_LEN_MAX, TRANSACTION_STEPS_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{self as wire, Outcome, Position, Staged, Step};
 use std::sync::Arc;
 use tokio::task::JoinSet;
@@ -215,31 +216,35 @@ impl Plan {
         }
     }
 
-    async fn stage_and_send(&mut self) -> Result<Committed, TransactionError> {
-        let staging = Arc::new(Staging::new(self.client.clone(), self.progress.clone()));
-        let mut request = self.request.clone();
-        let mut waiting = self.uploads.iter_mut();
-        let mut running = JoinSet::new();
-        loop {
-            while running.len() < UPLOADS_AT_ONCE
-                && let Some(file) = waiting.next()
-            {
-                let (staging, step, path) = (staging.clone(), file.step, file.path.clone());
-                let contents = file.take()?;
-                running.spawn(async move { (step, staging.stage(&path, contents).await) });
+    #[inline(never)]
+    fn stage_and_send(&mut self) -> BoxFuture<'_, Result<Committed, TransactionError>> {
+        Box::pin(async move {
+            let staging = Arc::new(Staging::new(self.client.clone(), self.progress.clone()));
+            let mut request = self.request.clone();
+            let mut waiting = self.uploads.iter_mut();
+            let mut running = JoinSet::new();
+            loop {
+                while running.len() < UPLOADS_AT_ONCE
+                    && let Some(file) = waiting.next()
+                {
+                    let (staging, step, path) = (staging.clone(), file.step, file.path.clone());
+                    let contents = file.take()?;
+                    running.spawn(async move { (step, staging.stage(&path, contents).await) });
+                }
+                let Some(joined) = running.join_next().await else {
+                    break;
+                };
+                let failed = |error| Error::bug("an upload task failed").with_source(error);
+                let (step, staged) = joined.map_err(failed)?;
+                let index = self.step_indexes[step];
+                let file =
+                    staged.map_err(|error| TransactionError::at(index, not_committed(error)))?;
+                fill_in(&mut request.steps[step], file);
             }
-            let Some(joined) = running.join_next().await else {
-                break;
-            };
-            let failed = |error| Error::bug("an upload task failed").with_source(error);
-            let (step, staged) = joined.map_err(failed)?;
-            let index = self.step_indexes[step];
-            let file = staged.map_err(|error| TransactionError::at(index, not_committed(error)))?;
-            fill_in(&mut request.steps[step], file);
-        }
-        let committed = self.send(request).await?;
-        staging.handle_committed();
-        Ok(committed)
+            let committed = self.send(request).await?;
+            staging.handle_committed();
+            Ok(committed)
+        })
     }
 }
 

@@ -4,7 +4,7 @@ use super::Upload;
 use crate::client::Client;
 use crate::client::files::publish::PublishOptions;
 use crate::file::progress::Progress;
-use crate::file::source::{Piece, ReaderSource, Source};
+use crate::file::source::{BoxedSource, Piece, ReaderSource, Source};
 use crate::tree::local::{LocalFile, Opened};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
@@ -199,6 +199,7 @@ impl Staging {
             progress: self.progress.clone(),
             ..PublishOptions::default()
         };
+        let input = BoxedSource::new(input);
         let filled = self.client.fill_unnamed(parent, inode, input, &options);
         filled.await.map(|()| inode)
     }

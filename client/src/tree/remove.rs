@@ -5,6 +5,7 @@ use crate::client::namespace::{child_path, not_found, shown};
 use quarry_common::error::{Code, Error, Kind, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::LIST_OPS_MAX;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{FileKind, Op, SnapshotChange};
 use std::collections::HashSet;
 
@@ -55,47 +56,60 @@ impl Client {
         &self,
         path: &[u8],
         snapshots: bool,
-        failed: impl FnMut(Error) + Send,
+        mut failed: impl FnMut(Error) + Send,
     ) -> Result<u64> {
-        let found = self.resolve(path, false).await?;
-        let attr = found.attr.ok_or_else(|| not_found(path))?;
-        let (parent, name) = (found.parent.inode, found.name);
-        if attr.kind != FileKind::Directory {
-            self.unlink(path).await?;
-            return Ok(1);
-        }
-        let whole = Op::RemoveTree {
-            parent,
-            name: name.clone(),
-            snapshots,
-        };
-        match self.mutate(whole).await {
-            Ok(_) => return Ok(1),
-            Err(error)
-                if matches!(
-                    error.code,
-                    Code::NotPermitted | Code::AccessDenied | Code::NotSupported
-                ) => {}
-            Err(error) => return Err(error.context(shown(path))),
-        }
-        let top = PendingDir {
-            inode: attr.inode,
-            path: path.to_vec(),
-            parent,
-            name,
-            emptied: false,
-            unlisted: None,
-        };
-        if !snapshots && self.has_snapshots(attr.inode).await? {
-            // Else all that is in it would go before this is said.
-            let text = format!(
-                "{}: this directory or a subdirectory has snapshots: delete them first, or use 'quarry rm -r --snapshots'",
-                shown(path)
-            );
-            return Err(Error::new(Code::NotEmpty, text));
-        }
-        let removed = self.remove_all(top, snapshots, failed).await;
-        removed.map_err(|error| error.context(shown(path)))
+        self.remove_tree_with_boxed(path, snapshots, &mut failed)
+            .await
+    }
+
+    #[inline(never)]
+    fn remove_tree_with_boxed<'a>(
+        &'a self,
+        path: &'a [u8],
+        snapshots: bool,
+        failed: &'a mut (dyn FnMut(Error) + Send),
+    ) -> BoxFuture<'a, Result<u64>> {
+        Box::pin(async move {
+            let found = self.resolve(path, false).await?;
+            let attr = found.attr.ok_or_else(|| not_found(path))?;
+            let (parent, name) = (found.parent.inode, found.name);
+            if attr.kind != FileKind::Directory {
+                self.unlink(path).await?;
+                return Ok(1);
+            }
+            let whole = Op::RemoveTree {
+                parent,
+                name: name.clone(),
+                snapshots,
+            };
+            match self.mutate(whole).await {
+                Ok(_) => return Ok(1),
+                Err(error)
+                    if matches!(
+                        error.code,
+                        Code::NotPermitted | Code::AccessDenied | Code::NotSupported
+                    ) => {}
+                Err(error) => return Err(error.context(shown(path))),
+            }
+            let top = PendingDir {
+                inode: attr.inode,
+                path: path.to_vec(),
+                parent,
+                name,
+                emptied: false,
+                unlisted: None,
+            };
+            if !snapshots && self.has_snapshots(attr.inode).await? {
+                // Else all that is in it would go before this is said.
+                let text = format!(
+                    "{}: this directory or a subdirectory has snapshots: delete them first, or use 'quarry rm -r --snapshots'",
+                    shown(path)
+                );
+                return Err(Error::new(Code::NotEmpty, text));
+            }
+            let removed = self.remove_all(top, snapshots, failed).await;
+            removed.map_err(|error| error.context(shown(path)))
+        })
     }
 
     /// Removes a directory and everything in it, names in lists, deepest first.
@@ -103,7 +117,7 @@ impl Client {
         &self,
         top: PendingDir,
         snapshots: bool,
-        mut failed: impl FnMut(Error),
+        failed: &mut (dyn FnMut(Error) + Send),
     ) -> Result<u64> {
         let mut removed = 0;
         // In which something stays; so do those above them.
@@ -113,7 +127,7 @@ impl Client {
             if !dir.emptied {
                 dir.emptied = true;
                 let mut below = Vec::new();
-                let (count, all) = self.empty(&mut dir, &mut below, &mut failed).await?;
+                let (count, all) = self.empty(&mut dir, &mut below, failed).await?;
                 removed += count;
                 if !all {
                     kept.insert(dir.inode);
@@ -160,7 +174,7 @@ impl Client {
         &self,
         dir: &mut PendingDir,
         below: &mut Vec<PendingDir>,
-        failed: &mut impl FnMut(Error),
+        failed: &mut (dyn FnMut(Error) + Send),
     ) -> Result<(u64, bool)> {
         let (mut removed, mut all, mut names) = (0, true, Vec::new());
         let mut entries = self.list(dir.inode, false);
@@ -220,7 +234,7 @@ impl Client {
         &self,
         (parent, path): (InodeId, &[u8]),
         names: Vec<Vec<u8>>,
-        failed: &mut impl FnMut(Error),
+        failed: &mut (dyn FnMut(Error) + Send),
     ) -> Result<(u64, bool)> {
         let unlink = |name: &Vec<u8>| Op::Unlink {
             parent,

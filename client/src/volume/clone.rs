@@ -75,7 +75,7 @@ impl Client {
             && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
         {
             // If this fails too, the file ends with the session.
-            Box::pin(self.release_unnamed(parent, target)).await.ok();
+            self.release_unnamed(parent, target).await.ok();
         }
         published
     }

@@ -19,7 +19,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner};
 use quarry_common::locks::{END, LockKind, LockMode};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, FileKind, Lock, View};
 use std::ops::Range;
@@ -142,54 +142,61 @@ impl Client {
     /// `NotFound`, `IsDirectory`, `Invalid`, `AccessDenied`. For writing, also `Locked` if the volume has a writer, and
     /// `ReadOnly` if it is in a snapshot or its mode has no write bit.
     pub async fn open_volume(&self, path: &[u8], access: VolumeAccess) -> Result<Volume> {
-        Box::pin(Volume::open(self, path, access)).await
+        Volume::open(self, path, access).await
     }
 }
 
 impl Volume {
-    async fn open(client: &Client, path: &[u8], access: VolumeAccess) -> Result<Volume> {
-        let name = shown(path).into_owned();
-        let client = client.for_path(path).await?;
-        let attr = client.stat(path).await?;
-        check_kind(&attr, &name)?;
-        let is_frozen = attr.mode & 0o222 == 0 || client.view() != View::Live;
-        let want = match access {
-            VolumeAccess::Read => OpenFileToken::READ,
-            // This also stops a superuser, whom the metaserver would allow to write.
-            VolumeAccess::Write if is_frozen => {
-                let text = format!(
-                    "{name}: the volume is read-only: make a writable copy with 'quarry volume clone'"
-                );
-                return Err(Error::new(Code::ReadOnly, text));
-            }
-            VolumeAccess::Write => OpenFileToken::READ | OpenFileToken::WRITE,
-        };
-        let opened = client.with_open_file(attr.inode, want).await;
-        let (client, attr) = opened.map_err(|error| error.context(&name))?;
-        let file = SharedFile::new(client, attr.inode, name.clone())?;
-        let (lock, size) = match access {
-            VolumeAccess::Read => (None, attr.size),
-            VolumeAccess::Write => {
-                let (lock, locked) = WriterLock::acquire(&file, &name).await?;
-                if locked.links == 0 {
-                    let text = format!("{name}: the volume has just been removed");
-                    return Err(Error::new(Code::NotFound, text));
+    #[inline(never)]
+    fn open<'a>(
+        client: &'a Client,
+        path: &'a [u8],
+        access: VolumeAccess,
+    ) -> BoxFuture<'a, Result<Volume>> {
+        Box::pin(async move {
+            let name = shown(path).into_owned();
+            let client = client.for_path(path).await?;
+            let attr = client.stat(path).await?;
+            check_kind(&attr, &name)?;
+            let is_frozen = attr.mode & 0o222 == 0 || client.view() != View::Live;
+            let want = match access {
+                VolumeAccess::Read => OpenFileToken::READ,
+                // This also stops a superuser, whom the metaserver would allow to write.
+                VolumeAccess::Write if is_frozen => {
+                    let text = format!(
+                        "{name}: the volume is read-only: make a writable copy with 'quarry volume clone'"
+                    );
+                    return Err(Error::new(Code::ReadOnly, text));
                 }
-                file.pack_writes();
-                (Some(lock), locked.size)
-            }
-        };
-        Ok(Volume(Arc::new(Device {
-            read_ahead: ReadAhead::new(file.clone(), size),
-            file,
-            name,
-            size,
-            is_frozen,
-            lock,
-            is_closed: RwLock::new(false),
-            accepted: AtomicU64::new(0),
-            flushed: Mutex::new(0),
-        })))
+                VolumeAccess::Write => OpenFileToken::READ | OpenFileToken::WRITE,
+            };
+            let opened = client.with_open_file(attr.inode, want).await;
+            let (client, attr) = opened.map_err(|error| error.context(&name))?;
+            let file = SharedFile::new(client, attr.inode, name.clone())?;
+            let (lock, size) = match access {
+                VolumeAccess::Read => (None, attr.size),
+                VolumeAccess::Write => {
+                    let (lock, locked) = WriterLock::acquire(&file, &name).await?;
+                    if locked.links == 0 {
+                        let text = format!("{name}: the volume has just been removed");
+                        return Err(Error::new(Code::NotFound, text));
+                    }
+                    file.pack_writes();
+                    (Some(lock), locked.size)
+                }
+            };
+            Ok(Volume(Arc::new(Device {
+                read_ahead: ReadAhead::new(file.clone(), size),
+                file,
+                name,
+                size,
+                is_frozen,
+                lock,
+                is_closed: RwLock::new(false),
+                accepted: AtomicU64::new(0),
+                flushed: Mutex::new(0),
+            })))
+        })
     }
 
     /// Returns the inode of the volume's file.

@@ -31,11 +31,12 @@ use fuser::{
     ReplyStatx, ReplyWrite, ReplyXattr, Request,
 };
 use quarry_client::MetadataCache;
-use quarry_common::task::poll_once;
+use quarry_common::task::{BoxFuture, poll_once};
 use quarry_common::wire::meta::Attr;
 use std::ffi::OsStr;
 use std::io::IoSlice;
 use std::os::unix::ffi::OsStrExt;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
@@ -160,9 +161,13 @@ impl FileSystem {
     /// Runs a request on this thread until it has to wait. Most never wait, and take less time than
     /// waking another thread.
     fn begin(&self, request: impl Future<Output = ()> + Send + 'static) {
+        self.begin_boxed(Box::pin(request));
+    }
+
+    #[inline(never)]
+    fn begin_boxed(&self, mut request: BoxFuture<'static, ()>) {
         let _within = self.runtime.enter();
-        let mut request = Box::pin(request);
-        if poll_once(request.as_mut()).is_pending() {
+        if poll_once(Pin::new(&mut request)).is_pending() {
             let waiting = self.state.metrics.begin_wait();
             self.runtime.spawn(async move {
                 request.await;

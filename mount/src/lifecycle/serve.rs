@@ -23,7 +23,7 @@ use crate::state::{Atimes, MountState};
 use fuser::{Config, MountOption, Session, SessionACL, SessionUnmounter};
 use quarry_client::{Client, ClientFile, Options, WritebackCache};
 use quarry_common::error::{Code, Error, Result};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::FileKind;
 use quarry_monitor::Exporter;
 use rustix::io::Errno;
@@ -113,110 +113,122 @@ pub async fn mount_with(
     place: &Path,
     settings: &MountSettings,
 ) -> Result<Mounted> {
-    let options = &settings.options;
-    let exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
-    let client = connect(file, options).await?;
-    let local = (
-        rustix::process::geteuid().as_raw(),
-        rustix::process::getegid().as_raw(),
-    );
-    let permissions = match PermissionMode::find(&client, local).await? {
-        PermissionMode::Callers if options.containers => PermissionMode::Containers,
-        permissions => permissions,
-    };
-    if options.allow_other && !permissions.kernel_checks() {
-        let text = format!(
-            "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
+    mount_with_boxed(file, source, place, settings).await
+}
+
+#[inline(never)]
+fn mount_with_boxed<'a>(
+    file: ClientFile,
+    source: &'a str,
+    place: &'a Path,
+    settings: &'a MountSettings,
+) -> BoxFuture<'a, Result<Mounted>> {
+    Box::pin(async move {
+        let options = &settings.options;
+        let exporter = settings.metrics_listen.map(Exporter::start).transpose()?;
+        let client = connect(file, options).await?;
+        let local = (
+            rustix::process::geteuid().as_raw(),
+            rustix::process::getegid().as_raw(),
+        );
+        let permissions = match PermissionMode::find(&client, local).await? {
+            PermissionMode::Callers if options.containers => PermissionMode::Containers,
+            permissions => permissions,
+        };
+        if options.allow_other && !permissions.kernel_checks() {
+            let text = format!(
+                "--allow-other (implied by -o containers) requires an admin's client file, because each caller acts as itself; '{}' is not an admin: mount without the option, \
              or with another client file (--cluster FILE)",
-            client.file().user
-        );
-        return Err(Error::new(Code::NotPermitted, text));
-    }
-    let subdir = options.subdir.as_deref().unwrap_or(b"/");
-    let root = client.stat(subdir).await?;
-    if root.kind != FileKind::Directory {
-        let text = format!(
-            "cannot mount cluster path {}: not a directory",
-            String::from_utf8_lossy(subdir)
-        );
-        return Err(Error::new(Code::NotDirectory, text));
-    }
-    let reads_count = !options.no_atime && options.read_only != Some(true);
-    let inodes = Arc::new(InodeTable::new(root.inode));
-    // The kernel has the root inode without a lookup.
-    inodes.add_lookup(&root);
-    let writeback = match settings.writeback {
-        Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
-        None => None,
-    };
-    let state = Arc::new(MountState {
-        writeback,
-        temporary: TemporaryFiles::new(client.clone(), root.inode),
-        client,
-        permissions,
-        page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
-        inodes,
-        files: Handles::default(),
-        mappable: Arc::default(),
-        dirs: Handles::default(),
-        dir_cache: Arc::default(),
-        snapshots: SnapshotView::default(),
-        ttl: options.ttl.unwrap_or_default(),
-        uses_invalidations: options.ttl.is_none(),
-        activity: Arc::default(),
-        caches_dentries: AtomicBool::default(),
-        is_direct: AtomicBool::default(),
-        lookup_stats: LookupStats::default(),
-        busy_dirs: Arc::default(),
-        stale_dirs: Arc::default(),
-        invalidator: OnceLock::new(),
-        space: SpaceCache::default(),
-        atimes: Atimes {
-            files: reads_count,
-            directories: reads_count && !options.no_dir_atime,
-        },
-        notifier: OnceLock::new(),
-        metrics: Arc::default(),
-    });
-    let syncs = listen_to_sync(&state, options).await;
-    let system = FileSystem::new(state.clone(), Handle::current());
-    let config = config(&state, source, options);
-    let at = place.to_owned();
-    // This blocks until the kernel's first request.
-    let session = task::spawn_blocking(move || Session::new(system, &at, &config)).await;
-    let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
-    let mut session = session.map_err(|error| refused(place, &error))?;
-    state.notifier.get_or_init(|| session.notifier());
-    state.page_invalidator.begin(session.notifier());
-    read_ahead(place);
-    if state.uses_invalidations {
-        let invalidator = Invalidator::new(
-            Arc::downgrade(&state),
+                client.file().user
+            );
+            return Err(Error::new(Code::NotPermitted, text));
+        }
+        let subdir = options.subdir.as_deref().unwrap_or(b"/");
+        let root = client.stat(subdir).await?;
+        if root.kind != FileKind::Directory {
+            let text = format!(
+                "cannot mount cluster path {}: not a directory",
+                String::from_utf8_lossy(subdir)
+            );
+            return Err(Error::new(Code::NotDirectory, text));
+        }
+        let reads_count = !options.no_atime && options.read_only != Some(true);
+        let inodes = Arc::new(InodeTable::new(root.inode));
+        // The kernel has the root inode without a lookup.
+        inodes.add_lookup(&root);
+        let writeback = match settings.writeback {
+            Some(delay) => Some(Arc::new(WritebackCache::new(client.clone(), delay).await?)),
+            None => None,
+        };
+        let state = Arc::new(MountState {
+            writeback,
+            temporary: TemporaryFiles::new(client.clone(), root.inode),
+            client,
+            permissions,
+            page_invalidator: Arc::new(PageInvalidator::new(inodes.clone())),
+            inodes,
+            files: Handles::default(),
+            mappable: Arc::default(),
+            dirs: Handles::default(),
+            dir_cache: Arc::default(),
+            snapshots: SnapshotView::default(),
+            ttl: options.ttl.unwrap_or_default(),
+            uses_invalidations: options.ttl.is_none(),
+            activity: Arc::default(),
+            caches_dentries: AtomicBool::default(),
+            is_direct: AtomicBool::default(),
+            lookup_stats: LookupStats::default(),
+            busy_dirs: Arc::default(),
+            stale_dirs: Arc::default(),
+            invalidator: OnceLock::new(),
+            space: SpaceCache::default(),
+            atimes: Atimes {
+                files: reads_count,
+                directories: reads_count && !options.no_dir_atime,
+            },
+            notifier: OnceLock::new(),
+            metrics: Arc::default(),
+        });
+        let syncs = listen_to_sync(&state, options).await;
+        let system = FileSystem::new(state.clone(), Handle::current());
+        let config = config(&state, source, options);
+        let at = place.to_owned();
+        // This blocks until the kernel's first request.
+        let session = task::spawn_blocking(move || Session::new(system, &at, &config)).await;
+        let session = session.map_err(|error| Error::bug("mounting failed").with_source(error))?;
+        let mut session = session.map_err(|error| refused(place, &error))?;
+        state.notifier.get_or_init(|| session.notifier());
+        state.page_invalidator.begin(session.notifier());
+        read_ahead(place);
+        if state.uses_invalidations {
+            let invalidator = Invalidator::new(
+                Arc::downgrade(&state),
+                session.notifier(),
+                Handle::current(),
+            );
+            state
+                .client
+                .subscribe_invalidations(Arc::new(invalidator.clone()));
+            state.invalidator.get_or_init(|| invalidator.clone());
+            task::spawn(suspend_when_idle(state.clone(), invalidator));
+        }
+        if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
+            task::spawn(poll_open_files(state.clone()));
+        }
+        task::spawn(evict_inodes(
+            state.clone(),
             session.notifier(),
-            Handle::current(),
-        );
-        state
-            .client
-            .subscribe_invalidations(Arc::new(invalidator.clone()));
-        state.invalidator.get_or_init(|| invalidator.clone());
-        task::spawn(suspend_when_idle(state.clone(), invalidator));
-    }
-    if state.uses_invalidations || state.is_direct.load(Ordering::Relaxed) {
-        task::spawn(poll_open_files(state.clone()));
-    }
-    task::spawn(evict_inodes(
-        state.clone(),
-        session.notifier(),
-        options.inodes_max(),
-    ));
-    Ok(Mounted {
-        publication: state.metrics.publish(place.display().to_string()),
-        exporter,
-        syncs,
-        state,
-        place: place.to_owned(),
-        unmounter: session.unmount_callable(),
-        answering: task::spawn_blocking(move || session.run()),
+            options.inodes_max(),
+        ));
+        Ok(Mounted {
+            publication: state.metrics.publish(place.display().to_string()),
+            exporter,
+            syncs,
+            state,
+            place: place.to_owned(),
+            unmounter: session.unmount_callable(),
+            answering: task::spawn_blocking(move || session.run()),
+        })
     })
 }
 
@@ -391,13 +403,16 @@ fn unmount_or_detach(unmounter: &mut SessionUnmounter, place: &Path) -> std::io:
 ///
 /// # Errors
 /// The queue has lost changes, now or earlier.
-async fn write_out(state: &MountState) -> Result<()> {
-    let queued = match &state.writeback {
-        Some(cache) => cache.close(LAST_SYNC).await,
-        None => Ok(()),
-    };
-    for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
-        tracing::error!("inode {inode}: the most recent writes were lost: {error}");
-    }
-    queued
+#[inline(never)]
+fn write_out(state: &MountState) -> BoxFuture<'_, Result<()>> {
+    Box::pin(async move {
+        let queued = match &state.writeback {
+            Some(cache) => cache.close(LAST_SYNC).await,
+            None => Ok(()),
+        };
+        for (inode, error) in state.client.sync_shared(LAST_SYNC).await {
+            tracing::error!("inode {inode}: the most recent writes were lost: {error}");
+        }
+        queued
+    })
 }

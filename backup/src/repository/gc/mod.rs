@@ -54,6 +54,7 @@ use crate::format::ids::{BackupId, PackId};
 use crate::format::running::{GARBAGE_VERSION, Garbage, Task};
 use expiry::{decide, not_kept};
 use quarry_common::error::{Code, Error, Result};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use std::collections::HashSet;
 use std::fmt::Display;
@@ -96,16 +97,26 @@ pub async fn preview(
     repository: &Arc<Repository>,
     keep: Option<&PrunePolicy>,
 ) -> Result<PrunePreview> {
-    let directories = decide(repository, keep).await?;
-    let expired: HashSet<BackupId> = not_kept(&directories).into_iter().collect();
-    let mut ids = repository.ids().await?;
-    ids.retain(|id| !expired.contains(id));
-    let roots = roots(repository, ids).await?;
-    let inventory = Inventory::load(repository).await?;
-    let sweep = Sweep::mark(repository, inventory, HashSet::new(), &roots).await?;
-    Ok(PrunePreview {
-        directories,
-        unneeded: sweep.unneeded(),
+    preview_boxed(repository, keep).await
+}
+
+#[inline(never)]
+fn preview_boxed<'a>(
+    repository: &'a Arc<Repository>,
+    keep: Option<&'a PrunePolicy>,
+) -> BoxFuture<'a, Result<PrunePreview>> {
+    Box::pin(async move {
+        let directories = decide(repository, keep).await?;
+        let expired: HashSet<BackupId> = not_kept(&directories).into_iter().collect();
+        let mut ids = repository.ids().await?;
+        ids.retain(|id| !expired.contains(id));
+        let roots = roots(repository, ids).await?;
+        let inventory = Inventory::load(repository).await?;
+        let sweep = Sweep::mark(repository, inventory, HashSet::new(), &roots).await?;
+        Ok(PrunePreview {
+            directories,
+            unneeded: sweep.unneeded(),
+        })
     })
 }
 
@@ -120,10 +131,21 @@ pub async fn prune(
     keep: Option<&PrunePolicy>,
     now: bool,
 ) -> Result<PruneReport> {
-    let run = with_space(repository, || Run::begin(repository, Task::Prune)).await?;
-    let report = collect(&run, keep, now).await;
-    run.end().await;
-    report
+    prune_boxed(repository, keep, now).await
+}
+
+#[inline(never)]
+fn prune_boxed<'a>(
+    repository: &'a Arc<Repository>,
+    keep: Option<&'a PrunePolicy>,
+    now: bool,
+) -> BoxFuture<'a, Result<PruneReport>> {
+    Box::pin(async move {
+        let run = with_space(repository, || Run::begin(repository, Task::Prune)).await?;
+        let report = collect(&run, keep, now).await;
+        run.end().await;
+        report
+    })
 }
 
 /// Runs a small write that a prune cannot do without. If the store is full, deletes the index objects, which the prune

@@ -13,6 +13,7 @@ use crate::repository::{AT_ONCE, INDEX, PACKS, Repository, TREES, each, is_archi
 use crate::store::Object;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::sync::lock;
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -179,34 +180,37 @@ async fn read_unindexed(repository: &Arc<Repository>, loading: &Arc<Mutex<Loadin
 }
 
 impl Inventory {
-    pub(crate) async fn load(repository: &Arc<Repository>) -> Result<Inventory> {
-        // Packs first: an index object that is written meanwhile only names packs that this run does not use.
-        let pending = list_packs(repository, PACKS).await?;
-        let mut inventory = Inventory {
-            needs_copies: repository.store.can_archive(),
-            ..Inventory::default()
-        };
-        if inventory.needs_copies {
-            inventory.copies = list_packs(repository, TREES).await?;
-        }
-        let loading = Arc::new(Mutex::new(Loading {
-            inventory,
-            pending,
-            seen: HashSet::new(),
-        }));
-        read_indexes(repository, &loading).await?;
-        read_unindexed(repository, &loading).await?;
-        let mut inventory = std::mem::take(&mut lock(&loading).inventory);
-        let (mut marks, lost) = catalogue::marks(repository).await?;
-        inventory.lost = lost;
-        for pack in &mut inventory.packs {
-            if let Some(bad) = marks.remove(&pack.id) {
-                pack.damage = Some(Damage::new(bad, pack.slots.count));
+    #[inline(never)]
+    pub(crate) fn load(repository: &Arc<Repository>) -> BoxFuture<'_, Result<Inventory>> {
+        Box::pin(async move {
+            // Packs first: an index object that is written meanwhile only names packs that this run does not use.
+            let pending = list_packs(repository, PACKS).await?;
+            let mut inventory = Inventory {
+                needs_copies: repository.store.can_archive(),
+                ..Inventory::default()
+            };
+            if inventory.needs_copies {
+                inventory.copies = list_packs(repository, TREES).await?;
             }
-        }
-        let packs = &mut inventory.packs;
-        packs.sort_unstable_by_key(|pack| (pack.stored, pack.id));
-        Ok(inventory)
+            let loading = Arc::new(Mutex::new(Loading {
+                inventory,
+                pending,
+                seen: HashSet::new(),
+            }));
+            read_indexes(repository, &loading).await?;
+            read_unindexed(repository, &loading).await?;
+            let mut inventory = std::mem::take(&mut lock(&loading).inventory);
+            let (mut marks, lost) = catalogue::marks(repository).await?;
+            inventory.lost = lost;
+            for pack in &mut inventory.packs {
+                if let Some(bad) = marks.remove(&pack.id) {
+                    pack.damage = Some(Damage::new(bad, pack.slots.count));
+                }
+            }
+            let packs = &mut inventory.packs;
+            packs.sort_unstable_by_key(|pack| (pack.stored, pack.id));
+            Ok(inventory)
+        })
     }
 
     fn has_copy(&self, id: &PackId, len: u64) -> bool {

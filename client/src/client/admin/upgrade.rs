@@ -6,6 +6,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::identity::PeerName;
 use quarry_common::ids::ServerId;
 use quarry_common::net::{Dial, Endpoint};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::upgrade::Upgrade;
 use quarry_common::version::FeatureLevel;
@@ -65,41 +66,44 @@ impl Client {
     }
 
     /// Surveys a cluster whose leader runs the first release, and which is therefore at the first level.
-    async fn probe_servers(&self) -> Result<Servers> {
-        let map = self.refresh_map().await?;
-        let topology = &map.topology;
-        let metaservers = topology.metaservers.iter().map(|(id, address)| {
-            let name = PeerName::metaserver(topology.cluster, *id);
-            (ServerRole::Metaserver, *id, name, address.clone())
-        });
-        let dataservers = topology.servers.iter().map(|(id, server)| {
-            let name = PeerName::dataserver(topology.cluster, *id);
-            (ServerRole::Dataserver, *id, name, server.address.clone())
-        });
-        let endpoint = Endpoint::client(Arc::new(self.file().identity()?))?;
-        let dial = Dial::new(endpoint.offering(Revision::LATEST));
-        let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
-        let mut probes = JoinSet::new();
-        for (role, id, name, address) in metaservers.chain(dataservers) {
-            let (dial, permits) = (dial.clone(), Arc::clone(&permits));
-            probes.spawn(async move {
-                let _permit = permits.acquire().await;
-                let result = handshake(&dial, &name, &address).await;
-                ServerInfo {
-                    role,
-                    id,
-                    address,
-                    error: result.as_ref().err().map(|error| error.text.clone()),
-                    seen: result.ok(),
-                }
+    #[inline(never)]
+    fn probe_servers(&self) -> BoxFuture<'_, Result<Servers>> {
+        Box::pin(async move {
+            let map = self.refresh_map().await?;
+            let topology = &map.topology;
+            let metaservers = topology.metaservers.iter().map(|(id, address)| {
+                let name = PeerName::metaserver(topology.cluster, *id);
+                (ServerRole::Metaserver, *id, name, address.clone())
             });
-        }
-        let mut servers = probes.join_all().await;
-        servers.sort_by_key(|server| (server.role, server.id));
-        Ok(Servers {
-            level: FeatureLevel::V1,
-            now: Nanos::now(),
-            servers,
+            let dataservers = topology.servers.iter().map(|(id, server)| {
+                let name = PeerName::dataserver(topology.cluster, *id);
+                (ServerRole::Dataserver, *id, name, server.address.clone())
+            });
+            let endpoint = Endpoint::client(Arc::new(self.file().identity()?))?;
+            let dial = Dial::new(endpoint.offering(Revision::LATEST));
+            let permits = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+            let mut probes = JoinSet::new();
+            for (role, id, name, address) in metaservers.chain(dataservers) {
+                let (dial, permits) = (dial.clone(), Arc::clone(&permits));
+                probes.spawn(async move {
+                    let _permit = permits.acquire().await;
+                    let result = handshake(&dial, &name, &address).await;
+                    ServerInfo {
+                        role,
+                        id,
+                        address,
+                        error: result.as_ref().err().map(|error| error.text.clone()),
+                        seen: result.ok(),
+                    }
+                });
+            }
+            let mut servers = probes.join_all().await;
+            servers.sort_by_key(|server| (server.role, server.id));
+            Ok(Servers {
+                level: FeatureLevel::V1,
+                now: Nanos::now(),
+                servers,
+            })
         })
     }
 }

@@ -5,6 +5,7 @@ use crate::client::namespace::shown;
 use crate::client::namespace::walk::{Step, Walk, WalkDir, WalkEntry};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{FileKind, Read, ReadReply};
 use std::collections::HashSet;
 
@@ -32,7 +33,7 @@ impl Client {
         let (view, dir) = (self.view(), attr.inode);
         match self.read(Read::Usage { view, dir }).await {
             Err(error) if error.code == Code::NotSupported => {
-                Box::pin(self.add_up(WalkEntry::top(path, attr))).await
+                self.add_up(WalkEntry::top(path, attr)).await
             }
             Ok(ReadReply::Usage {
                 bytes,
@@ -50,29 +51,32 @@ impl Client {
         }
     }
 
-    async fn add_up(&self, top: WalkEntry) -> Result<Usage> {
-        let (mut usage, mut seen) = (Usage::default(), HashSet::new());
-        let mut walk = Walk::new(WalkDir::new(self, top));
-        while let Some(step) = walk.next().await {
-            let entry = match step {
-                Step::Entry(entry) => entry?,
-                Step::Leave(_, listed) => {
-                    listed?;
-                    continue;
-                }
-            };
-            let attr = &entry.attr;
-            if attr.kind == FileKind::Directory {
-                usage.directories += 1;
-                walk.enter(WalkDir::new(self, entry));
-            } else if attr.links == 1 || seen.insert(attr.inode) {
-                usage.files += 1;
-                usage.bytes += match attr.kind {
-                    FileKind::File => attr.size,
-                    _ => 0,
+    #[inline(never)]
+    fn add_up(&self, top: WalkEntry) -> BoxFuture<'_, Result<Usage>> {
+        Box::pin(async move {
+            let (mut usage, mut seen) = (Usage::default(), HashSet::new());
+            let mut walk = Walk::new(WalkDir::new(self, top));
+            while let Some(step) = walk.next().await {
+                let entry = match step {
+                    Step::Entry(entry) => entry?,
+                    Step::Leave(_, listed) => {
+                        listed?;
+                        continue;
+                    }
                 };
+                let attr = &entry.attr;
+                if attr.kind == FileKind::Directory {
+                    usage.directories += 1;
+                    walk.enter(WalkDir::new(self, entry));
+                } else if attr.links == 1 || seen.insert(attr.inode) {
+                    usage.files += 1;
+                    usage.bytes += match attr.kind {
+                        FileKind::File => attr.size,
+                        _ => 0,
+                    };
+                }
             }
-        }
-        Ok(usage)
+            Ok(usage)
+        })
     }
 }

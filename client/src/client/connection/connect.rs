@@ -19,7 +19,7 @@ use crate::transport::{Peer, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::ShardId;
 use quarry_common::net::Endpoint;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -55,68 +55,79 @@ impl Client {
         file: ClientFile,
         options: Options,
     ) -> Result<Client> {
-        let servers = file.metaservers.iter().map(|server| Peer {
-            server: server.id,
-            address: server.address.clone(),
-        });
-        let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
-        let renews = |endpoint: &Endpoint| !endpoint.identity().credential().is_delegated();
-        let renewal = match transport.endpoint().filter(renews) {
-            Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
-            None => None,
-        };
-        let map = Arc::new(MapCache::default());
-        let deadline = Instant::now() + options.meta_deadline;
-        let found = map.fetch(&meta, None, deadline).await;
-        let found = found.map_err(|error| match error.code {
-            Code::Configuration => file.unfit_at(SystemTime::now()).unwrap_or(error),
-            _ => error,
-        })?;
-        if found.topology.cluster != file.cluster {
-            let text = format!(
-                "the metaservers belong to cluster {}, but the client file is for cluster {}: get a new client file",
-                found.topology.cluster, file.cluster
-            );
-            return Err(Error::new(Code::Configuration, text));
-        }
-        let (shards, lost_sessions) = Shards::new(meta.clone());
-        let shards = Arc::new(shards);
-        shards.learn(&found);
-        if let Some(renewal) = renewal {
-            Box::pin(renewal.start(&meta)).await;
-        }
-        spawn_follower(Arc::downgrade(&map), &shards);
-        let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);
-        let disk_cache = options.disk_cache.as_ref().map(open).transpose()?;
-        let data_options = DataOptions {
-            deadline: options.data_deadline,
-            pool: options.pool,
-            host: options.host.clone(),
-            same_host_reads: options.same_host_reads,
-            disk_cache,
-        };
-        let data = DataLink::new(transport, meta.clone(), map, shards.clone(), data_options);
-        let budget = Arc::new(MemoryBudget::new(options.memory_max));
-        let files = Arc::new(SharedFiles::default());
-        let shared = Arc::new(Shared {
-            file,
-            options,
-            meta,
-            shards,
-            data: Arc::new(data),
-            budget,
-            access_times: AccessTimes::default(),
-            commit_groups: CommitGroups::default(),
-            locks: Locks::default(),
-            lock_loss_handler: files.clone(),
-        });
-        spawn_session_recovery(&shared, &files, lost_sessions);
-        spawn_token_renewal(&files);
-        spawn_atime_flusher(Arc::downgrade(&shared));
-        Ok(Client {
-            context: RequestContext::new(shared),
-            files,
-            prefetcher: Arc::default(),
+        Self::connect_over_boxed(transport, file, options).await
+    }
+
+    #[inline(never)]
+    fn connect_over_boxed(
+        transport: Arc<dyn Transport>,
+        file: ClientFile,
+        options: Options,
+    ) -> BoxFuture<'static, Result<Client>> {
+        Box::pin(async move {
+            let servers = file.metaservers.iter().map(|server| Peer {
+                server: server.id,
+                address: server.address.clone(),
+            });
+            let meta = Arc::new(MetaLink::new(transport.clone(), servers.collect()));
+            let renews = |endpoint: &Endpoint| !endpoint.identity().credential().is_delegated();
+            let renewal = match transport.endpoint().filter(renews) {
+                Some(endpoint) => Some(Box::pin(Renewal::new(endpoint, &file, &meta)).await?),
+                None => None,
+            };
+            let map = Arc::new(MapCache::default());
+            let deadline = Instant::now() + options.meta_deadline;
+            let found = map.fetch(&meta, None, deadline).await;
+            let found = found.map_err(|error| match error.code {
+                Code::Configuration => file.unfit_at(SystemTime::now()).unwrap_or(error),
+                _ => error,
+            })?;
+            if found.topology.cluster != file.cluster {
+                let text = format!(
+                    "the metaservers belong to cluster {}, but the client file is for cluster {}: get a new client file",
+                    found.topology.cluster, file.cluster
+                );
+                return Err(Error::new(Code::Configuration, text));
+            }
+            let (shards, lost_sessions) = Shards::new(meta.clone());
+            let shards = Arc::new(shards);
+            shards.learn(&found);
+            if let Some(renewal) = renewal {
+                Box::pin(renewal.start(&meta)).await;
+            }
+            spawn_follower(Arc::downgrade(&map), &shards);
+            let open = |(dir, size): &(PathBuf, u64)| DiskCache::open(dir, *size, file.cluster);
+            let disk_cache = options.disk_cache.as_ref().map(open).transpose()?;
+            let data_options = DataOptions {
+                deadline: options.data_deadline,
+                pool: options.pool,
+                host: options.host.clone(),
+                same_host_reads: options.same_host_reads,
+                disk_cache,
+            };
+            let data = DataLink::new(transport, meta.clone(), map, shards.clone(), data_options);
+            let budget = Arc::new(MemoryBudget::new(options.memory_max));
+            let files = Arc::new(SharedFiles::default());
+            let shared = Arc::new(Shared {
+                file,
+                options,
+                meta,
+                shards,
+                data: Arc::new(data),
+                budget,
+                access_times: AccessTimes::default(),
+                commit_groups: CommitGroups::default(),
+                locks: Locks::default(),
+                lock_loss_handler: files.clone(),
+            });
+            spawn_session_recovery(&shared, &files, lost_sessions);
+            spawn_token_renewal(&files);
+            spawn_atime_flusher(Arc::downgrade(&shared));
+            Ok(Client {
+                context: RequestContext::new(shared),
+                files,
+                prefetcher: Arc::default(),
+            })
         })
     }
 }

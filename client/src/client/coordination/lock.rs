@@ -10,7 +10,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::locks::{END, LockKind, LockMode};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{
     Condition, Expected, Lock, LockWait, MetaBody, MetaReply, NewMode, Op, Outcome, Transaction,
 };
@@ -176,42 +176,53 @@ impl Client {
     /// - `AccessDenied` if the caller may neither read nor write the file, or may not create it.
     /// - `NotSupported` while the cluster is at feature level 1.
     pub async fn lock(&self, path: &[u8], options: LockOptions) -> Result<PathLock> {
-        self.context.check_writable()?;
-        let lock = Lock {
-            kind: LockKind::Whole,
-            owner: LockOwner(rand::random()),
-            start: 0,
-            end: END,
-            mode: match options.shared {
-                true => LockMode::Shared,
-                false => LockMode::Exclusive,
-            },
-            pid: std::process::id(),
-        };
-        let keeper = Keeper {
-            client: self.clone(),
-            path: path.to_vec(),
-            options,
-            lock,
-            stop: CancellationToken::new(),
-        };
-        let stop = keeper.stop.clone().drop_guard();
-        let (granted, grant) = oneshot::channel();
-        let keeper = task::spawn(keeper.run(granted));
-        match grant.await {
-            Ok(grant) => Ok(PathLock {
-                fence: grant.fence,
-                session: grant.session,
-                lease: grant.lease,
-                stop,
-                keeper,
-            }),
-            Err(_) => {
-                let error = keeper.await.map_err(task_failed)?.err();
-                let error = error.unwrap_or_else(|| Error::bug("a lock task ended early"));
-                Err(error.context(shown(path)))
+        self.lock_boxed(path, options).await
+    }
+
+    #[inline(never)]
+    fn lock_boxed<'a>(
+        &'a self,
+        path: &'a [u8],
+        options: LockOptions,
+    ) -> BoxFuture<'a, Result<PathLock>> {
+        Box::pin(async move {
+            self.context.check_writable()?;
+            let lock = Lock {
+                kind: LockKind::Whole,
+                owner: LockOwner(rand::random()),
+                start: 0,
+                end: END,
+                mode: match options.shared {
+                    true => LockMode::Shared,
+                    false => LockMode::Exclusive,
+                },
+                pid: std::process::id(),
+            };
+            let keeper = Keeper {
+                client: self.clone(),
+                path: path.to_vec(),
+                options,
+                lock,
+                stop: CancellationToken::new(),
+            };
+            let stop = keeper.stop.clone().drop_guard();
+            let (granted, grant) = oneshot::channel();
+            let keeper = task::spawn(keeper.run(granted));
+            match grant.await {
+                Ok(grant) => Ok(PathLock {
+                    fence: grant.fence,
+                    session: grant.session,
+                    lease: grant.lease,
+                    stop,
+                    keeper,
+                }),
+                Err(_) => {
+                    let error = keeper.await.map_err(task_failed)?.err();
+                    let error = error.unwrap_or_else(|| Error::bug("a lock task ended early"));
+                    Err(error.context(shown(path)))
+                }
             }
-        }
+        })
     }
 }
 

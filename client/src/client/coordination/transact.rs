@@ -4,6 +4,7 @@ use crate::client::Client;
 use crate::meta::expect_reply;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Op, OpReply, Outcome, Position, Step, Transaction};
 
 impl Client {
@@ -32,32 +33,36 @@ impl Client {
     }
 
     /// Applies a transaction exactly once, and only in session `only` if that is given.
-    pub(crate) async fn transact(
-        &self,
+    #[inline(never)]
+    pub(crate) fn transact<'a>(
+        &'a self,
         only: Option<SessionId>,
-        transaction: &Transaction,
-    ) -> Result<Outcome> {
-        // Each counter needs at most one repair, unless another client replaces it in between.
-        let mut repairs_left = transaction.steps.len() + 2;
-        loop {
-            let op = Op::Transact(transaction.clone());
-            let reply = self.context.mutate_in(only, op).await?;
-            let outcome = expect_reply!(reply, OpReply::Transacted(outcome) => outcome, "the outcome of a transaction")?;
-            match &outcome {
-                Outcome::Aborted {
-                    at: at @ Position::Step(step),
-                    error,
-                } if error.code == Code::NotSupported && repairs_left > 0 => {
-                    let Some(Step::Add { path, .. }) = transaction.steps.get(*step as usize) else {
-                        return Ok(outcome);
-                    };
-                    if let Err(error) = self.store_counter_inline(path).await {
-                        return Ok(Outcome::Aborted { at: *at, error });
+        transaction: &'a Transaction,
+    ) -> BoxFuture<'a, Result<Outcome>> {
+        Box::pin(async move {
+            // Each counter needs at most one repair, unless another client replaces it in between.
+            let mut repairs_left = transaction.steps.len() + 2;
+            loop {
+                let op = Op::Transact(transaction.clone());
+                let reply = self.context.mutate_in(only, op).await?;
+                let outcome = expect_reply!(reply, OpReply::Transacted(outcome) => outcome, "the outcome of a transaction")?;
+                match &outcome {
+                    Outcome::Aborted {
+                        at: at @ Position::Step(step),
+                        error,
+                    } if error.code == Code::NotSupported && repairs_left > 0 => {
+                        let Some(Step::Add { path, .. }) = transaction.steps.get(*step as usize)
+                        else {
+                            return Ok(outcome);
+                        };
+                        if let Err(error) = self.store_counter_inline(path).await {
+                            return Ok(Outcome::Aborted { at: *at, error });
+                        }
+                        repairs_left -= 1;
                     }
-                    repairs_left -= 1;
+                    _ => return Ok(outcome),
                 }
-                _ => return Ok(outcome),
             }
-        }
+        })
     }
 }

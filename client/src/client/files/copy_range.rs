@@ -6,6 +6,7 @@ use crate::data::assembler::Assembler;
 use crate::file::{Piece, Reader, SequentialReader};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use std::sync::Arc;
 
 impl Client {
@@ -25,41 +26,44 @@ impl Client {
     ) -> Result<u64> {
         match from.0.shard() == to.0.shard() {
             true => Ok(self.clone_range(from, to, len).await?.0),
-            false => Box::pin(self.copy_data(from, to, len)).await,
+            false => self.copy_data(from, to, len).await,
         }
     }
 
-    async fn copy_data(
+    #[inline(never)]
+    fn copy_data(
         &self,
         (from, from_offset): (InodeId, u64),
         (to, to_offset): (InodeId, u64),
         len: u64,
-    ) -> Result<u64> {
-        let reader = Reader::new(self.clone(), from, format!("inode {from}"))?;
-        let end = reader.size().await?.min(from_offset.saturating_add(len));
-        if end <= from_offset {
-            return Ok(0);
-        }
-        let mut pieces = SequentialReader::new(Arc::new(reader), from_offset..end);
-        let mut assembler = Assembler::new(self.context.shared.data.clone(), to.shard());
-        let (live, mut at) = (self.live(), to_offset);
-        while let Some(piece) = pieces.next().await? {
-            let len = match piece {
-                Piece::Data(bytes) => {
-                    let len = bytes.len() as u64;
-                    assembler.write(at, bytes).await?;
-                    len
-                }
-                Piece::Zeros(len) => len,
-            };
-            at = at.saturating_add(len);
-            if assembler.done_count() >= EXTENTS_AT_ONCE {
-                live.commit_invisible(to, &assembler.take_done(), None)
-                    .await?;
+    ) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            let reader = Reader::new(self.clone(), from, format!("inode {from}"))?;
+            let end = reader.size().await?.min(from_offset.saturating_add(len));
+            if end <= from_offset {
+                return Ok(0);
             }
-        }
-        let rest = assembler.take().await?;
-        live.commit_invisible(to, &rest, Some(at)).await?;
-        Ok(at - to_offset)
+            let mut pieces = SequentialReader::new(Arc::new(reader), from_offset..end);
+            let mut assembler = Assembler::new(self.context.shared.data.clone(), to.shard());
+            let (live, mut at) = (self.live(), to_offset);
+            while let Some(piece) = pieces.next().await? {
+                let len = match piece {
+                    Piece::Data(bytes) => {
+                        let len = bytes.len() as u64;
+                        assembler.write(at, bytes).await?;
+                        len
+                    }
+                    Piece::Zeros(len) => len,
+                };
+                at = at.saturating_add(len);
+                if assembler.done_count() >= EXTENTS_AT_ONCE {
+                    live.commit_invisible(to, &assembler.take_done(), None)
+                        .await?;
+                }
+            }
+            let rest = assembler.take().await?;
+            live.commit_invisible(to, &rest, Some(at)).await?;
+            Ok(at - to_offset)
+        })
     }
 }

@@ -9,6 +9,7 @@ use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PgId, PoolId, ServerId};
 use quarry_common::map::backfill::fragment_disks;
 use quarry_common::map::{ClusterMap, MemberState};
+use quarry_common::task::BoxFuture;
 use quarry_common::token::Capability;
 use quarry_common::wire::data::fragment::{FragmentRequest, FragmentTarget};
 use quarry_common::wire::data::{DataReply, DataRequest, ReplicaInfo};
@@ -83,45 +84,52 @@ impl Client {
     /// `NotFound`, `IsDirectory`, `AccessDenied`. An unresponsive disk is reported in [`ReplicaAt::info`] and does not
     /// fail the call.
     pub async fn locate(&self, path: &[u8]) -> Result<Vec<Located>> {
-        let attr = self.stat(path).await?;
-        if attr.kind != FileKind::File {
-            let text = format!("{}: not a regular file", shown(path));
-            return Err(Error::new(Code::Invalid, text));
-        }
-        let mut map = self.refresh_map().await?;
-        let mut found = Vec::new();
-        let mut at = 0;
-        while at < attr.size {
-            let window = Window::fetch_to(&self.context, attr.inode, at, attr.size).await?;
-            for extent in window.extents() {
-                let from = extent.offset.0.max(at);
-                let to = extent.offset.0.saturating_add(extent.len).min(window.size);
-                if to <= from {
-                    continue;
-                }
-                push_hole(&mut found, at, from);
-                // Conversion may have moved the chunk to a pool that is newer than the map.
-                if let ExtentSource::Chunk { pool, chunk, .. } = extent.source
-                    && map.locate(pool, chunk).is_err()
-                {
-                    map = self.refresh_map().await?;
-                }
-                let place = self.place(&map, extent, from).await?;
-                found.push(Located {
-                    offset: from,
-                    len: to - from,
-                    at: place,
-                });
-                at = to;
+        self.locate_boxed(path).await
+    }
+
+    #[inline(never)]
+    fn locate_boxed<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Vec<Located>>> {
+        Box::pin(async move {
+            let attr = self.stat(path).await?;
+            if attr.kind != FileKind::File {
+                let text = format!("{}: not a regular file", shown(path));
+                return Err(Error::new(Code::Invalid, text));
             }
-            let end = window.end();
-            push_hole(&mut found, at, end);
-            if end <= at && end >= window.size.min(attr.size) {
-                break;
+            let mut map = self.refresh_map().await?;
+            let mut found = Vec::new();
+            let mut at = 0;
+            while at < attr.size {
+                let window = Window::fetch_to(&self.context, attr.inode, at, attr.size).await?;
+                for extent in window.extents() {
+                    let from = extent.offset.0.max(at);
+                    let to = extent.offset.0.saturating_add(extent.len).min(window.size);
+                    if to <= from {
+                        continue;
+                    }
+                    push_hole(&mut found, at, from);
+                    // Conversion may have moved the chunk to a pool that is newer than the map.
+                    if let ExtentSource::Chunk { pool, chunk, .. } = extent.source
+                        && map.locate(pool, chunk).is_err()
+                    {
+                        map = self.refresh_map().await?;
+                    }
+                    let place = self.place(&map, extent, from).await?;
+                    found.push(Located {
+                        offset: from,
+                        len: to - from,
+                        at: place,
+                    });
+                    at = to;
+                }
+                let end = window.end();
+                push_hole(&mut found, at, end);
+                if end <= at && end >= window.size.min(attr.size) {
+                    break;
+                }
+                at = end.max(at);
             }
-            at = end.max(at);
-        }
-        Ok(found)
+            Ok(found)
+        })
     }
 
     async fn place(&self, map: &ClusterMap, extent: &Extent, from: u64) -> Result<Place> {

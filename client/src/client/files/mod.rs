@@ -16,6 +16,7 @@ use crate::file::{File, OpenOptions, Reader, SequentialReader, SharedFile};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::files::{FileRead, FileReply};
 use quarry_common::wire::meta::{Attr, DirEntry, FileKind, Read, ReadReply, SetAttr};
 use std::ops::Range;
@@ -52,35 +53,43 @@ impl Client {
             .await
     }
 
-    async fn open_attr(&self, attr: Attr, name: String, options: OpenOptions) -> Result<File> {
-        match attr.kind {
-            FileKind::File => {}
-            FileKind::Directory if !options.writes() => {
-                return Err(Error::new(
-                    Code::IsDirectory,
-                    format!("{name}: is a directory"),
-                ));
+    #[inline(never)]
+    fn open_attr(
+        &self,
+        attr: Attr,
+        name: String,
+        options: OpenOptions,
+    ) -> BoxFuture<'_, Result<File>> {
+        Box::pin(async move {
+            match attr.kind {
+                FileKind::File => {}
+                FileKind::Directory if !options.writes() => {
+                    return Err(Error::new(
+                        Code::IsDirectory,
+                        format!("{name}: is a directory"),
+                    ));
+                }
+                FileKind::Directory => {
+                    let text = format!("{name}: is a directory and cannot be opened for writing");
+                    return Err(Error::new(Code::IsDirectory, text));
+                }
+                _ => {
+                    let text = format!("{name}: not a regular file");
+                    return Err(Error::new(Code::Invalid, text));
+                }
             }
-            FileKind::Directory => {
-                let text = format!("{name}: is a directory and cannot be opened for writing");
-                return Err(Error::new(Code::IsDirectory, text));
+            if options.writes() {
+                self.context.check_writable()?;
             }
-            _ => {
-                let text = format!("{name}: not a regular file");
-                return Err(Error::new(Code::Invalid, text));
+            let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
+            if !options.writes() {
+                self.note_read_of(&attr);
             }
-        }
-        if options.writes() {
-            self.context.check_writable()?;
-        }
-        let file = SharedFile::new(self.clone(), attr.inode, name.clone())?;
-        if !options.writes() {
-            self.note_read_of(&attr);
-        }
-        if options.truncate && options.writes() && attr.size > 0 {
-            file.set_len(0).await?;
-        }
-        Ok(File::new(file, name, options))
+            if options.truncate && options.writes() && attr.size > 0 {
+                file.set_len(0).await?;
+            }
+            Ok(File::new(file, name, options))
+        })
     }
 
     /// Copies the file at `path`, or a range of it, to `writer`, and returns the number of bytes written.
@@ -134,28 +143,31 @@ impl Client {
                 Ok((attr, extents.map(|page| Window::whole(page, generation))))
             }
             Some(_) => Err(unexpected("a resolved path")),
-            None => Ok((Box::pin(self.stat(path)).await?, None)),
+            None => Ok((self.stat(path).await?, None)),
         }
     }
 
     /// Opens a reader for the regular file at `path`.
-    pub(crate) async fn reader(&self, path: &[u8]) -> Result<Reader> {
-        let (attr, extents) = self.stat_with_extents(path).await?;
-        let name = shown(path).into_owned();
-        match attr.kind {
-            FileKind::File => {
-                self.note_read_of(&attr);
-                Ok(Reader::new(self.clone(), attr.inode, name)?.with_extents(extents))
+    #[inline(never)]
+    pub(crate) fn reader<'a>(&'a self, path: &'a [u8]) -> BoxFuture<'a, Result<Reader>> {
+        Box::pin(async move {
+            let (attr, extents) = self.stat_with_extents(path).await?;
+            let name = shown(path).into_owned();
+            match attr.kind {
+                FileKind::File => {
+                    self.note_read_of(&attr);
+                    Ok(Reader::new(self.clone(), attr.inode, name)?.with_extents(extents))
+                }
+                FileKind::Directory => {
+                    let text = format!("{name}: is a directory");
+                    Err(Error::new(Code::IsDirectory, text))
+                }
+                _ => {
+                    let text = format!("{name}: not a regular file");
+                    Err(Error::new(Code::Invalid, text))
+                }
             }
-            FileKind::Directory => {
-                let text = format!("{name}: is a directory");
-                Err(Error::new(Code::IsDirectory, text))
-            }
-            _ => {
-                let text = format!("{name}: not a regular file");
-                Err(Error::new(Code::Invalid, text))
-            }
-        }
+        })
     }
 
     /// Tells the prefetcher that the caller has listed `entries` of `dir`. `are_first` marks the start of a listing.

@@ -8,7 +8,7 @@ use crate::client::files::publish::PublishOptions;
 use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written};
 use crate::file::extents::Window;
-use crate::file::source::Buffered;
+use crate::file::source::{BoxedSource, Buffered};
 use crate::file::{Piece, Reader, SequentialReader};
 use crate::meta::expect_reply;
 use bytes::Bytes;
@@ -304,8 +304,13 @@ impl Client {
             let text = "the object's directory is now in another shard: send the object again";
             return Err(Error::new(Code::Stale, text));
         };
-        self.fill_unnamed(dir, inode, kept, &PublishOptions::default())
-            .await
+        self.fill_unnamed(
+            dir,
+            inode,
+            BoxedSource::new(kept),
+            &PublishOptions::default(),
+        )
+        .await
     }
 
     /// Deletes an object if it exists. The request is submitted by the call, and concurrent ones share a request.

@@ -5,12 +5,13 @@ use crate::client::namespace::shown;
 use crate::context::attr_of;
 use crate::data::assembler::{Assembler, Batch, Written, any_lost};
 use crate::file::progress::Progress;
-use crate::file::source::{Piece, ReaderSource, Source};
+use crate::file::source::{BoxedSource, Piece, ReaderSource, Source};
 use crate::meta::expect_reply;
 use crate::meta::older_leader::Support;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::{EXTENTS_PER_COMMAND_MAX, SMALL_CHUNK_LEN_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{
     Attr, Contents, NewMode, Op, OpReply, Publish, SetAttr, XattrMode,
@@ -105,41 +106,57 @@ impl Client {
         reader: impl AsyncRead + Send + Unpin,
         options: PublishOptions,
     ) -> Result<Attr> {
-        let named = |error: Error| error.context(shown(path));
-        let mut source = ReaderSource::new(reader);
-        let is_small = self.can_publish_by_path(path, &options) && {
-            let ends = source.ends_within(SMALL_CHUNK_LEN_MAX as u64);
-            let ends = tokio::time::timeout(SHORT_READ_WAIT, ends).await;
-            ends.unwrap_or(Ok(false)).map_err(named)?
-        };
-        if !is_small {
-            return Box::pin(self.resolve_and_publish(path, source, &options)).await;
-        }
-        let again = source.buffered();
-        match self
-            .publish_to(Destination::Path(path), source, &options)
-            .await
-        {
-            Err(error) if error.code == Code::CrossDevice => {
-                // The bytes have been counted.
-                let options = PublishOptions {
-                    progress: None,
-                    ..options
-                };
-                Box::pin(self.resolve_and_publish(path, again, &options)).await
+        self.publish_boxed(path, Box::new(reader), options).await
+    }
+
+    #[inline(never)]
+    fn publish_boxed<'a>(
+        &'a self,
+        path: &'a [u8],
+        reader: Box<dyn AsyncRead + Send + Unpin + 'a>,
+        options: PublishOptions,
+    ) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let named = |error: Error| error.context(shown(path));
+            let mut source = ReaderSource::new(reader);
+            let is_small = self.can_publish_by_path(path, &options) && {
+                let ends = source.ends_within(SMALL_CHUNK_LEN_MAX as u64);
+                let ends = tokio::time::timeout(SHORT_READ_WAIT, ends).await;
+                ends.unwrap_or(Ok(false)).map_err(named)?
+            };
+            if !is_small {
+                return self
+                    .resolve_and_publish(path, BoxedSource::new(source), &options)
+                    .await;
             }
-            published => published.map_err(named),
-        }
+            let again = source.buffered();
+            match self
+                .publish_to(Destination::Path(path), BoxedSource::new(source), &options)
+                .await
+            {
+                Err(error) if error.code == Code::CrossDevice => {
+                    // The bytes have been counted.
+                    let options = PublishOptions {
+                        progress: None,
+                        ..options
+                    };
+                    self.resolve_and_publish(path, BoxedSource::new(again), &options)
+                        .await
+                }
+                published => published.map_err(named),
+            }
+        })
     }
 
     async fn resolve_and_publish(
         &self,
         path: &[u8],
-        source: impl Source,
+        source: BoxedSource<'_>,
         options: &PublishOptions,
     ) -> Result<Attr> {
         let place = self.resolve_through(path).await?;
-        let published = self.publish_at(place.parent.inode, &place.name, source, options);
+        let to = Destination::Name(place.parent.inode, &place.name);
+        let published = self.publish_to(to, source, options);
         published.await.map_err(|error| error.context(shown(path)))
     }
 
@@ -182,33 +199,35 @@ impl Client {
         options: &PublishOptions,
     ) -> Result<Attr> {
         let to = Destination::Name(parent, name);
-        self.publish_to(to, source, options).await
+        self.publish_to(to, BoxedSource::new(source), options).await
     }
 
-    async fn publish_to(
-        &self,
-        to: Destination<'_>,
-        source: impl Source,
-        options: &PublishOptions,
-    ) -> Result<Attr> {
-        let mut unnamed = None;
-        let published = self.upload_and_publish(to, &mut unnamed, source, options);
-        let published = published.await;
-        if let (Some(inode), Err(error)) = (unnamed, &published)
-            && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
-        {
-            // If this fails too, the file ends with the session.
-            let released = Box::pin(self.release_unnamed(to.parts().0, inode));
-            released.await.ok();
-        }
-        published
+    #[inline(never)]
+    fn publish_to<'a>(
+        &'a self,
+        to: Destination<'a>,
+        source: BoxedSource<'a>,
+        options: &'a PublishOptions,
+    ) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let mut unnamed = None;
+            let published = self.upload_and_publish(to, &mut unnamed, source, options);
+            let published = published.await;
+            if let (Some(inode), Err(error)) = (unnamed, &published)
+                && !matches!(error.code, Code::Unreachable | Code::UnknownOutcome)
+            {
+                // If this fails too, the file ends with the session.
+                self.release_unnamed(to.parts().0, inode).await.ok();
+            }
+            published
+        })
     }
 
     async fn upload_and_publish(
         &self,
         to: Destination<'_>,
         unnamed: &mut Option<InodeId>,
-        source: impl Source,
+        source: BoxedSource<'_>,
         options: &PublishOptions,
     ) -> Result<Attr> {
         let (mut contents, written) = self.upload(to.parts().0, unnamed, source, options).await?;
@@ -266,16 +285,19 @@ impl Client {
     }
 
     /// Writes the contents of `source` durably to `inode`, an empty unnamed file that was created in `parent`.
-    pub(crate) async fn fill_unnamed(
-        &self,
+    #[inline(never)]
+    pub(crate) fn fill_unnamed<'a>(
+        &'a self,
         parent: InodeId,
         inode: InodeId,
-        source: impl Source,
-        options: &PublishOptions,
-    ) -> Result<()> {
-        let mut unnamed = Some(inode);
-        let uploaded = self.upload(parent, &mut unnamed, source, options).await;
-        uploaded.map(drop)
+        source: BoxedSource<'a>,
+        options: &'a PublishOptions,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let mut unnamed = Some(inode);
+            let uploaded = self.upload(parent, &mut unnamed, source, options).await;
+            uploaded.map(drop)
+        })
     }
 
     /// Writes the contents of `source` durably, without making them visible. `unnamed` is the inode that holds
@@ -284,7 +306,7 @@ impl Client {
         &self,
         parent: InodeId,
         unnamed: &mut Option<InodeId>,
-        mut source: impl Source,
+        mut source: BoxedSource<'_>,
         options: &PublishOptions,
     ) -> Result<(Contents, Vec<Written>)> {
         let mut assembler = Assembler::new(self.context.shared.data.clone(), parent.shard());
@@ -422,24 +444,27 @@ impl Client {
     }
 
     /// Commits ranges to a file that has no name yet, and then makes it at least `size` bytes long.
-    pub(in crate::client) async fn commit_invisible(
-        &self,
+    #[inline(never)]
+    pub(in crate::client) fn commit_invisible<'a>(
+        &'a self,
         inode: InodeId,
-        written: &[Written],
+        written: &'a [Written],
         size: Option<u64>,
-    ) -> Result<()> {
-        let steps = written
-            .len()
-            .div_ceil(EXTENTS_AT_ONCE)
-            .max(usize::from(size.is_some()));
-        for step in 0..steps {
-            let start = step * EXTENTS_AT_ONCE;
-            let some = &written[start..written.len().min(start + EXTENTS_AT_ONCE)];
-            let (begun, size) = (Instant::now(), size.filter(|_| step + 1 == steps));
-            let committed = self.commit_extents(inode, some, size, None).await;
-            committed.map_err(|error| self.unseen(error, begun))?;
-        }
-        Ok(())
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            let steps = written
+                .len()
+                .div_ceil(EXTENTS_AT_ONCE)
+                .max(usize::from(size.is_some()));
+            for step in 0..steps {
+                let start = step * EXTENTS_AT_ONCE;
+                let some = &written[start..written.len().min(start + EXTENTS_AT_ONCE)];
+                let (begun, size) = (Instant::now(), size.filter(|_| step + 1 == steps));
+                let committed = self.commit_extents(inode, some, size, None).await;
+                committed.map_err(|error| self.unseen(error, begun))?;
+            }
+            Ok(())
+        })
     }
 
     /// Commits written ranges to a file.

@@ -3,6 +3,7 @@
 use crate::client::Client;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Expectation, Op, SetAttr};
 
 /// The start of the name under which an unnamed file is deleted at feature level 1.
@@ -26,40 +27,43 @@ impl Client {
         }
     }
 
-    async fn link_and_unlink(&self, parent: InodeId, inode: InodeId) -> Result<()> {
-        let session = self.context.shared.sessions_of(inode).current();
-        let modified_at = match self.context.stat_inodes(&[inode]).await?.swap_remove(0) {
-            Ok(attr) if attr.links == 0 => attr.modified_at,
-            Err(error) if error.code != Code::Stale => return Err(error),
-            _ => return Ok(()),
-        };
-        let set = |mode, size| Op::SetAttr {
-            inode,
-            set: SetAttr {
-                mode,
-                size,
-                ..SetAttr::default()
-            },
-        };
-        let name = format!("{RELEASED_PREFIX}{inode}").into_bytes();
-        let ops = vec![
-            set(Some(0o600), None),
-            // Undelete keeps the deleted name, and would keep the contents with it.
-            set(None, Some(0)),
-            Op::Link {
+    #[inline(never)]
+    fn link_and_unlink(&self, parent: InodeId, inode: InodeId) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let session = self.context.shared.sessions_of(inode).current();
+            let modified_at = match self.context.stat_inodes(&[inode]).await?.swap_remove(0) {
+                Ok(attr) if attr.links == 0 => attr.modified_at,
+                Err(error) if error.code != Code::Stale => return Err(error),
+                _ => return Ok(()),
+            };
+            let set = |mode, size| Op::SetAttr {
                 inode,
-                parent,
-                name: name.clone(),
-            },
-            Op::Unlink { parent, name },
-        ];
-        // A file that gets a name in the meantime must not be emptied.
-        let expectations = vec![Expectation::Inode { inode, modified_at }];
-        let all = Op::List { expectations, ops };
-        match self.context.mutate_in(session, all).await {
-            // The session's unnamed files ended with it.
-            Err(error) if error.code == Code::SessionLost => Ok(()),
-            done => done.map(drop),
-        }
+                set: SetAttr {
+                    mode,
+                    size,
+                    ..SetAttr::default()
+                },
+            };
+            let name = format!("{RELEASED_PREFIX}{inode}").into_bytes();
+            let ops = vec![
+                set(Some(0o600), None),
+                // Undelete keeps the deleted name, and would keep the contents with it.
+                set(None, Some(0)),
+                Op::Link {
+                    inode,
+                    parent,
+                    name: name.clone(),
+                },
+                Op::Unlink { parent, name },
+            ];
+            // A file that gets a name in the meantime must not be emptied.
+            let expectations = vec![Expectation::Inode { inode, modified_at }];
+            let all = Op::List { expectations, ops };
+            match self.context.mutate_in(session, all).await {
+                // The session's unnamed files ended with it.
+                Err(error) if error.code == Code::SessionLost => Ok(()),
+                done => done.map(drop),
+            }
+        })
     }
 }

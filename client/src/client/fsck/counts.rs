@@ -6,6 +6,7 @@ use crate::client::Client;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::ShardId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::fsck::{FsckOp, FsckReply, WrongCounts};
 use std::collections::BTreeMap;
 
@@ -16,19 +17,22 @@ const ROUNDS_MAX: usize = 8;
 const DISAGREEMENTS_MAX: usize = 10_000;
 
 /// Returns the wrong counts, and notes in `report` what is left undone.
-pub async fn check(
-    client: &Client,
+#[inline(never)]
+pub fn check<'a>(
+    client: &'a Client,
     repair: bool,
-    report: &mut FsckReport,
-) -> Result<Vec<CountProblem>> {
-    let (shards, mut problems) = (client.all_shards().await?, Vec::new());
-    for &shard in &shards {
-        problems.extend(check_shard(client, shard, repair, report).await?);
-    }
-    if shards.len() > 1 {
-        problems.extend(check_borders(client, &shards, report).await?);
-    }
-    Ok(problems)
+    report: &'a mut FsckReport,
+) -> BoxFuture<'a, Result<Vec<CountProblem>>> {
+    Box::pin(async move {
+        let (shards, mut problems) = (client.all_shards().await?, Vec::new());
+        for &shard in &shards {
+            problems.extend(check_shard(client, shard, repair, report).await?);
+        }
+        if shards.len() > 1 {
+            problems.extend(check_borders(client, &shards, report).await?);
+        }
+        Ok(problems)
+    })
 }
 
 /// Returns the remote entries and shadows on which two shards disagree. Both may report the same one.

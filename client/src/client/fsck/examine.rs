@@ -113,7 +113,7 @@ impl Checker {
     pub async fn access(&self, pool: PoolId, page: &ChunkPage) -> Result<PoolAccess> {
         let mut map = self.client.map();
         while map.epoch < page.epoch {
-            map = Box::pin(self.client.refresh_map()).await?;
+            map = self.client.refresh_map().await?;
         }
         let ids = page.chunks.iter().map(|chunk| chunk.chunk);
         let settings = map.topology.pools.get(&pool);

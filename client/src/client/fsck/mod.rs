@@ -82,7 +82,7 @@ impl Client {
             }
             Ok::<(), Error>(())
         };
-        let (outside, ()) = tokio::try_join!(Box::pin(producing), Box::pin(consuming))?;
+        let (outside, ()) = tokio::try_join!(producing, Box::pin(consuming))?;
         for problem in &wrong {
             if problem.repaired || !outside.contains(&problem.wrong.subject) {
                 run.add_count(problem).await?;
@@ -111,12 +111,12 @@ impl Client {
     }
 
     async fn all_shards(&self) -> Result<Vec<ShardId>> {
-        let count = Box::pin(self.shard_count()).await?;
+        let count = self.shard_count().await?;
         Ok((0..count).map(ShardId).collect())
     }
 
     async fn fsck_request(&self, shard: ShardId, op: FsckOp) -> Result<FsckReply> {
-        let reply = Box::pin(self.admin_in(shard, AdminOp::Fsck(op))).await?;
+        let reply = self.admin_in(shard, AdminOp::Fsck(op)).await?;
         expect_reply!(reply, AdminReply::Fsck(reply) => reply, "the reply to a check")
     }
 }

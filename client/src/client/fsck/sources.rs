@@ -8,6 +8,7 @@ use crate::file::extents::Window;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{ChunkId, InodeId, PgId, PoolId, ShardId};
 use quarry_common::limits::FILE_LEN_MAX;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::data::inspect::CHECK_CHUNKS_MAX;
 use quarry_common::wire::meta::fsck::{FsckOp, Subject};
 use quarry_common::wire::meta::{ExtentSource, FileKind, View};
@@ -38,8 +39,8 @@ impl Scope {
         let Some(path) = path else {
             return Ok(Scope::Cluster);
         };
-        let client = Box::pin(client.for_path(path)).await?;
-        let attr = Box::pin(client.stat(path)).await?;
+        let client = client.for_path(path).await?;
+        let attr = client.stat(path).await?;
         Ok(match (attr.inode, client.view()) {
             (InodeId::ROOT, View::Live) => Scope::Cluster,
             _ => Scope::Tree(Box::new((client, WalkEntry::top(path, attr)))),
@@ -47,33 +48,36 @@ impl Scope {
     }
 
     /// Checks the chunks and sends the results. Returns those of `subjects` that are outside the scope.
-    pub async fn check(
+    #[inline(never)]
+    pub fn check(
         self,
         checker: Arc<Checker>,
         subjects: BTreeSet<Subject>,
         results: mpsc::Sender<Examined>,
-    ) -> Result<BTreeSet<Subject>> {
-        let Scope::Tree(tree) = self else {
-            check_cluster(&checker, &results).await?;
-            return Ok(BTreeSet::new());
-        };
-        let (client, top) = *tree;
-        let mut tree = Tree {
-            checker,
-            results,
-            client,
-            outside: subjects,
-            fetches: JoinSet::new(),
-            seen: HashSet::new(),
-            batches: BTreeMap::new(),
-        };
-        Box::pin(tree.check(top)).await?;
-        Ok(tree.outside)
+    ) -> BoxFuture<'static, Result<BTreeSet<Subject>>> {
+        Box::pin(async move {
+            let Scope::Tree(tree) = self else {
+                check_cluster(&checker, &results).await?;
+                return Ok(BTreeSet::new());
+            };
+            let (client, top) = *tree;
+            let mut tree = Tree {
+                checker,
+                results,
+                client,
+                outside: subjects,
+                fetches: JoinSet::new(),
+                seen: HashSet::new(),
+                batches: BTreeMap::new(),
+            };
+            Box::pin(tree.check(top)).await?;
+            Ok(tree.outside)
+        })
     }
 }
 
 async fn check_cluster(checker: &Arc<Checker>, results: &mpsc::Sender<Examined>) -> Result<()> {
-    let map = Box::pin(checker.client.refresh_map()).await?;
+    let map = checker.client.refresh_map().await?;
     let shards = checker.client.all_shards().await?;
     for (&pool, settings) in &map.topology.pools {
         let groups_at_once = map.topology.disks.len() / settings.redundancy.members().max(1);

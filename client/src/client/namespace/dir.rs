@@ -5,6 +5,7 @@ use crate::file::extents::Window;
 use crate::meta::{expect_reply, unexpected};
 use quarry_common::error::Result;
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::files::{FileRead, FileReply, ListedContents};
 use quarry_common::wire::meta::{DirEntry, Page, Read, ReadReply};
 use std::collections::VecDeque;
@@ -93,19 +94,22 @@ impl Dir {
     }
 
     /// Returns the entries that at most one request yields.
-    pub(crate) async fn next_page(&mut self) -> Result<VecDeque<DetailedEntry>> {
-        if !self.page.is_empty() || !self.more {
-            return Ok(std::mem::take(&mut self.page));
-        }
-        let (page, contents) = match self.fetch_with_contents().await? {
-            Some(found) => found,
-            None => (self.fetch().await?, Vec::new()),
-        };
-        self.after = page.entries.last().map(|entry| entry.name.clone());
-        // An empty page has no name to continue from.
-        self.more = page.more && self.after.is_some();
-        let contents = contents.into_iter().chain(std::iter::repeat(None));
-        Ok(page.entries.into_iter().zip(contents).collect())
+    #[inline(never)]
+    pub(crate) fn next_page(&mut self) -> BoxFuture<'_, Result<VecDeque<DetailedEntry>>> {
+        Box::pin(async move {
+            if !self.page.is_empty() || !self.more {
+                return Ok(std::mem::take(&mut self.page));
+            }
+            let (page, contents) = match self.fetch_with_contents().await? {
+                Some(found) => found,
+                None => (self.fetch().await?, Vec::new()),
+            };
+            self.after = page.entries.last().map(|entry| entry.name.clone());
+            // An empty page has no name to continue from.
+            self.more = page.more && self.after.is_some();
+            let contents = contents.into_iter().chain(std::iter::repeat(None));
+            Ok(page.entries.into_iter().zip(contents).collect())
+        })
     }
 
     async fn fetch(&self) -> Result<Page> {

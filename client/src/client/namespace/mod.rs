@@ -16,6 +16,7 @@ use crate::meta::{expect_reply, unexpected};
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{
     Attr, FileKind, NewMode, NodeKind, Op, OpReply, Read, ReadReply, RenameMode, Resolved, SetAttr,
     XattrMode,
@@ -196,38 +197,44 @@ impl Client {
     /// # Errors
     /// `NotDirectory` if a component exists and is not a directory.
     pub async fn mkdir_all(&self, path: &[u8], mode: impl Into<NewMode>) -> Result<Attr> {
-        let mode = mode.into();
-        let in_the_way = || {
-            let text = format!("{}: exists and is not a directory", shown(path));
-            Error::new(Code::NotDirectory, text)
-        };
-        match self.stat(path).await {
-            Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr),
-            Ok(_) => return Err(in_the_way()),
-            Err(error) if error.code != Code::NotFound => return Err(error),
-            Err(_) => {}
-        }
-        let mut made = None;
-        let ends = (1..=path.len()).filter(|end| {
-            let next_is_slash = path.get(*end).is_none_or(|byte| *byte == b'/');
-            path[*end - 1] != b'/' && next_is_slash
-        });
-        for end in ends {
-            let part = &path[..end];
-            made = Some(match self.mkdir(part, mode).await {
-                Err(error) if error.code == Code::Exists => self.stat(part).await?,
-                // The directory may already exist under a parent that the caller can search but not write.
-                Err(error) if error.code == Code::AccessDenied && end < path.len() => {
-                    self.stat(part).await.map_err(|_| error)?
-                }
-                other => other?,
+        self.mkdir_all_boxed(path, mode.into()).await
+    }
+
+    #[inline(never)]
+    fn mkdir_all_boxed<'a>(&'a self, path: &'a [u8], mode: NewMode) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let in_the_way = || {
+                let text = format!("{}: exists and is not a directory", shown(path));
+                Error::new(Code::NotDirectory, text)
+            };
+            match self.stat(path).await {
+                Ok(attr) if attr.kind == FileKind::Directory => return Ok(attr),
+                Ok(_) => return Err(in_the_way()),
+                Err(error) if error.code != Code::NotFound => return Err(error),
+                Err(_) => {}
+            }
+            let mut made = None;
+            let ends = (1..=path.len()).filter(|end| {
+                let next_is_slash = path.get(*end).is_none_or(|byte| *byte == b'/');
+                path[*end - 1] != b'/' && next_is_slash
             });
-        }
-        match made {
-            Some(attr) if attr.kind == FileKind::Directory => Ok(attr),
-            Some(_) => Err(in_the_way()),
-            None => self.stat(path).await,
-        }
+            for end in ends {
+                let part = &path[..end];
+                made = Some(match self.mkdir(part, mode).await {
+                    Err(error) if error.code == Code::Exists => self.stat(part).await?,
+                    // The directory may already exist under a parent that the caller can search but not write.
+                    Err(error) if error.code == Code::AccessDenied && end < path.len() => {
+                        self.stat(part).await.map_err(|_| error)?
+                    }
+                    other => other?,
+                });
+            }
+            match made {
+                Some(attr) if attr.kind == FileKind::Directory => Ok(attr),
+                Some(_) => Err(in_the_way()),
+                None => self.stat(path).await,
+            }
+        })
     }
 
     /// Creates an empty file. Unless `exclusive` is set, an existing file is returned unchanged.

@@ -28,7 +28,7 @@ use crate::meta::session::Sessions;
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, SessionId, ShardId};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::delegation::{DelegationOp, DelegationReply};
 use quarry_common::wire::meta::{Attr, Caller, DirEntry, NewMode, Op, OpReply, SetAttr, User};
@@ -225,38 +225,42 @@ impl WritebackCache {
         client.mkdir_in(parent, name, mode).await
     }
 
-    async fn request(
-        &self,
-        client: &Client,
-        (parent, name): (InodeId, &[u8]),
+    #[inline(never)]
+    fn request<'a>(
+        &'a self,
+        client: &'a Client,
+        (parent, name): (InodeId, &'a [u8]),
         mode: NewMode,
-    ) -> Result<Attr> {
-        let mut requesting = Requesting {
-            shared: &self.shared,
-            granted: None,
-            in_doubt: None,
-        };
-        let op = Op::Delegation(DelegationOp::Mkdir {
-            parent,
-            name: name.to_vec(),
-            mode,
-            inodes: FIRST_INODES,
-        });
-        let sessions = self.shared.sessions(parent.shard());
-        let deadline = client.context.meta_deadline();
-        requesting.in_doubt = Some(sessions.session(deadline).await?);
-        let act_as = client.context.act_as.as_deref();
-        let done = sessions.mutate_in(None, act_as, op, deadline).await;
-        let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
-        requesting.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
-        let (session, OpReply::Delegation(DelegationReply::Made { attr, grant })) = done? else {
-            return Err(unexpected("a new directory"));
-        };
-        let granted =
-            grant.map(|grant| Delegation::new(session, (&attr, name), &grant, Instant::now()));
-        requesting.granted = granted.transpose()?;
-        requesting.in_doubt = None;
-        Ok(attr)
+    ) -> BoxFuture<'a, Result<Attr>> {
+        Box::pin(async move {
+            let mut requesting = Requesting {
+                shared: &self.shared,
+                granted: None,
+                in_doubt: None,
+            };
+            let op = Op::Delegation(DelegationOp::Mkdir {
+                parent,
+                name: name.to_vec(),
+                mode,
+                inodes: FIRST_INODES,
+            });
+            let sessions = self.shared.sessions(parent.shard());
+            let deadline = client.context.meta_deadline();
+            requesting.in_doubt = Some(sessions.session(deadline).await?);
+            let act_as = client.context.act_as.as_deref();
+            let done = sessions.mutate_in(None, act_as, op, deadline).await;
+            let is_unknown = matches!(&done, Err(error) if error.code == Code::UnknownOutcome);
+            requesting.in_doubt = sessions.current().filter(|_| is_unknown || done.is_ok());
+            let (session, OpReply::Delegation(DelegationReply::Made { attr, grant })) = done?
+            else {
+                return Err(unexpected("a new directory"));
+            };
+            let granted =
+                grant.map(|grant| Delegation::new(session, (&attr, name), &grant, Instant::now()));
+            requesting.granted = granted.transpose()?;
+            requesting.in_doubt = None;
+            Ok(attr)
+        })
     }
 
     /// Makes a change as the user that `client` acts as, if it lies within a tree. Returns the attributes of the inode

@@ -9,6 +9,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Result};
 use quarry_common::ids::{InodeId, ShardId};
 use quarry_common::limits::{PATH_LEN_MAX, SYMLINKS_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::border::Border;
 use quarry_common::wire::meta::files::FileReply;
 use quarry_common::wire::meta::{GatewayAnswer, GatewayRead, Page, Read, ReadReply, View};
@@ -21,15 +22,18 @@ const BORDERS_MAX: usize = (SYMLINKS_MAX as usize + 1) * PATH_LEN_MAX;
 
 impl RequestContext {
     /// Answers a read, with as many requests as the shards that it touches need.
-    pub async fn read(&self, read: Read) -> Result<ReadReply> {
-        if split::is_needed(&read) {
-            return Box::pin(self.read_split(read)).await;
-        }
-        let shard = read.main_inode().map_or(ShardId::FIRST, InodeId::shard);
-        match self.read_in(shard, read.clone()).await? {
-            reply @ ReadReply::Border(_) => Box::pin(self.complete(shard, read, reply)).await,
-            reply => Ok(reply),
-        }
+    #[inline(never)]
+    pub fn read(&self, read: Read) -> BoxFuture<'_, Result<ReadReply>> {
+        Box::pin(async move {
+            if split::is_needed(&read) {
+                return Box::pin(self.read_split(read)).await;
+            }
+            let shard = read.main_inode().map_or(ShardId::FIRST, InodeId::shard);
+            match self.read_in(shard, read.clone()).await? {
+                reply @ ReadReply::Border(_) => Box::pin(self.complete(shard, read, reply)).await,
+                reply => Ok(reply),
+            }
+        })
     }
 
     /// Completes `reply`, which `shard` gave to `read`.

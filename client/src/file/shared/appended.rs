@@ -92,7 +92,7 @@ impl SharedFile {
     /// Commits buffered appends, so that they have offsets before the file is read or its size reported.
     pub(super) async fn place_appended(self: &Arc<Self>) {
         if !self.state().appended.is_empty()
-            && let Err(error) = self.after_own_writes(async |_| Ok(())).await
+            && let Err(error) = self.commit_own_writes().await
         {
             // The writer will receive the error.
             tracing::debug!("{error}");

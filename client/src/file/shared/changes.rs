@@ -12,7 +12,7 @@ use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::FileOffset;
 use quarry_common::limits::CHUNK_LEN_MAX;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::{Attr, NewExtent, Op, OpReply, SetAttr, Source};
 use std::ops::Range;
@@ -36,17 +36,20 @@ impl SharedFile {
     }
 
     /// Appends while the caller holds the write-back lock.
-    pub(super) async fn append_now(&self, bytes: Bytes) -> Result<u64> {
-        for _ in 0..RETRIES_MAX {
-            match self.append_once(bytes.clone()).await {
-                // The commit was rejected, so nothing was appended. Write the data to new chunks.
-                Err(error) if is_outdated(&error) => {
-                    tracing::info!(name = self.name, %error, "retrying an append");
+    #[inline(never)]
+    pub(super) fn append_now(&self, bytes: Bytes) -> BoxFuture<'_, Result<u64>> {
+        Box::pin(async move {
+            for _ in 0..RETRIES_MAX {
+                match self.append_once(bytes.clone()).await {
+                    // The commit was rejected, so nothing was appended. Write the data to new chunks.
+                    Err(error) if is_outdated(&error) => {
+                        tracing::info!(name = self.name, %error, "retrying an append");
+                    }
+                    other => return other,
                 }
-                other => return other,
             }
-        }
-        self.append_once(bytes).await
+            self.append_once(bytes).await
+        })
     }
 
     async fn append_once(&self, bytes: Bytes) -> Result<u64> {
@@ -85,33 +88,37 @@ impl SharedFile {
     }
 
     /// Sets attributes with the identity of `context`, in one command with the pending writes if possible.
-    pub(crate) async fn set_attr_with(
+    #[inline(never)]
+    pub(crate) fn set_attr_with(
         self: &Arc<Self>,
         context: RequestContext,
         set: SetAttr,
-    ) -> Result<Attr> {
-        self.sync_siblings().await;
-        let file = Arc::clone(self);
-        let (with, wanted) = (context.clone(), set.clone());
-        let task = task::spawn(async move {
-            let mut write_back = file.write_back.lock().await;
-            // Apply earlier deferred attributes first.
-            let done = match file.commit_deferred(&mut write_back).await {
-                Ok(()) => file.commit_with(&mut write_back, &with, &[wanted]).await,
-                Err(error) => Err(error),
-            };
-            done.unwrap_or_else(|error| {
-                file.lose(&mut write_back, error);
-                None
-            })
-        });
-        let ended = task.await;
-        let done = ended.map_err(|error| Error::bug("a write-back task failed").with_source(error));
-        if let Some(attr) = done? {
-            return Ok(attr);
-        }
-        self.exclusively(async move |file| context.set_attr_inode(file.inode, set).await)
-            .await
+    ) -> BoxFuture<'_, Result<Attr>> {
+        Box::pin(async move {
+            self.sync_siblings().await;
+            let file = Arc::clone(self);
+            let (with, wanted) = (context.clone(), set.clone());
+            let task = task::spawn(async move {
+                let mut write_back = file.write_back.lock().await;
+                // Apply earlier deferred attributes first.
+                let done = match file.commit_deferred(&mut write_back).await {
+                    Ok(()) => file.commit_with(&mut write_back, &with, &[wanted]).await,
+                    Err(error) => Err(error),
+                };
+                done.unwrap_or_else(|error| {
+                    file.lose(&mut write_back, error);
+                    None
+                })
+            });
+            let ended = task.await;
+            let done =
+                ended.map_err(|error| Error::bug("a write-back task failed").with_source(error));
+            if let Some(attr) = done? {
+                return Ok(attr);
+            }
+            self.exclusively(async move |file| context.set_attr_inode(file.inode, set).await)
+                .await
+        })
     }
 
     /// Truncates the file, or extends it with zeros.
@@ -154,23 +161,26 @@ impl SharedFile {
     }
 
     /// Turns a range into a hole, in several mutations if it has more extents than one may remove.
-    async fn clear(&self, range: Range<u64>, source: Source) -> Result<()> {
-        let Range { mut start, end } = range;
-        let mut step = end.saturating_sub(start);
-        while start < end {
-            let len = step.min(end - start);
-            let hole = NewExtent {
-                offset: FileOffset(start),
-                len,
-                source: source.clone(),
-            };
-            match self.commit_holes(vec![hole], None).await {
-                Ok(_) => start += len,
-                Err(error) if error.code == Code::TooBig && step > 1 => step = len.div_ceil(2),
-                Err(error) => return Err(error),
+    #[inline(never)]
+    fn clear(&self, range: Range<u64>, source: Source) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let Range { mut start, end } = range;
+            let mut step = end.saturating_sub(start);
+            while start < end {
+                let len = step.min(end - start);
+                let hole = NewExtent {
+                    offset: FileOffset(start),
+                    len,
+                    source: source.clone(),
+                };
+                match self.commit_holes(vec![hole], None).await {
+                    Ok(_) => start += len,
+                    Err(error) if error.code == Code::TooBig && step > 1 => step = len.div_ceil(2),
+                    Err(error) => return Err(error),
+                }
             }
-        }
-        Ok(())
+            Ok(())
+        })
     }
 
     async fn commit_holes(&self, extents: Vec<NewExtent>, size: Option<u64>) -> Result<Attr> {
@@ -249,26 +259,30 @@ impl SharedFile {
     }
 
     /// Returns the offset of the first segment at or after `offset` that satisfies `is_one`.
-    async fn find(
+    #[inline(never)]
+    fn find(
         self: &Arc<Self>,
         mut offset: u64,
         is_one: fn(&Segment) -> bool,
-    ) -> Result<Option<u64>> {
-        self.exclusively(async move |file| {
-            loop {
-                // Fetch up to the end of the file, since holes can be very long.
-                let window = Window::fetch_to(&file.context, file.inode, offset, u64::MAX).await?;
-                while let Some(segment) = window.at(offset, u64::MAX) {
-                    if is_one(&segment) {
-                        return Ok(Some(offset));
+    ) -> BoxFuture<'_, Result<Option<u64>>> {
+        Box::pin(async move {
+            self.exclusively(async move |file| {
+                loop {
+                    // Fetch up to the end of the file, since holes can be very long.
+                    let window =
+                        Window::fetch_to(&file.context, file.inode, offset, u64::MAX).await?;
+                    while let Some(segment) = window.at(offset, u64::MAX) {
+                        if is_one(&segment) {
+                            return Ok(Some(offset));
+                        }
+                        offset += segment.span();
                     }
-                    offset += segment.span();
+                    if offset >= window.size {
+                        return Ok(None);
+                    }
                 }
-                if offset >= window.size {
-                    return Ok(None);
-                }
-            }
+            })
+            .await
         })
-        .await
     }
 }

@@ -10,7 +10,7 @@ use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::LockOwner;
 use quarry_common::locks::{END, LockKind};
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{
     Attr, HeldLock, Lock, LockWait, MetaBody, MetaReply, Read, ReadReply, View,
 };
@@ -63,75 +63,81 @@ impl SharedFile {
     }
 
     /// Makes one attempt in its own task, so that dropping the future does not interrupt it.
-    async fn attempt(self: &Arc<Self>, lock: Lock, waits: bool) -> Result<Option<Attr>> {
-        self.check()?;
-        let file = Arc::clone(self);
-        // Register the attempt first, so that a concurrent close does not leave the lock held.
-        let locked = file.context().shared.locks.begin(file.inode(), &lock);
-        let task = task::spawn(async move {
-            locked.none_closes().await;
-            // Commit earlier writes first, so that they are ordered before the lock.
-            file.sync_siblings().await;
-            file.sync().await?;
-            let got = file.context().acquire_lock(&locked, lock, waits).await;
-            let attr = match got {
-                Ok(attr) => attr,
-                Err(error) if error.code == Code::Locked => {
-                    tracing::debug!(%error, "lock denied");
-                    // As in flock(2), a failed upgrade drops the shared lock, so that one of two upgrading owners
-                    // succeeds.
-                    if lock.kind == LockKind::Whole {
-                        file.context()
-                            .release_lock(&locked, lock.kind, lock.owner, 0..END)
-                            .await?;
+    #[inline(never)]
+    fn attempt(self: &Arc<Self>, lock: Lock, waits: bool) -> BoxFuture<'_, Result<Option<Attr>>> {
+        Box::pin(async move {
+            self.check()?;
+            let file = Arc::clone(self);
+            // Register the attempt first, so that a concurrent close does not leave the lock held.
+            let locked = file.context().shared.locks.begin(file.inode(), &lock);
+            let task = task::spawn(async move {
+                locked.none_closes().await;
+                // Commit earlier writes first, so that they are ordered before the lock.
+                file.sync_siblings().await;
+                file.sync().await?;
+                let got = file.context().acquire_lock(&locked, lock, waits).await;
+                let attr = match got {
+                    Ok(attr) => attr,
+                    Err(error) if error.code == Code::Locked => {
+                        tracing::debug!(%error, "lock denied");
+                        // As in flock(2), a failed upgrade drops the shared lock, so that one of two upgrading owners
+                        // succeeds.
+                        if lock.kind == LockKind::Whole {
+                            file.context()
+                                .release_lock(&locked, lock.kind, lock.owner, 0..END)
+                                .await?;
+                        }
+                        return Ok(None);
                     }
-                    return Ok(None);
+                    Err(error) => return Err(error),
+                };
+                file.state().has_locked = true;
+                file.handle_seen(&attr);
+                file.handle_changed_here(&attr);
+                if locked.was_closed() {
+                    file.context()
+                        .release_lock(&locked, lock.kind, lock.owner, 0..END)
+                        .await?;
                 }
-                Err(error) => return Err(error),
-            };
-            file.state().has_locked = true;
-            file.handle_seen(&attr);
-            file.handle_changed_here(&attr);
-            if locked.was_closed() {
-                file.context()
-                    .release_lock(&locked, lock.kind, lock.owner, 0..END)
-                    .await?;
-            }
-            Ok(Some(attr))
-        });
-        let ended = task.await;
-        ended.map_err(|error| Error::bug("a lock task failed").with_source(error))?
+                Ok(Some(attr))
+            });
+            let ended = task.await;
+            ended.map_err(|error| Error::bug("a lock task failed").with_source(error))?
+        })
     }
 
     /// Waits until another attempt may succeed.
-    async fn wait_for_turn(&self, lock: Lock) -> Result<()> {
-        let shared = &self.context().shared;
-        let shard = shared.shards.of(self.inode());
-        loop {
-            let deadline = self.context().meta_deadline();
-            let session = shard.sessions.session(deadline).await?;
-            let _place = shared.locks.place().await;
-            let wait = LockWait {
-                session,
-                inode: self.inode(),
-                lock,
-                gives_up: false,
-            };
-            match shard
-                .meta
-                .call(None, MetaBody::WaitForLock(wait), deadline)
-                .await
-            {
-                Ok(MetaReply::LockTurn(true)) => return Ok(()),
-                Ok(MetaReply::LockTurn(false)) => {}
-                Ok(_) => return Err(unexpected("the result of a lock wait")),
-                Err(error) if error.code == Code::SessionLost => {
-                    shard.sessions.handle_lost(session);
-                    return Ok(());
+    #[inline(never)]
+    fn wait_for_turn(&self, lock: Lock) -> BoxFuture<'_, Result<()>> {
+        Box::pin(async move {
+            let shared = &self.context().shared;
+            let shard = shared.shards.of(self.inode());
+            loop {
+                let deadline = self.context().meta_deadline();
+                let session = shard.sessions.session(deadline).await?;
+                let _place = shared.locks.place().await;
+                let wait = LockWait {
+                    session,
+                    inode: self.inode(),
+                    lock,
+                    gives_up: false,
+                };
+                match shard
+                    .meta
+                    .call(None, MetaBody::WaitForLock(wait), deadline)
+                    .await
+                {
+                    Ok(MetaReply::LockTurn(true)) => return Ok(()),
+                    Ok(MetaReply::LockTurn(false)) => {}
+                    Ok(_) => return Err(unexpected("the result of a lock wait")),
+                    Err(error) if error.code == Code::SessionLost => {
+                        shard.sessions.handle_lost(session);
+                        return Ok(());
+                    }
+                    Err(error) => return Err(error),
                 }
-                Err(error) => return Err(error),
             }
-        }
+        })
     }
 
     fn leave_lock_queue(self: &Arc<Self>, lock: Lock) {

@@ -33,7 +33,7 @@ use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::FILE_LEN_MAX;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Attr;
@@ -412,7 +412,13 @@ impl SharedFile {
                 return Ok(());
             }
         }
-        self.after_own_writes(async |_| Ok(())).await
+        self.commit_own_writes().await
+    }
+
+    /// Commits the data that was written through this file, but not that of its siblings.
+    #[inline(never)]
+    fn commit_own_writes(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+        Box::pin(self.after_own_writes(async |_| Ok(())))
     }
 
     /// Returns the latest modification time known to this client, including uncommitted writes.

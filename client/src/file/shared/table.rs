@@ -4,9 +4,9 @@ use super::SharedFile;
 use crate::context::RequestContext;
 use crate::context::locks::LockLossHandler;
 use crate::file::reader::Reader;
-use crate::meta::cache::BoxFuture;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Attr, Caller, View};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -119,23 +119,26 @@ impl SharedFiles {
     }
 
     /// Syncs all shared files concurrently, and returns those that failed or timed out.
-    pub(crate) async fn sync_all(&self, timeout: Duration) -> Vec<(InodeId, Error)> {
-        let mut syncing = JoinSet::new();
-        for file in self.live().into_iter().filter(|file| file.is_shared) {
-            syncing.spawn(async move {
-                let synced = tokio::time::timeout(timeout, file.sync()).await;
-                let late = || {
-                    let text =
-                        format!("the cluster did not respond within {} s", timeout.as_secs());
-                    Err(Error::new(Code::Unreachable, text))
-                };
-                (file.inode, synced.unwrap_or_else(|_| late()))
-            });
-        }
-        let ended = syncing.join_all().await.into_iter();
-        ended
-            .filter_map(|(inode, synced)| Some((inode, synced.err()?)))
-            .collect()
+    #[inline(never)]
+    pub(crate) fn sync_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<(InodeId, Error)>> {
+        Box::pin(async move {
+            let mut syncing = JoinSet::new();
+            for file in self.live().into_iter().filter(|file| file.is_shared) {
+                syncing.spawn(async move {
+                    let synced = tokio::time::timeout(timeout, file.sync()).await;
+                    let late = || {
+                        let text =
+                            format!("the cluster did not respond within {} s", timeout.as_secs());
+                        Err(Error::new(Code::Unreachable, text))
+                    };
+                    (file.inode, synced.unwrap_or_else(|_| late()))
+                });
+            }
+            let ended = syncing.join_all().await.into_iter();
+            ended
+                .filter_map(|(inode, synced)| Some((inode, synced.err()?)))
+                .collect()
+        })
     }
 
     /// Returns how often an open file has lost uncommitted data.
@@ -162,7 +165,7 @@ impl SharedFiles {
 }
 
 impl LockLossHandler for SharedFiles {
-    fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static> {
+    fn fail_open_file(&self, inode: InodeId, why: Error) -> BoxFuture<'static, ()> {
         let mut files = {
             let files = self.lock();
             let entries = files.get(&inode).into_iter().flatten();

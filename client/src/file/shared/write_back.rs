@@ -9,6 +9,7 @@ use crate::data::assembler::{Assembler, Batch, PACKED_LEN_MAX, Written};
 use crate::meta::unexpected;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::limits::CHUNK_LEN_MAX;
+use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::{Attr, Op, OpReply, SetAttr};
 use std::iter;
@@ -198,60 +199,63 @@ impl SharedFile {
 
     /// Commits all earlier writes and sets attributes in one mutation, which halves the work of unpacking small files
     /// with their times. Returns `None` if that is not possible or was rejected; it is then safe to do both separately.
-    pub(super) async fn commit_with(
-        &self,
-        write_back: &mut WriteBack,
-        context: &RequestContext,
-        sets: &[SetAttr],
-    ) -> Result<Option<Attr>> {
-        self.send(write_back, 1).await?;
-        let rest = write_back.assembler.take().await?;
-        write_back.uncommitted.extend(rest);
-        let some = &write_back.uncommitted;
-        let has_size = sets.iter().any(|set| set.size.is_some());
-        if some.is_empty() || some.len() > UNCOMMITTED_MAX || has_size {
-            return Ok(None);
-        }
-        let Batch { extents, receipts } = Batch::of(some);
-        let bytes = Op::CommitExtents {
-            inode: self.inode,
-            extents,
-            receipts,
-            size: None,
-            mtime: self.written_at(),
-        };
-        let sets = sets.iter().map(|set| Op::SetAttr {
-            inode: self.inode,
-            set: set.clone(),
-        });
-        let all = Op::List {
-            expectations: Vec::new(),
-            ops: iter::once(bytes).chain(sets).collect(),
-        };
-        let Ok((session, None)) = self.commit_session().await else {
-            return Ok(None);
-        };
-        let replies = match context.mutate_in(Some(session), all).await {
-            Ok(OpReply::List(replies)) => replies,
-            Ok(_) => return Err(unexpected("the results of a batch")),
-            Err(error) => {
-                tracing::debug!(name = self.name, %error, "committing data and attributes separately");
-                if error.code == Code::UnknownOutcome {
-                    self.handle_unknown_outcome();
-                }
+    #[inline(never)]
+    pub(super) fn commit_with<'a>(
+        &'a self,
+        write_back: &'a mut WriteBack,
+        context: &'a RequestContext,
+        sets: &'a [SetAttr],
+    ) -> BoxFuture<'a, Result<Option<Attr>>> {
+        Box::pin(async move {
+            self.send(write_back, 1).await?;
+            let rest = write_back.assembler.take().await?;
+            write_back.uncommitted.extend(rest);
+            let some = &write_back.uncommitted;
+            let has_size = sets.iter().any(|set| set.size.is_some());
+            if some.is_empty() || some.len() > UNCOMMITTED_MAX || has_size {
                 return Ok(None);
             }
-        };
-        let some = std::mem::take(&mut write_back.uncommitted);
-        self.handle_committed(&some);
-        self.fewer.notify_waiters();
-        match replies.into_iter().last() {
-            Some(OpReply::Attr(attr)) => {
-                self.handle_changed_in(Some(session), &attr);
-                Ok(Some(attr))
+            let Batch { extents, receipts } = Batch::of(some);
+            let bytes = Op::CommitExtents {
+                inode: self.inode,
+                extents,
+                receipts,
+                size: None,
+                mtime: self.written_at(),
+            };
+            let sets = sets.iter().map(|set| Op::SetAttr {
+                inode: self.inode,
+                set: set.clone(),
+            });
+            let all = Op::List {
+                expectations: Vec::new(),
+                ops: iter::once(bytes).chain(sets).collect(),
+            };
+            let Ok((session, None)) = self.commit_session().await else {
+                return Ok(None);
+            };
+            let replies = match context.mutate_in(Some(session), all).await {
+                Ok(OpReply::List(replies)) => replies,
+                Ok(_) => return Err(unexpected("the results of a batch")),
+                Err(error) => {
+                    tracing::debug!(name = self.name, %error, "committing data and attributes separately");
+                    if error.code == Code::UnknownOutcome {
+                        self.handle_unknown_outcome();
+                    }
+                    return Ok(None);
+                }
+            };
+            let some = std::mem::take(&mut write_back.uncommitted);
+            self.handle_committed(&some);
+            self.fewer.notify_waiters();
+            match replies.into_iter().last() {
+                Some(OpReply::Attr(attr)) => {
+                    self.handle_changed_in(Some(session), &attr);
+                    Ok(Some(attr))
+                }
+                _ => Err(unexpected("attributes")),
             }
-            _ => Err(unexpected("attributes")),
-        }
+        })
     }
 
     /// Rewrites the data of each range to new chunks of its own.
@@ -276,18 +280,24 @@ impl SharedFile {
     }
 
     /// Commits all earlier writes. Handle errors as for [`SharedFile::send`].
-    pub(super) async fn commit_all(&self, write_back: &mut WriteBack) -> Result<()> {
-        self.change(|state| {
-            if let Some((first, ..)) = &mut state.written {
-                // Restart the age limit for later writes.
-                *first = Instant::now();
-            }
-        });
-        self.send(write_back, 1).await?;
-        self.commit_deferred(write_back).await?;
-        self.commit_in_flight(write_back).await?;
-        self.commit_appended().await;
-        Ok(())
+    #[inline(never)]
+    pub(super) fn commit_all<'a>(
+        &'a self,
+        write_back: &'a mut WriteBack,
+    ) -> BoxFuture<'a, Result<()>> {
+        Box::pin(async move {
+            self.change(|state| {
+                if let Some((first, ..)) = &mut state.written {
+                    // Restart the age limit for later writes.
+                    *first = Instant::now();
+                }
+            });
+            self.send(write_back, 1).await?;
+            self.commit_deferred(write_back).await?;
+            self.commit_in_flight(write_back).await?;
+            self.commit_appended().await;
+            Ok(())
+        })
     }
 }
 

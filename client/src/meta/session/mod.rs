@@ -15,7 +15,7 @@ use quarry_common::ids::{ChunkId, InodeId, PoolId, SessionId, ShardId};
 use quarry_common::limits::{
     OPEN_INODES_MAX, OPEN_REQUESTS_MAX, SESSION_LEASE, SESSION_RENEW_EVERY,
 };
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{MetaBody, MetaReply, Op, OpReply, Renewal};
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, Instant};
@@ -126,33 +126,36 @@ impl State {
     }
 
     /// Renews the lease, and returns whether that succeeded.
-    async fn renew(&self, session: SessionId) -> bool {
-        let marks = self.ranges().marks();
-        let open = self.open_inodes().all();
-        let renewal = Renewal {
-            session,
-            open,
-            marks: marks.marks.clone(),
-            open_chunks: marks.open.clone(),
-        };
-        let deadline = Instant::now() + SESSION_RENEW_EVERY;
-        let body = MetaBody::RenewSession(renewal);
-        match self.meta.call(None, body, deadline).await {
-            Ok(_) => {}
-            // The lease was renewed and the marks were recorded, but not the open files.
-            Err(error) if error.code == Code::TooManyOpenFiles => tracing::warn!("{error}"),
-            Err(error) => {
-                match error.code {
-                    _ if is_lost(&error) => self.handle_lost(session),
-                    // The certificate is revoked, which every operation reports already.
-                    Code::WrongRole => tracing::debug!(%error, "cannot renew the session"),
-                    _ => tracing::warn!(%error, "cannot renew the session"),
+    #[inline(never)]
+    fn renew(&self, session: SessionId) -> BoxFuture<'_, bool> {
+        Box::pin(async move {
+            let marks = self.ranges().marks();
+            let open = self.open_inodes().all();
+            let renewal = Renewal {
+                session,
+                open,
+                marks: marks.marks.clone(),
+                open_chunks: marks.open.clone(),
+            };
+            let deadline = Instant::now() + SESSION_RENEW_EVERY;
+            let body = MetaBody::RenewSession(renewal);
+            match self.meta.call(None, body, deadline).await {
+                Ok(_) => {}
+                // The lease was renewed and the marks were recorded, but not the open files.
+                Err(error) if error.code == Code::TooManyOpenFiles => tracing::warn!("{error}"),
+                Err(error) => {
+                    match error.code {
+                        _ if is_lost(&error) => self.handle_lost(session),
+                        // The certificate is revoked, which every operation reports already.
+                        Code::WrongRole => tracing::debug!(%error, "cannot renew the session"),
+                        _ => tracing::warn!(%error, "cannot renew the session"),
+                    }
+                    return false;
                 }
-                return false;
             }
-        }
-        self.ranges().handle_reported(&marks);
-        true
+            self.ranges().handle_reported(&marks);
+            true
+        })
     }
 }
 
@@ -260,26 +263,34 @@ impl Sessions {
         if let Some(session) = self.state.core().session() {
             return Ok(session);
         }
-        let _one = self
-            .opening
-            .acquire()
-            .await
-            .expect("the semaphore is never closed");
-        if let Some(session) = self.state.core().session() {
-            return Ok(session);
-        }
-        let reply = self.state.meta.call(None, MetaBody::OpenSession, deadline);
-        let MetaReply::Session { session, lease_ms } = reply.await? else {
-            return Err(unexpected("a session"));
-        };
-        let lease = Duration::from_millis(lease_ms.into());
-        *self.state.renew_every() = (lease / 6).min(SESSION_RENEW_EVERY);
-        self.state.core().handle_opened(session);
-        let mut keeper = self.keeper.lock().expect("no holder of this lock panics");
-        if keeper.is_none() {
-            *keeper = Some(spawn_keeper(self.state.clone()));
-        }
-        Ok(session)
+        self.open_session(deadline).await
+    }
+
+    /// Opens a session, unless another task does so first.
+    #[inline(never)]
+    fn open_session(&self, deadline: Instant) -> BoxFuture<'_, Result<SessionId>> {
+        Box::pin(async move {
+            let _one = self
+                .opening
+                .acquire()
+                .await
+                .expect("the semaphore is never closed");
+            if let Some(session) = self.state.core().session() {
+                return Ok(session);
+            }
+            let reply = self.state.meta.call(None, MetaBody::OpenSession, deadline);
+            let MetaReply::Session { session, lease_ms } = reply.await? else {
+                return Err(unexpected("a session"));
+            };
+            let lease = Duration::from_millis(lease_ms.into());
+            *self.state.renew_every() = (lease / 6).min(SESSION_RENEW_EVERY);
+            self.state.core().handle_opened(session);
+            let mut keeper = self.keeper.lock().expect("no holder of this lock panics");
+            if keeper.is_none() {
+                *keeper = Some(spawn_keeper(self.state.clone()));
+            }
+            Ok(session)
+        })
     }
 
     async fn begin(&self, deadline: Instant) -> Result<Open<'_>> {
@@ -350,7 +361,12 @@ impl Sessions {
                 answered_below: self.state.core().answered_below(&open.ticket),
                 op: op.clone(),
             };
-            match self.state.meta.call_with(credentials, body, deadline).await {
+            match self
+                .state
+                .meta
+                .call_with(credentials, &body, deadline)
+                .await
+            {
                 Ok(MetaReply::Done(reply)) => return Ok((session, reply)),
                 Ok(_) => return Err(unexpected("the result of a mutation")),
                 Err(error) if error.code == Code::SessionLost => {

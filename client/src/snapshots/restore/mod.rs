@@ -10,6 +10,7 @@ use quarry_common::acl::ACCESS;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::limits::{LIST_NAMES_MAX, MUTATION_LEN_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{
     Attr, DirEntry, Expectation, FileKind, Op, RenameMode, SetAttr, SetTime,
 };
@@ -162,49 +163,61 @@ impl Client {
         to: &[u8],
         transfer: &Arc<Transfer>,
     ) -> Result<Option<Replaced>> {
-        let attr = self.lstat(path).await?;
-        let present = self.live();
-        let there = match present.lstat(to).await {
-            Err(error) if error.code == Code::NotFound => None,
-            there => Some(there?),
-        };
-        if attr.kind == FileKind::Directory
-            && let Some(there) = &there
-            && there.kind == FileKind::Directory
-        {
-            let settled = present.settled(there.inode).await?;
-            if !settled.is_empty() {
-                let settled = settled.iter().map(|settled| settled.dir).collect();
-                return self
-                    .restore_contents((path, attr), (to, there), &settled, transfer)
-                    .await;
+        self.restore_boxed(path, to, transfer).await
+    }
+
+    #[inline(never)]
+    fn restore_boxed<'a>(
+        &'a self,
+        path: &'a [u8],
+        to: &'a [u8],
+        transfer: &'a Arc<Transfer>,
+    ) -> BoxFuture<'a, Result<Option<Replaced>>> {
+        Box::pin(async move {
+            let attr = self.lstat(path).await?;
+            let present = self.live();
+            let there = match present.lstat(to).await {
+                Err(error) if error.code == Code::NotFound => None,
+                there => Some(there?),
+            };
+            if attr.kind == FileKind::Directory
+                && let Some(there) = &there
+                && there.kind == FileKind::Directory
+            {
+                let settled = present.settled(there.inode).await?;
+                if !settled.is_empty() {
+                    let settled = settled.iter().map(|settled| settled.dir).collect();
+                    return self
+                        .restore_contents((path, attr), (to, there), &settled, transfer)
+                        .await;
+                }
             }
-        }
-        let place = present.resolve_parent(to).await?;
-        let above = match to.iter().rposition(|byte| *byte == b'/') {
-            Some(slash) => &to[..=slash],
-            None => b"/",
-        };
-        let (aside, aside_name) = aside(above);
-        let parent = place.parent.inode;
-        let swap = Swap {
-            copy: (parent, aside_name),
-            place: (parent, place.name.clone()),
-            comes: true,
-            there: there.map(|there| (there.kind, false)),
-            expected: None,
-            moved: Vec::new(),
-        };
-        let mut reopened = Reopened::default();
-        let restored = async {
-            reopened.open(&present, &place.parent).await?;
-            self.copy_aside(path, attr, &aside, transfer).await?;
-            let are_aside = present.swap_all(to, &aside, &[swap]).await?;
-            present.remove_replaced(aside.clone(), are_aside).await
-        };
-        let restored = Box::pin(restored).await;
-        let closed = reopened.close(&present).await;
-        restored.and_then(|replaced| closed.map(|()| replaced))
+            let place = present.resolve_parent(to).await?;
+            let above = match to.iter().rposition(|byte| *byte == b'/') {
+                Some(slash) => &to[..=slash],
+                None => b"/",
+            };
+            let (aside, aside_name) = aside(above);
+            let parent = place.parent.inode;
+            let swap = Swap {
+                copy: (parent, aside_name),
+                place: (parent, place.name.clone()),
+                comes: true,
+                there: there.map(|there| (there.kind, false)),
+                expected: None,
+                moved: Vec::new(),
+            };
+            let mut reopened = Reopened::default();
+            let restored = async {
+                reopened.open(&present, &place.parent).await?;
+                self.copy_aside(path, attr, &aside, transfer).await?;
+                let are_aside = present.swap_all(to, &aside, &[swap]).await?;
+                present.remove_replaced(aside.clone(), are_aside).await
+            };
+            let restored = Box::pin(restored).await;
+            let closed = reopened.close(&present).await;
+            restored.and_then(|replaced| closed.map(|()| replaced))
+        })
     }
 
     async fn copy_aside(

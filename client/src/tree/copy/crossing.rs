@@ -7,6 +7,7 @@ use crate::client::namespace::{not_found, shown};
 use crate::tree::Transfer;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, InodeId};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Expectation, FileKind, Op, View};
 use std::sync::Arc;
 
@@ -71,39 +72,51 @@ pub async fn move_by_copy(
     to: &[u8],
     transfer: &Arc<Transfer>,
 ) -> Result<()> {
-    let here = client.resolve_parent(from).await?;
-    let attr = here.attr.ok_or_else(|| not_found(from))?;
-    if attr.kind == FileKind::Directory {
-        let text = format!("{}: a directory cannot be moved by a copy", shown(from));
-        return Err(Error::new(Code::IsDirectory, text));
-    }
-    let there = client.resolve_parent(to).await?;
-    copy_entry(
-        client,
-        from,
-        &attr,
-        to,
-        there.parent.inode,
-        &there.name,
-        transfer,
-    )
-    .await?;
-    let (parent, name, inode) = (here.parent.inode, here.name, attr.inode);
-    let expectations = vec![
-        Expectation::Dentry {
-            parent,
-            name: name.clone(),
-            inode: Some(inode),
-        },
-        Expectation::Data {
-            inode,
-            data_version: attr.data_version,
-        },
-    ];
-    let ops = vec![Op::Unlink { parent, name }];
-    let removed = client.mutate(Op::List { expectations, ops }).await;
-    removed.map(drop).map_err(|error| {
-        let (from, to) = (shown(from), shown(to));
-        error.context(format!("{from} was copied to {to}, but cannot be removed"))
+    move_by_copy_boxed(client, from, to, transfer).await
+}
+
+#[inline(never)]
+fn move_by_copy_boxed<'a>(
+    client: &'a Client,
+    from: &'a [u8],
+    to: &'a [u8],
+    transfer: &'a Arc<Transfer>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let here = client.resolve_parent(from).await?;
+        let attr = here.attr.ok_or_else(|| not_found(from))?;
+        if attr.kind == FileKind::Directory {
+            let text = format!("{}: a directory cannot be moved by a copy", shown(from));
+            return Err(Error::new(Code::IsDirectory, text));
+        }
+        let there = client.resolve_parent(to).await?;
+        copy_entry(
+            client,
+            from,
+            &attr,
+            to,
+            there.parent.inode,
+            &there.name,
+            transfer,
+        )
+        .await?;
+        let (parent, name, inode) = (here.parent.inode, here.name, attr.inode);
+        let expectations = vec![
+            Expectation::Dentry {
+                parent,
+                name: name.clone(),
+                inode: Some(inode),
+            },
+            Expectation::Data {
+                inode,
+                data_version: attr.data_version,
+            },
+        ];
+        let ops = vec![Op::Unlink { parent, name }];
+        let removed = client.mutate(Op::List { expectations, ops }).await;
+        removed.map(drop).map_err(|error| {
+            let (from, to) = (shown(from), shown(to));
+            error.context(format!("{from} was copied to {to}, but cannot be removed"))
+        })
     })
 }

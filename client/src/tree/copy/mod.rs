@@ -19,6 +19,7 @@ use crate::file::progress::Progress;
 use quarry_common::error::{Error, Result};
 use quarry_common::ids::{Gid, InodeId, Uid};
 use quarry_common::limits::{LIST_OPS_MAX, UNNAMED_FILES_MAX};
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Attr, FileKind};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -69,53 +70,68 @@ pub async fn copy_file(
     keep_names: bool,
     transfer: &Arc<Transfer>,
 ) -> Result<()> {
-    let copied = async {
-        let progress = &transfer.progress;
-        note_found(progress, &attr);
-        progress.walk_done.store(true, Ordering::Relaxed);
-        let first = match has_names(&attr) && keep_names {
-            true => transfer.copy_of(client.view(), attr.inode),
-            false => None,
-        };
-        let present = client.live();
-        let place = match attr.kind {
-            FileKind::File => present.resolve_through(to).await?,
-            _ => present.resolve_parent(to).await?,
-        };
-        let entry = Entry {
-            from: from.to_vec(),
-            to: to.to_vec(),
-            attr,
-            parent: place.parent.inode,
-            name: place.name,
-            may_be_there: true,
-            target: None,
-        };
-        let context = Context {
-            client: present.clone(),
-            source: client.clone(),
-            transfer: transfer.clone(),
-            keep,
-            keeps_shards: false,
-        };
-        if !context.admit(&entry).await? {
-            return Ok(());
-        }
-        for (entry, copied) in context.copy_all(vec![(entry, first)]).await {
-            let copied = copied.map_err(|error| error.context(shown(from)))?;
-            if let Some(copy) = copied
-                && has_names(&entry.attr)
-            {
-                transfer.keep_copy(client.view(), entry.attr.inode, copy);
+    copy_file_boxed(client, from, attr, to, keep, keep_names, transfer).await
+}
+
+#[inline(never)]
+fn copy_file_boxed<'a>(
+    client: &'a Client,
+    from: &'a [u8],
+    attr: Attr,
+    to: &'a [u8],
+    keep: Keep,
+    keep_names: bool,
+    transfer: &'a Arc<Transfer>,
+) -> BoxFuture<'a, Result<()>> {
+    Box::pin(async move {
+        let copied = async {
+            let progress = &transfer.progress;
+            note_found(progress, &attr);
+            progress.walk_done.store(true, Ordering::Relaxed);
+            let first = match has_names(&attr) && keep_names {
+                true => transfer.copy_of(client.view(), attr.inode),
+                false => None,
+            };
+            let present = client.live();
+            let place = match attr.kind {
+                FileKind::File => present.resolve_through(to).await?,
+                _ => present.resolve_parent(to).await?,
+            };
+            let entry = Entry {
+                from: from.to_vec(),
+                to: to.to_vec(),
+                attr,
+                parent: place.parent.inode,
+                name: place.name,
+                may_be_there: true,
+                target: None,
+            };
+            let context = Context {
+                client: present.clone(),
+                source: client.clone(),
+                transfer: transfer.clone(),
+                keep,
+                keeps_shards: false,
+            };
+            if !context.admit(&entry).await? {
+                return Ok(());
             }
-            note_copied(progress, &entry.attr);
-        }
-        Progress::add(&progress.files, 1);
-        Ok(())
-    };
-    let copied = copied.await;
-    transfer.note(&copied);
-    copied
+            for (entry, copied) in context.copy_all(vec![(entry, first)]).await {
+                let copied = copied.map_err(|error| error.context(shown(from)))?;
+                if let Some(copy) = copied
+                    && has_names(&entry.attr)
+                {
+                    transfer.keep_copy(client.view(), entry.attr.inode, copy);
+                }
+                note_copied(progress, &entry.attr);
+            }
+            Progress::add(&progress.files, 1);
+            Ok(())
+        };
+        let copied = copied.await;
+        transfer.note(&copied);
+        copied
+    })
 }
 
 /// Copies one entry that is not a directory, with all its attributes, to `name` in the directory `parent`.
@@ -194,30 +210,33 @@ pub(crate) async fn restore_tree(
     copy_directory(context, from, attr, to).await
 }
 
-async fn copy_directory(
+#[inline(never)]
+fn copy_directory<'a>(
     mut context: Context,
-    from: &[u8],
+    from: &'a [u8],
     attr: Attr,
-    to: &[u8],
-) -> Result<TreeReport> {
-    let top = context.top(from, &attr, to).await?;
-    let transfer = context.transfer.clone();
-    let mut copy = Copy {
-        context: Arc::new(context),
-        report: TreeReport::default(),
-        top: top.copy.inode,
-        running: JoinSet::new(),
-        listings: Vec::new(),
-        entries: Vec::new(),
-        copies: HashMap::new(),
-        unlisted: 0,
-        made: Vec::new(),
-    };
-    copy.enter(top, &[]);
-    let given_up = copy.work().await;
-    let unfinished = copy.finish().await;
-    transfer.end(&mut copy.report, path_of(from), given_up.or(unfinished));
-    Ok(copy.report)
+    to: &'a [u8],
+) -> BoxFuture<'a, Result<TreeReport>> {
+    Box::pin(async move {
+        let top = context.top(from, &attr, to).await?;
+        let transfer = context.transfer.clone();
+        let mut copy = Copy {
+            context: Arc::new(context),
+            report: TreeReport::default(),
+            top: top.copy.inode,
+            running: JoinSet::new(),
+            listings: Vec::new(),
+            entries: Vec::new(),
+            copies: HashMap::new(),
+            unlisted: 0,
+            made: Vec::new(),
+        };
+        copy.enter(top, &[]);
+        let given_up = copy.work().await;
+        let unfinished = copy.finish().await;
+        transfer.end(&mut copy.report, path_of(from), given_up.or(unfinished));
+        Ok(copy.report)
+    })
 }
 
 fn note_found(progress: &Progress, attr: &Attr) {

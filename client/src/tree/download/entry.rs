@@ -151,7 +151,7 @@ impl Downloader<'_> {
             FileKind::Symlink => {
                 let target = match content {
                     Some(Content::Target(target)) => Ok(target),
-                    _ => Box::pin(self.client.read_link_inode(attr.inode)).await,
+                    _ => self.client.read_link_inode(attr.inode).await,
                 };
                 let target = target.map_err(|error| error.context(name))?;
                 local::create_symlink(&target, path, replace)?;

@@ -15,6 +15,7 @@ use entry::{Downloader, Entry};
 use quarry_common::byte_path;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
+use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::{Attr, FileKind, View};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -48,39 +49,47 @@ pub async fn get_file(
     fetched
 }
 
-async fn get_one(client: &Client, remote: &[u8], local: &Path, transfer: &Transfer) -> Result<u64> {
-    let progress = &transfer.progress;
-    let attr = stat_file(client, remote).await?;
-    Progress::add(&progress.files_total, 1);
-    Progress::add(&progress.bytes_total, attr.size);
-    progress.walk_done.store(true, Ordering::Relaxed);
-    if !transfer.options.replace && local.symlink_metadata().is_ok() {
-        let text = format!("{}: already exists", local.display());
-        return Err(Error::new(Code::Exists, text));
-    }
-    let (size, downloader) = (attr.size, single(client, transfer));
-    let mut entry = Entry {
-        remote: remote.to_vec(),
-        attr,
-        local: local.to_path_buf(),
-        ..Entry::default()
-    };
-    let len = match local::onto(local)? {
-        Onto::Stream(stream) => downloader.stream(&entry, stream).await?,
-        Onto::Name(path) => {
-            entry.names = claim_operand(transfer, &path, false)?;
-            entry.local = path;
-            match downloader.download(&entry).await? {
-                Copied::File(len) => len,
-                Copied::Link | Copied::Skipped(_) => {
-                    Progress::add(&progress.bytes, size);
-                    size
+#[inline(never)]
+fn get_one<'a>(
+    client: &'a Client,
+    remote: &'a [u8],
+    local: &'a Path,
+    transfer: &'a Transfer,
+) -> BoxFuture<'a, Result<u64>> {
+    Box::pin(async move {
+        let progress = &transfer.progress;
+        let attr = stat_file(client, remote).await?;
+        Progress::add(&progress.files_total, 1);
+        Progress::add(&progress.bytes_total, attr.size);
+        progress.walk_done.store(true, Ordering::Relaxed);
+        if !transfer.options.replace && local.symlink_metadata().is_ok() {
+            let text = format!("{}: already exists", local.display());
+            return Err(Error::new(Code::Exists, text));
+        }
+        let (size, downloader) = (attr.size, single(client, transfer));
+        let mut entry = Entry {
+            remote: remote.to_vec(),
+            attr,
+            local: local.to_path_buf(),
+            ..Entry::default()
+        };
+        let len = match local::onto(local)? {
+            Onto::Stream(stream) => downloader.stream(&entry, stream).await?,
+            Onto::Name(path) => {
+                entry.names = claim_operand(transfer, &path, false)?;
+                entry.local = path;
+                match downloader.download(&entry).await? {
+                    Copied::File(len) => len,
+                    Copied::Link | Copied::Skipped(_) => {
+                        Progress::add(&progress.bytes, size);
+                        size
+                    }
                 }
             }
-        }
-    };
-    Progress::add(&progress.files, 1);
-    Ok(len)
+        };
+        Progress::add(&progress.files, 1);
+        Ok(len)
+    })
 }
 
 /// A downloader for an entry that is not part of a tree.
@@ -158,61 +167,73 @@ pub async fn get_tree(
     local: &Path,
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    let attr = match client.stat(remote).await {
-        // A dangling symbolic link is copied as a link.
-        Err(error) if error.code == Code::NotFound => client.lstat(remote).await?,
-        found => found?,
-    };
-    let mut report = TreeReport::default();
-    match attr.kind {
-        FileKind::Directory => {}
-        FileKind::File => {
-            report.bytes = get_file(client, remote, local, transfer).await?;
-            report.files = 1;
-            return Ok(report);
+    get_tree_boxed(client, remote, local, transfer).await
+}
+
+#[inline(never)]
+fn get_tree_boxed<'a>(
+    client: &'a Client,
+    remote: &'a [u8],
+    local: &'a Path,
+    transfer: &'a Arc<Transfer>,
+) -> BoxFuture<'a, Result<TreeReport>> {
+    Box::pin(async move {
+        let attr = match client.stat(remote).await {
+            // A dangling symbolic link is copied as a link.
+            Err(error) if error.code == Code::NotFound => client.lstat(remote).await?,
+            found => found?,
+        };
+        let mut report = TreeReport::default();
+        match attr.kind {
+            FileKind::Directory => {}
+            FileKind::File => {
+                report.bytes = get_file(client, remote, local, transfer).await?;
+                report.files = 1;
+                return Ok(report);
+            }
+            _ => {
+                Progress::add(&transfer.progress.files_total, 1);
+                let entry = Entry {
+                    remote: remote.to_vec(),
+                    attr,
+                    local: local.to_path_buf(),
+                    names: claim_operand(transfer, local, false)?,
+                    ..Entry::default()
+                };
+                let copied = single(client, transfer).download(&entry).await?;
+                transfer.handle(&mut report, path_of(remote).into(), Ok(copied));
+                return Ok(report);
+            }
         }
-        _ => {
-            Progress::add(&transfer.progress.files_total, 1);
-            let entry = Entry {
-                remote: remote.to_vec(),
-                attr,
-                local: local.to_path_buf(),
-                names: claim_operand(transfer, local, false)?,
-                ..Entry::default()
-            };
-            let copied = single(client, transfer).download(&entry).await?;
-            transfer.handle(&mut report, path_of(remote).into(), Ok(copied));
-            return Ok(report);
+        if client.view() == View::Live && client.contains_local(attr.inode, local).await? {
+            return Err(into_itself(local.display()).context(shown(remote)));
         }
-    }
-    if client.view() == View::Live && client.contains_local(attr.inode, local).await? {
-        return Err(into_itself(local.display()).context(shown(remote)));
-    }
-    if let Some(names) = claim_operand(transfer, local, true)? {
-        names.existing(local.file_name().unwrap_or_default())?;
-    }
-    let is_new = !local.exists();
-    let made = local::make_top(local);
-    if made.is_err() {
-        transfer.note(&made);
-    }
-    made?;
-    let links = transfer.destinations.as_ref();
-    let context = Context {
-        client: client.clone(),
-        transfer: transfer.clone(),
-        links: links.map(|all| all.downloaded.clone()).unwrap_or_default(),
-        long_files: Semaphore::new(LONG_FILES_MAX),
-    };
-    let top = Directory {
-        remote: byte_path::trim_end(remote).to_vec(),
-        attr,
-        local: local.to_path_buf(),
-        is_new,
-    };
-    let (mut report, given_up) = schedule::run(context, top).await?;
-    transfer.end(&mut report, path_of(remote), given_up);
-    Ok(report)
+        if let Some(names) = claim_operand(transfer, local, true)? {
+            names.existing(local.file_name().unwrap_or_default())?;
+        }
+        let is_new = !local.exists();
+        let made = local::make_top(local);
+        if made.is_err() {
+            transfer.note(&made);
+        }
+        made?;
+        let links = transfer.destinations.as_ref();
+        let context = Context {
+            client: client.clone(),
+            transfer: transfer.clone(),
+            links: links.map(|all| all.downloaded.clone()).unwrap_or_default(),
+            long_files: Semaphore::new(LONG_FILES_MAX),
+        };
+        let top = Directory {
+            remote: byte_path::trim_end(remote).to_vec(),
+            attr,
+            local: local.to_path_buf(),
+            is_new,
+        };
+        let (mut report, given_up) = schedule::run(context, top).await?;
+        transfer.end(&mut report, path_of(remote), given_up);
+        Ok(report)
+    })
 }
 
 struct Context {

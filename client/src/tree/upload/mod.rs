@@ -22,7 +22,7 @@ use attributes::mode_of;
 use entry::{Entry, Stored, Uploader};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
-use quarry_common::task;
+use quarry_common::task::{self, BoxFuture};
 use quarry_common::wire::meta::{Attr, FileKind, NewMode};
 use std::fs::Metadata;
 use std::io;
@@ -48,43 +48,46 @@ pub async fn put_file(
     stored
 }
 
-async fn put_one(
-    client: &Client,
-    local: &Path,
-    remote: &[u8],
-    transfer: &Transfer,
-) -> Result<Attr> {
-    let progress = &transfer.progress;
-    let place = client.resolve_through(remote).await?;
-    Progress::add(&progress.files_total, 1);
-    progress.walk_done.store(true, Ordering::Relaxed);
-    let stored = async {
-        let meta = tokio::fs::metadata(local).await;
-        let meta = meta.and_then(|meta| match meta.is_file() {
-            true => Ok(meta),
-            false => Err(io::Error::other("not a regular file")),
-        });
-        let meta = meta.map_err(|error| local_error(local, "read", error))?;
-        Progress::add(&progress.bytes_total, meta.len());
-        let entry = Entry {
-            path: local.to_path_buf(),
-            meta,
-            parent: place.parent.inode,
-            name: place.name,
-            remote: remote.to_vec(),
-        };
-        match single(client, transfer).upload(&entry).await? {
-            Stored::New(attr) => Ok(attr),
-            Stored::Linked(inode) => {
-                Progress::add(&progress.bytes, entry.meta.len());
-                client.stat_inode(inode).await
+#[inline(never)]
+fn put_one<'a>(
+    client: &'a Client,
+    local: &'a Path,
+    remote: &'a [u8],
+    transfer: &'a Transfer,
+) -> BoxFuture<'a, Result<Attr>> {
+    Box::pin(async move {
+        let progress = &transfer.progress;
+        let place = client.resolve_through(remote).await?;
+        Progress::add(&progress.files_total, 1);
+        progress.walk_done.store(true, Ordering::Relaxed);
+        let stored = async {
+            let meta = tokio::fs::metadata(local).await;
+            let meta = meta.and_then(|meta| match meta.is_file() {
+                true => Ok(meta),
+                false => Err(io::Error::other("not a regular file")),
+            });
+            let meta = meta.map_err(|error| local_error(local, "read", error))?;
+            Progress::add(&progress.bytes_total, meta.len());
+            let entry = Entry {
+                path: local.to_path_buf(),
+                meta,
+                parent: place.parent.inode,
+                name: place.name,
+                remote: remote.to_vec(),
+            };
+            match single(client, transfer).upload(&entry).await? {
+                Stored::New(attr) => Ok(attr),
+                Stored::Linked(inode) => {
+                    Progress::add(&progress.bytes, entry.meta.len());
+                    client.stat_inode(inode).await
+                }
+                Stored::Skipped(why) => Err(Error::new(Code::NotPermitted, why)),
             }
-            Stored::Skipped(why) => Err(Error::new(Code::NotPermitted, why)),
-        }
-    };
-    let attr = stored.await.map_err(|error| error.context(shown(remote)))?;
-    Progress::add(&progress.files, 1);
-    Ok(attr)
+        };
+        let attr = stored.await.map_err(|error| error.context(shown(remote)))?;
+        Progress::add(&progress.files, 1);
+        Ok(attr)
+    })
 }
 
 /// Uploads all of `source`, such as the contents of a pipe or device, to a file at `remote` with the given `mode`. A
@@ -175,59 +178,71 @@ pub async fn put_tree(
     remote: &[u8],
     transfer: &Arc<Transfer>,
 ) -> Result<TreeReport> {
-    // A dangling symbolic link is copied as a link.
-    let meta = std::fs::metadata(local).or_else(|_| local.symlink_metadata());
-    let meta = meta.map_err(|error| local_error(local, "read", error))?;
-    if meta.is_file() {
-        let attr = put_file(client, local, remote, transfer).await?;
-        return Ok(TreeReport {
-            files: 1,
-            bytes: attr.size,
-            ..TreeReport::default()
-        });
-    }
-    if !meta.is_dir() {
-        let mut report = TreeReport::default();
-        let place = client.resolve_parent(remote).await?;
-        Progress::add(&transfer.progress.files_total, 1);
-        let entry = Entry {
+    put_tree_boxed(client, local, remote, transfer).await
+}
+
+#[inline(never)]
+fn put_tree_boxed<'a>(
+    client: &'a Client,
+    local: &'a Path,
+    remote: &'a [u8],
+    transfer: &'a Arc<Transfer>,
+) -> BoxFuture<'a, Result<TreeReport>> {
+    Box::pin(async move {
+        // A dangling symbolic link is copied as a link.
+        let meta = std::fs::metadata(local).or_else(|_| local.symlink_metadata());
+        let meta = meta.map_err(|error| local_error(local, "read", error))?;
+        if meta.is_file() {
+            let attr = put_file(client, local, remote, transfer).await?;
+            return Ok(TreeReport {
+                files: 1,
+                bytes: attr.size,
+                ..TreeReport::default()
+            });
+        }
+        if !meta.is_dir() {
+            let mut report = TreeReport::default();
+            let place = client.resolve_parent(remote).await?;
+            Progress::add(&transfer.progress.files_total, 1);
+            let entry = Entry {
+                path: local.to_path_buf(),
+                meta,
+                parent: place.parent.inode,
+                name: place.name,
+                remote: remote.to_vec(),
+            };
+            let stored = single(client, transfer).upload(&entry).await?;
+            let copied = stored.copied(&entry);
+            transfer.handle(&mut report, entry.path, Ok(copied));
+            return Ok(report);
+        }
+        let (attr, is_new) = make_top(client, local, &meta, remote).await?;
+        let counting = {
+            let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
+            task::spawn_blocking(move || count(&local, &progress))
+        };
+        let links = transfer.destinations.as_ref();
+        let context = Context {
+            client: client.clone(),
+            transfer: transfer.clone(),
+            links: links.map(|all| all.uploaded.clone()).unwrap_or_default(),
+        };
+        let top = Directory {
             path: local.to_path_buf(),
             meta,
-            parent: place.parent.inode,
-            name: place.name,
             remote: remote.to_vec(),
+            attr,
+            is_new,
+            xattrs: Xattrs::new(),
+            mismatches: Vec::new(),
         };
-        let stored = single(client, transfer).upload(&entry).await?;
-        let copied = stored.copied(&entry);
-        transfer.handle(&mut report, entry.path, Ok(copied));
-        return Ok(report);
-    }
-    let (attr, is_new) = make_top(client, local, &meta, remote).await?;
-    let counting = {
-        let (local, progress) = (local.to_path_buf(), transfer.progress.clone());
-        task::spawn_blocking(move || count(&local, &progress))
-    };
-    let links = transfer.destinations.as_ref();
-    let context = Context {
-        client: client.clone(),
-        transfer: transfer.clone(),
-        links: links.map(|all| all.uploaded.clone()).unwrap_or_default(),
-    };
-    let top = Directory {
-        path: local.to_path_buf(),
-        meta,
-        remote: remote.to_vec(),
-        attr,
-        is_new,
-        xattrs: Xattrs::new(),
-        mismatches: Vec::new(),
-    };
-    let (mut report, given_up) = schedule::run(context, top).await;
-    transfer.end(&mut report, local, given_up);
-    if let Err(error) = counting.await {
-        tracing::warn!(%error, "cannot compute the size of the tree");
-    }
-    Ok(report)
+        let (mut report, given_up) = schedule::run(context, top).await;
+        transfer.end(&mut report, local, given_up);
+        if let Err(error) = counting.await {
+            tracing::warn!(%error, "cannot compute the size of the tree");
+        }
+        Ok(report)
+    })
 }
 
 /// Creates or finds the directory at `remote`, and returns whether it is new.
