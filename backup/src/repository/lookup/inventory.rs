@@ -16,7 +16,7 @@ use quarry_common::sync::lock;
 use quarry_common::task::BoxFuture;
 use quarry_common::time::Nanos;
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 
 /// Index objects that are read at a time. Each takes up to 15 MB while it is decoded.
 const INDEXES_AT_ONCE: usize = 6;
@@ -124,9 +124,6 @@ impl Loading {
     }
 }
 
-fn lock(loading: &Mutex<Loading>) -> MutexGuard<'_, Loading> {
-    lock(&loading)
-}
 
 async fn list_packs(repository: &Repository, folder: &str) -> Result<HashMap<PackId, Object>> {
     let objects = repository.store.list(folder).await?.into_iter();
