@@ -3,11 +3,11 @@
 
 use super::writer::{RangeWriter, WrittenPart};
 use crate::data::DataLink;
+use crate::transport::SyncFuture;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{FileOffset, ShardId};
 use quarry_common::limits::{CHUNK_LEN_MAX, FILE_LEN_MAX, INLINE_LEN_MAX, SMALL_CHUNK_LEN_MAX};
-use quarry_common::task::BoxFuture;
 use quarry_common::token::Receipt;
 use quarry_common::wire::meta::{NewExtent, Source};
 use std::collections::VecDeque;
@@ -200,7 +200,7 @@ impl Assembler {
     /// # Errors
     /// `FileTooBig`, or the failure of an earlier range.
     #[inline(never)]
-    pub fn write(&mut self, mut offset: u64, mut bytes: Bytes) -> BoxFuture<'_, Result<()>> {
+    pub fn write(&mut self, mut offset: u64, mut bytes: Bytes) -> SyncFuture<'_, Result<()>> {
         Box::pin(async move {
             if offset.saturating_add(bytes.len() as u64) > FILE_LEN_MAX {
                 return Err(Error::new(
@@ -338,7 +338,7 @@ impl Assembler {
     /// # Errors
     /// The failure of any range. The other ranges are then lost too.
     #[inline(never)]
-    pub fn take(&mut self) -> BoxFuture<'_, Result<Vec<Written>>> {
+    pub fn take(&mut self) -> SyncFuture<'_, Result<Vec<Written>>> {
         Box::pin(async move {
             self.end_pack().await?;
             self.end_range().await?;

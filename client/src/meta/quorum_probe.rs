@@ -1,11 +1,10 @@
 //! Queries each metaserver individually, to diagnose a cluster that has no leader.
 
 use crate::config::client_file::ClientFile;
-use crate::transport::{Peer, Transport, quic::Quic};
+use crate::transport::{Peer, SyncFuture, Transport, quic::Quic};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{Epoch, ServerId, ShardId, Version};
 use quarry_common::retry::{LeaderTracker, Learned, redirect_target};
-use quarry_common::task::BoxFuture;
 use quarry_common::wire::meta::admin::AdminReply;
 use quarry_common::wire::meta::{
     AdminOp, Members, MetaBody, MetaReply, MetaRequest, no_leader_reason,
@@ -105,7 +104,7 @@ impl Diagnosis {
     fn over_boxed(
         transport: Arc<dyn Transport>,
         servers: Vec<Peer>,
-    ) -> BoxFuture<'static, Diagnosis> {
+    ) -> SyncFuture<'static, Diagnosis> {
         Box::pin(async move {
             let mut probes = JoinSet::new();
             let mut known = LeaderTracker::default();

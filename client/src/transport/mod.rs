@@ -27,6 +27,10 @@ use std::time::Duration;
 /// The boxed future that transport methods return.
 pub type Pending<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + 'a>>;
 
+/// Like [`quarry_common::task::BoxFuture`], for work that only waits for other tasks. It keeps the public futures that
+/// await it `Sync`, which those that await a [`Pending`] are not.
+pub(crate) type SyncFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + Sync + 'a>>;
+
 #[doc(inline)]
 pub use quarry_common::ids::ServerAddress as Peer;
 

@@ -7,10 +7,11 @@
 use crate::client::Client;
 use crate::client::namespace::shown;
 use crate::meta::unexpected;
+use crate::transport::SyncFuture;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, LockOwner, SessionId};
 use quarry_common::locks::{END, LockKind, LockMode};
-use quarry_common::task::{self, BoxFuture};
+use quarry_common::task;
 use quarry_common::wire::meta::{
     Condition, Expected, Lock, LockWait, MetaBody, MetaReply, NewMode, Op, Outcome, Transaction,
 };
@@ -184,7 +185,7 @@ impl Client {
         &'a self,
         path: &'a [u8],
         options: LockOptions,
-    ) -> BoxFuture<'a, Result<PathLock>> {
+    ) -> SyncFuture<'a, Result<PathLock>> {
         Box::pin(async move {
             self.context.check_writable()?;
             let lock = Lock {

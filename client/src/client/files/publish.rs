@@ -125,15 +125,12 @@ impl Client {
                 ends.unwrap_or(Ok(false)).map_err(named)?
             };
             if !is_small {
-                return self
-                    .resolve_and_publish(path, BoxedSource::new(source), &options)
-                    .await;
+                let source = BoxedSource::new(source);
+                return self.resolve_and_publish(path, source, &options).await;
             }
             let again = source.buffered();
-            match self
-                .publish_to(Destination::Path(path), BoxedSource::new(source), &options)
-                .await
-            {
+            let (to, source) = (Destination::Path(path), BoxedSource::new(source));
+            match self.publish_to(to, source, &options).await {
                 Err(error) if error.code == Code::CrossDevice => {
                     // The bytes have been counted.
                     let options = PublishOptions {

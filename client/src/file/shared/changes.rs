@@ -8,6 +8,7 @@ use crate::context::commit::RETRIES_MAX;
 use crate::data::assembler::{Assembler, Batch};
 use crate::file::extents::{Segment, Window};
 use crate::meta::unexpected;
+use crate::transport::SyncFuture;
 use bytes::Bytes;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::FileOffset;
@@ -93,7 +94,7 @@ impl SharedFile {
         self: &Arc<Self>,
         context: RequestContext,
         set: SetAttr,
-    ) -> BoxFuture<'_, Result<Attr>> {
+    ) -> SyncFuture<'_, Result<Attr>> {
         Box::pin(async move {
             self.sync_siblings().await;
             let file = Arc::clone(self);
@@ -264,7 +265,7 @@ impl SharedFile {
         self: &Arc<Self>,
         mut offset: u64,
         is_one: fn(&Segment) -> bool,
-    ) -> BoxFuture<'_, Result<Option<u64>>> {
+    ) -> SyncFuture<'_, Result<Option<u64>>> {
         Box::pin(async move {
             self.exclusively(async move |file| {
                 loop {

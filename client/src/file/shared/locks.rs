@@ -7,6 +7,7 @@
 use super::SharedFile;
 use crate::context::locks::PAUSE;
 use crate::meta::unexpected;
+use crate::transport::SyncFuture;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::LockOwner;
 use quarry_common::locks::{END, LockKind};
@@ -64,7 +65,7 @@ impl SharedFile {
 
     /// Makes one attempt in its own task, so that dropping the future does not interrupt it.
     #[inline(never)]
-    fn attempt(self: &Arc<Self>, lock: Lock, waits: bool) -> BoxFuture<'_, Result<Option<Attr>>> {
+    fn attempt(self: &Arc<Self>, lock: Lock, waits: bool) -> SyncFuture<'_, Result<Option<Attr>>> {
         Box::pin(async move {
             self.check()?;
             let file = Arc::clone(self);

@@ -29,11 +29,12 @@ use super::reader::Reader;
 use crate::context::RequestContext;
 use crate::data::assembler::Assembler;
 use crate::data::budget::MemoryBudget;
+use crate::transport::SyncFuture;
 use bytes::{Bytes, BytesMut};
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::limits::FILE_LEN_MAX;
-use quarry_common::task::{self, BoxFuture};
+use quarry_common::task;
 use quarry_common::time::Nanos;
 use quarry_common::token::OpenFileToken;
 use quarry_common::wire::meta::Attr;
@@ -417,7 +418,7 @@ impl SharedFile {
 
     /// Commits the data that was written through this file, but not that of its siblings.
     #[inline(never)]
-    fn commit_own_writes(self: &Arc<Self>) -> BoxFuture<'_, Result<()>> {
+    fn commit_own_writes(self: &Arc<Self>) -> SyncFuture<'_, Result<()>> {
         Box::pin(self.after_own_writes(async |_| Ok(())))
     }
 

@@ -4,6 +4,7 @@ use super::SharedFile;
 use crate::context::RequestContext;
 use crate::context::locks::LockLossHandler;
 use crate::file::reader::Reader;
+use crate::transport::SyncFuture;
 use quarry_common::error::{Code, Error, Result};
 use quarry_common::ids::InodeId;
 use quarry_common::task::BoxFuture;
@@ -120,7 +121,7 @@ impl SharedFiles {
 
     /// Syncs all shared files concurrently, and returns those that failed or timed out.
     #[inline(never)]
-    pub(crate) fn sync_all(&self, timeout: Duration) -> BoxFuture<'_, Vec<(InodeId, Error)>> {
+    pub(crate) fn sync_all(&self, timeout: Duration) -> SyncFuture<'_, Vec<(InodeId, Error)>> {
         Box::pin(async move {
             let mut syncing = JoinSet::new();
             for file in self.live().into_iter().filter(|file| file.is_shared) {

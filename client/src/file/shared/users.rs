@@ -32,7 +32,7 @@ impl SharedFile {
     /// Commits the buffered writes of siblings. Do not hold the write-back lock: a sibling may be waiting for it.
     pub(super) async fn sync_siblings(&self) {
         for sibling in self.table.siblings(self) {
-            if let Err(error) = Box::pin(sibling.sync()).await {
+            if let Err(error) = sibling.sync().await {
                 // The sibling keeps the error for its own handles.
                 tracing::debug!("{error}");
             }
