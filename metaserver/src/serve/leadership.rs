@@ -100,22 +100,34 @@ fn spawn_tasks(service: &Arc<Service>, part: &Stop) {
     part.spawn_cancellable("collection", collect_garbage(own()));
     part.spawn_cancellable("clients", expire_dead_clients(own()));
     part.spawn_cancellable("merging", merge(own()));
-    part.spawn_cancellable("conversion", super::conversion::convert(own()));
+    part.spawn_cancellable("conversion", super::workers::conversion::convert(own()));
     part.spawn_cancellable("schedules", run_schedules(own()));
-    part.spawn_cancellable("checkpoints", super::recovery::take_checkpoints(own()));
+    part.spawn_cancellable(
+        "checkpoints",
+        super::shards::exports::take_checkpoints(own()),
+    );
     part.spawn_cancellable(
         "transactions",
-        super::intershard::finish_transactions(own()),
+        super::shards::host::finish_transactions(own()),
     );
-    part.spawn_cancellable("shadows", super::transactions::drop_shadows(own()));
+    part.spawn_cancellable("shadows", super::shards::transactions::drop_shadows(own()));
     if service.is_first() {
         part.spawn_cancellable("placement", place(own()));
-        part.spawn_cancellable("drain", super::retirement::complete_removals(own()));
-        part.spawn_cancellable("keys", super::rotation::rotate_keys(own()));
+        part.spawn_cancellable(
+            "drain",
+            super::cluster::workers::retirement::complete_removals(own()),
+        );
+        part.spawn_cancellable(
+            "keys",
+            super::cluster::workers::rotation::rotate_keys(own()),
+        );
         part.spawn_cancellable("members", reconcile_members(own()));
-        part.spawn_cancellable("fencing", super::recovery::fence_former(own()));
+        part.spawn_cancellable(
+            "fencing",
+            super::cluster::recovery::fencing::fence_former(own()),
+        );
     } else {
-        part.spawn_cancellable("copying", super::plane::follow_first_shard(own()));
+        part.spawn_cancellable("copying", super::shards::copies::follow_first_shard(own()));
         part.spawn_cancellable("members", super::shards::follow_shard_table(own()));
     }
 }

@@ -2,10 +2,9 @@
 
 use crate::kv::{Family, KvRead, after_prefix, try_scan};
 use crate::state::keys::{self, SystemKey};
-use crate::state::purge;
 use crate::state::records::NumberRecord;
 use crate::state::txn::load;
-use crate::state::undelete;
+use crate::state::{purge, undelete};
 use quarry_common::Result;
 use quarry_common::ids::{InodeId, Version};
 use quarry_common::time::Nanos;

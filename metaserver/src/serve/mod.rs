@@ -4,72 +4,30 @@
 //! through Raft, and reads through a read barrier and a view of the state. A process has one service for each of its
 //! `shards`.
 
-mod accounts;
-mod admin;
-mod admission;
 mod audit;
-mod backups;
-mod balancing;
-mod caller;
-mod certificates;
-mod clock;
-mod connection;
-mod conversion;
-mod dashboard;
-mod dataservers;
-mod delegations;
-mod fsck;
-mod gateways;
-mod gc;
-mod intershard;
-mod invalidation;
-mod join;
+mod cluster;
 mod leadership;
-mod locks;
 mod lookup;
-mod maintenance;
-mod members;
-mod merging;
 mod metrics;
-mod overload;
-mod own_session;
-mod plane;
-mod pools;
-mod publishing;
-mod read_encryption;
-mod reads;
-mod recovery;
-mod relay;
 mod requests;
-mod retirement;
-mod rotation;
-mod schedules;
-mod scrub;
-mod sessions;
 mod shards;
-mod shortage;
-mod split;
-mod status;
-mod survey;
-mod transactions;
-mod upgrade;
 mod workers;
 
 pub use crate::deprecated::serve::*;
-pub use admission::follow_admission;
-pub use clock::keep_time;
-pub use connection::accept_loop;
-pub(crate) use dashboard::DashboardSlot;
-pub use gc::collect_garbage;
-pub use invalidation::Invalidations;
+pub(crate) use cluster::admin::dashboard::DashboardSlot;
+pub use cluster::workers::members::reconcile_members;
+pub(crate) use cluster::workers::reports::report_workers;
 pub use leadership::{BootstrapOptions, LeaderStatus, lead};
-pub use locks::expire_dead_clients;
-pub use maintenance::{place, run_maintenance};
-pub use members::reconcile_members;
-pub use merging::merge;
 pub(crate) use metrics::publish_metrics;
-pub use schedules::run_schedules;
-pub(crate) use workers::report_workers;
+pub use requests::connection::accept_loop;
+pub use requests::invalidation::Invalidations;
+pub use requests::locks::expire_dead_clients;
+pub use workers::admission::follow_admission;
+pub use workers::clock::keep_time;
+pub use workers::gc::collect_garbage;
+pub use workers::maintenance::{place, run_maintenance};
+pub use workers::merging::merge;
+pub use workers::schedules::run_schedules;
 
 use crate::clock::ClusterClock;
 use crate::controller::{DiskTimeouts, Health};
@@ -159,29 +117,29 @@ pub struct Service {
     invalidations: Arc<Invalidations>,
     /// The way to dataservers, for the leader's own questions.
     dial: Dial,
-    introducing: dataservers::BeingIntroduced,
-    survey: Arc<survey::Survey>,
-    scrub_reports: scrub::ScrubReports,
-    status_cache: tokio::sync::Mutex<status::StatusCache>,
-    pending_deletes: gc::PendingDeletes,
-    copies: plane::CopyState,
+    introducing: cluster::dataservers::BeingIntroduced,
+    survey: Arc<cluster::survey::Survey>,
+    scrub_reports: cluster::admin::scrub::ScrubReports,
+    status_cache: tokio::sync::Mutex<shards::totals::StatusCache>,
+    pending_deletes: workers::gc::PendingDeletes,
+    copies: shards::copies::CopyState,
     shards: shards::ShardState,
     commits: crate::shards::commit::Driver,
-    exports: recovery::Exports,
-    balancing: balancing::Shared,
-    gateways: Mutex<gateways::Gateways>,
-    recounts: fsck::Recounts,
+    exports: shards::exports::Exports,
+    balancing: cluster::workers::balancing::Shared,
+    gateways: Mutex<cluster::admin::gateways::Gateways>,
+    recounts: requests::fsck::Recounts,
     planner: crate::shards::planner::Planner,
-    dashboard: dashboard::DashboardState,
+    dashboard: cluster::admin::dashboard::DashboardState,
     audit: Option<Arc<crate::audit::Queue>>,
     /// The state that the endpoint's admission rules were last read from.
-    admitted: tokio::sync::watch::Sender<Option<admission::Generation>>,
+    admitted: tokio::sync::watch::Sender<Option<workers::admission::Generation>>,
     /// Wakes the placement controller.
     map_changed: Notify,
     /// This metaserver's background work.
     pub(crate) workers: quarry_common::worker::Workers,
-    worker_reports: Mutex<workers::Reports>,
-    queues: overload::RequestQueues,
+    worker_reports: Mutex<cluster::workers::reports::Reports>,
+    queues: requests::overload::RequestQueues,
     /// Counts the requests that this metaserver has answered.
     requests: quarry_monitor::RequestMetrics,
 }
@@ -226,7 +184,7 @@ impl Service {
             invalidations,
             dial: Dial::new(endpoint.offering(Revision::LATEST)),
             endpoint,
-            survey: survey::Survey::new(),
+            survey: cluster::survey::Survey::new(),
             scrub_reports: Default::default(),
             introducing: Mutex::default(),
             status_cache: Default::default(),

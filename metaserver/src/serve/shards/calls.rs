@@ -3,10 +3,10 @@
 //! A [`MetaBody::Shard`](quarry_common::wire::meta::MetaBody::Shard) holds an encoded [`Call`], and the reply holds the
 //! encoded value that each variant names. A call may arrive more than once.
 
+use super::exports::ExportCall;
 use crate::raft::{GroupMember, blocking};
 use crate::serve::Service;
-use crate::serve::caller::Peer;
-use crate::serve::recovery::ExportCall;
+use crate::serve::requests::caller::Peer;
 use crate::shards::link::{self, BoxFuture};
 use crate::state::command::Action;
 use crate::state::shards::{self, Change};
@@ -24,7 +24,7 @@ use std::time::Duration;
 pub(in crate::serve) const SHORT_CALL: Duration = Duration::from_secs(1);
 
 /// The time for a call that must outlast an election. A client's attempt lasts five seconds.
-pub(in crate::serve) const LONG_CALL: Duration = Duration::from_secs(3);
+pub(super) const LONG_CALL: Duration = Duration::from_secs(3);
 
 /// An upper bound for the requests of [`link`], whose callers have shorter timeouts of their own.
 const INTERSHARD_CALL: Duration = Duration::from_secs(10);
@@ -66,18 +66,14 @@ impl Service {
     ///
     /// # Errors
     /// Those of the handler, or `Unreachable` if no leader answered. The request may then have been handled.
-    pub(in crate::serve) async fn send_to_shard(
-        &self,
-        to: ShardId,
-        request: Bytes,
-    ) -> Result<Bytes> {
+    pub(super) async fn send_to_shard(&self, to: ShardId, request: Bytes) -> Result<Bytes> {
         self.shards.hold.pass().await;
         let call = Call::Intershard(request);
         self.exchange(to, call, INTERSHARD_CALL).await
     }
 
     /// Sends a call to the leader of a shard, and decodes the reply. Fails like [`Service::send_to_shard`].
-    pub(in crate::serve) async fn ask_shard<R: DeserializeOwned>(
+    pub(super) async fn ask_shard<R: DeserializeOwned>(
         &self,
         to: ShardId,
         call: Call,

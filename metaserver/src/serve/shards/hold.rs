@@ -13,7 +13,7 @@ const HOLD_MAX: Duration = Duration::from_secs(2);
 
 /// The hold of one leader.
 #[derive(Default)]
-pub(in crate::serve) struct Hold(watch::Sender<Option<Active>>);
+pub(super) struct Hold(watch::Sender<Option<Active>>);
 
 #[derive(Clone, Copy)]
 struct Active {
@@ -45,7 +45,7 @@ impl Hold {
     }
 
     /// Returns when a message may be sent.
-    pub(super) async fn pass(&self) {
+    pub(in crate::serve) async fn pass(&self) {
         let mut changes = self.0.subscribe();
         loop {
             let hold = *changes.borrow_and_update();

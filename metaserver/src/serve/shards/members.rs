@@ -7,10 +7,9 @@ use crate::serve::Service;
 use crate::state::copies;
 use crate::state::shards::Change;
 use quarry_common::ids::ServerId;
-use quarry_common::task;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable};
 use quarry_common::worker::Pace;
-use quarry_common::{Code, Error, Result};
+use quarry_common::{Code, Error, Result, task};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 

@@ -5,16 +5,22 @@
 //! table, `members` makes a shard's Raft group follow it, and `placement` chooses members and leaders. `reports` collects
 //! the status of all shards.
 
-mod admin;
 mod calls;
+pub(super) mod copies;
+pub(super) mod exports;
 mod hold;
+pub(super) mod host;
 mod members;
-mod placement;
+pub(super) mod placement;
 mod replicas;
 mod reports;
+pub(super) mod sizes;
+pub(super) mod totals;
+pub(super) mod transactions;
 mod transport;
 
-pub(super) use calls::{Call, LONG_CALL, SHORT_CALL};
+use calls::LONG_CALL;
+pub(super) use calls::{Call, SHORT_CALL};
 pub(super) use members::follow_shard_table;
 
 use super::Service;
@@ -59,7 +65,7 @@ impl Service {
         self.shards.first.as_deref().unwrap_or(self)
     }
 
-    fn own_id(&self) -> Result<ServerId> {
+    pub(super) fn own_id(&self) -> Result<ServerId> {
         self.identity.name().server_id()
     }
 

@@ -8,7 +8,10 @@ use std::collections::BTreeMap;
 const DEFAULT_MEMBERS: usize = 3;
 
 /// The metaservers among `voters` that host the fewest shards.
-pub(super) fn choose_members(table: &ShardTable, mut voters: Vec<ServerId>) -> Vec<ServerId> {
+pub(in crate::serve) fn choose_members(
+    table: &ShardTable,
+    mut voters: Vec<ServerId>,
+) -> Vec<ServerId> {
     let hosted = |server| {
         table
             .shards
@@ -23,7 +26,7 @@ pub(super) fn choose_members(table: &ShardTable, mut voters: Vec<ServerId>) -> V
 
 /// The preferred leader of each shard, given the leader of shard 0 and the members of the others in their order. Each
 /// shard takes the member that leads the fewest so far, so adding a shard moves no other leader.
-pub(super) fn preferred_leaders<'a>(
+pub(in crate::serve) fn preferred_leaders<'a>(
     first: ServerId,
     others: impl IntoIterator<Item = &'a [ServerId]>,
 ) -> Vec<Option<ServerId>> {
@@ -40,7 +43,7 @@ pub(super) fn preferred_leaders<'a>(
 }
 
 /// The members that the shards after shard 0 should have.
-pub(super) fn targets(table: &ShardTable) -> impl Iterator<Item = &[ServerId]> {
+pub(in crate::serve) fn targets(table: &ShardTable) -> impl Iterator<Item = &[ServerId]> {
     table
         .shards
         .iter()

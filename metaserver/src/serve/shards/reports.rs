@@ -48,7 +48,7 @@ impl Service {
     }
 
     /// The condition of all shards.
-    pub(super) async fn shard_statuses(&self) -> Result<Vec<ShardStatus>> {
+    pub(in crate::serve) async fn shard_statuses(&self) -> Result<Vec<ShardStatus>> {
         let table = self.shard_table()?;
         let others = self.ask_other_shards(Call::Report, LONG_CALL);
         let (own, others) = tokio::join!(self.shard_report(), others);
@@ -62,11 +62,7 @@ impl Service {
     }
 
     /// Adds the totals of the other shards to the status of shard 0.
-    pub(in crate::serve) async fn add_other_totals(
-        &self,
-        status: &mut Status,
-        scans: bool,
-    ) -> Result<()> {
+    pub(super) async fn add_other_totals(&self, status: &mut Status, scans: bool) -> Result<()> {
         let replies = self.ask_other_shards(Call::Totals { scans }, SHORT_CALL);
         let replies: Vec<(ShardId, Result<ShardTotals>)> = replies.await?;
         let mut last = lock(&self.shards.last_totals.0);

@@ -1,0 +1,86 @@
+//! Lists access keys, and derives their secrets for gateways and admins.
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::serve::requests::protected::Protected;
+use crate::state::accounts::{self, AccessKeyRecord};
+use crate::state::map_state::users;
+use quarry_common::ids::KeyNumber;
+use quarry_common::token::Key;
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::account::{AccessKey, Keyring, SecretKey};
+use quarry_common::wire::meta::{Caller, User};
+use quarry_common::{Result, codec};
+use std::collections::HashSet;
+
+/// A secret is this many bytes in hexadecimal, which gives it the 40 characters that S3 tools expect.
+const SECRET_LEN: usize = 20;
+
+impl Service {
+    /// The keys of `user`, or all keys that the peer may see.
+    pub(super) fn access_keys(&self, peer: &Peer, user: Option<&str>) -> Result<Vec<AccessKey>> {
+        let own = peer.user()?;
+        let is_admin = self.caller(peer, None, &[])?.superuser;
+        let view = self.kv.view();
+        if let Some(other) = user.filter(|name| *name != own) {
+            self.check_admin(peer)?;
+            users::user(&*view, other)?.ok_or_else(|| users::unknown(other))?;
+        }
+        let user = user.or((!is_admin).then_some(own));
+        let records = accounts::access_keys(&*view)?;
+        let mut keys: Vec<AccessKey> = records.into_iter().map(|record| record.key).collect();
+        keys.retain(|key| user.is_none_or(|user| key.user == user));
+        keys.sort_by(|a, b| (&a.user, a.created).cmp(&(&b.user, b.created)));
+        Ok(keys)
+    }
+
+    /// The keyring for a gateway or an admin, unless it is the one that the peer knows.
+    pub(super) fn keyring(&self, peer: &Peer, known: Option<u64>) -> Result<Option<Keyring>> {
+        self.require(Feature::Gateways, "the S3 gateway")?;
+        self.check_gateway(peer)?;
+        let view = self.kv.view();
+        let changes = accounts::changes(&*view)?;
+        if known == Some(changes) {
+            return Ok(None);
+        }
+        let all = accounts::all(&*view)?;
+        let is_admin = all.user(peer.user()?).is_some_and(|own| own.admin);
+        let protected = Protected::of(&all);
+        // A secret would let a gateway act as its user through another gateway that has more rights.
+        let may_act_as = |user: &&User| is_admin || protected.objection(&caller_of(user)).is_none();
+        let served = all.users.iter().filter(may_act_as);
+        let served: HashSet<&str> = served.map(|user| user.name.as_str()).collect();
+        let master = Key {
+            number: KeyNumber(0),
+            secret: self.authority.secret("access keys"),
+        };
+        let mut keys = Vec::new();
+        for record in accounts::access_keys(&*view)? {
+            let is_served = served.contains(record.key.user.as_str());
+            let secret = is_served.then(|| derive_secret(&master, &record));
+            keys.push((record.key, secret));
+        }
+        Ok(Some(Keyring {
+            changes,
+            users: all.users,
+            keys,
+        }))
+    }
+}
+
+fn caller_of(user: &User) -> Caller {
+    Caller {
+        uid: user.uid,
+        gids: user.gids.clone(),
+        superuser: user.admin,
+        opened: Vec::new(),
+    }
+}
+
+/// Users keep their secrets for years, so this derivation can never change.
+fn derive_secret(master: &Key, record: &AccessKeyRecord) -> SecretKey {
+    let label = codec::encode(&(&record.key.id, &record.key.user, record.added));
+    let bytes = master.derive(&label);
+    let digits = bytes[..SECRET_LEN].iter().map(|byte| format!("{byte:02x}"));
+    SecretKey(digits.collect())
+}

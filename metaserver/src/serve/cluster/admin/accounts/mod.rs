@@ -1,0 +1,124 @@
+//! Handles requests about users, groups, access keys and revocation.
+
+mod access_keys;
+mod revocation;
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::state::accounts;
+use crate::state::command::Action;
+use crate::state::map_state::users;
+use quarry_common::Result;
+use quarry_common::identity::{Identity, PeerName, USER_VALID};
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::User;
+use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
+use quarry_common::wire::meta::admin::AdminReply;
+use std::time::Duration;
+
+impl Service {
+    pub(super) async fn account(&self, peer: &Peer, op: AccountOp) -> Result<AccountReply> {
+        match op {
+            AccountOp::Groups => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                Ok(AccountReply::Groups(accounts::groups(&*self.kv)?))
+            }
+            AccountOp::Accounts => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                let all = accounts::all(&*self.kv.view())?;
+                Ok(AccountReply::Accounts(Box::new(all)))
+            }
+            AccountOp::Change { request, change } => {
+                self.change_account(peer, request, change).await?;
+                Ok(AccountReply::Done)
+            }
+            AccountOp::Admission { known } => {
+                peer.dataserver()?;
+                self.admission_for_dataserver(known).await
+            }
+            AccountOp::AccessKeys(user) => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                let keys = self.access_keys(peer, user.as_deref())?;
+                Ok(AccountReply::AccessKeys(keys))
+            }
+            AccountOp::Keyring { known } => {
+                peer.user()?;
+                self.consensus.read_barrier().await?;
+                self.keyring(peer, known).map(AccountReply::Keyring)
+            }
+        }
+    }
+
+    async fn change_account(&self, peer: &Peer, request: u64, change: AccountChange) -> Result<()> {
+        let by = peer.user()?.to_owned();
+        self.consensus.read_barrier().await?;
+        let is_admin = self.check_admin(peer);
+        if accounts::was_applied(&*self.kv, request)? {
+            // The first attempt may have taken the admin's rights. Without them, a retry succeeds but has no effect.
+            return match is_admin {
+                Ok(()) => self.enforce_revocation(&change).await,
+                Err(_) => Ok(()),
+            };
+        }
+        is_admin?;
+        let (feature, what) = match change {
+            AccountChange::AddAccessKey { .. } | AccountChange::RemoveAccessKey { .. } => {
+                (Feature::Gateways, "an access key")
+            }
+            _ => (Feature::Groups, "changing groups, gateways and revocations"),
+        };
+        self.require(feature, what)?;
+        self.check_revocation(&change)?;
+        let command = accounts::Change::Request {
+            request,
+            by: by.clone(),
+            clock: self.clock.latest(),
+            change: change.clone(),
+        };
+        self.propose(Default::default(), Action::Account(command))
+            .await?;
+        tracing::info!(%by, ?change, "changed the accounts");
+        self.enforce_revocation(&change).await
+    }
+
+    /// Adds a user, and issues the first certificate.
+    pub(super) async fn add_user(&self, user: User) -> Result<AdminReply> {
+        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
+        self.propose(Default::default(), Action::AddUser(user))
+            .await?;
+        self.announce_copies().await;
+        self.issue_client_file(&name).await
+    }
+
+    /// Issues a further certificate to a user. Earlier ones stay valid.
+    pub(super) async fn renew_user(&self, name: &str) -> Result<AdminReply> {
+        let user = users::user(&*self.kv, name)?.ok_or_else(|| users::unknown(name))?;
+        let name = PeerName::user(self.map().topology.cluster, &user.name)?;
+        tracing::info!(%name, "issuing a new certificate for a user");
+        self.issue_client_file(&name).await
+    }
+
+    async fn issue_client_file(&self, name: &PeerName) -> Result<AdminReply> {
+        let identity = self.issue_unrevoked(name, USER_VALID)?;
+        self.record_certificate(identity.credential()).await?;
+        let metaservers = self.map().topology.metaservers.clone();
+        Ok(AdminReply::Identity {
+            pem: identity.to_pem().to_owned(),
+            metaservers: metaservers.into_iter().collect(),
+        })
+    }
+
+    /// Issues a certificate that earlier revocations of the name do not cover, whatever the clock says.
+    pub(in crate::serve) fn issue_unrevoked(
+        &self,
+        name: &PeerName,
+        valid: Duration,
+    ) -> Result<Identity> {
+        let revoked_until = accounts::revoked_until(&*self.kv, name.role, name.id())?;
+        self.authority
+            .issue_after(name, valid, self.clock.now().into(), revoked_until)
+    }
+}

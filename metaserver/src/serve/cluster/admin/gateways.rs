@@ -1,0 +1,156 @@
+//! What the leader keeps in memory for gateways: which of them run, and when each lease holder was last heard of.
+//!
+//! A new leader knows neither. Gateways announce themselves again within seconds, and holders count as heard of at the
+//! start of the term.
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::state::accounts;
+use crate::state::map_state::users;
+use quarry_common::identity::Role;
+use quarry_common::ids::{KeyNumber, Uid};
+use quarry_common::sync::lock;
+use quarry_common::token::Key;
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::{Caller, GatewayInfo, GatewayOp, GatewayReply, LABEL_LEN_MAX};
+use quarry_common::{Code, Error, Result, codec};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::MutexGuard;
+use std::time::{Duration, Instant};
+
+/// A gateway is listed for this long after its last announcement.
+const LISTED_FOR: Duration = Duration::from_secs(10);
+
+const GATEWAYS_MAX: usize = 10_000;
+
+/// Holders that have been silent for this long are forgotten, and then count as silent for at least as long.
+const HOLDER_KEPT_FOR: Duration = Duration::from_secs(3_600);
+
+const HOLDERS_MAX: usize = 1_000_000;
+
+/// The live gateways and lease holders.
+#[derive(Debug, Default)]
+pub(in crate::serve) struct Gateways {
+    announced: BTreeMap<GatewayInfo, Instant>,
+    renewed: HashMap<(Uid, String), Instant>,
+    /// The number of holders at which the silent ones are next removed.
+    prune_at: usize,
+}
+
+impl Gateways {
+    fn list(&mut self, now: Instant) -> GatewayReply {
+        self.announced
+            .retain(|_, at| now.duration_since(*at) < LISTED_FOR);
+        GatewayReply::Gateways(self.announced.keys().cloned().collect())
+    }
+
+    fn renew(&mut self, holder: (Uid, String), now: Instant) -> Result<()> {
+        if self.renewed.len() >= self.prune_at {
+            self.renewed
+                .retain(|_, at| now.duration_since(*at) < HOLDER_KEPT_FOR);
+            self.prune_at = (2 * self.renewed.len()).clamp(1_024, HOLDERS_MAX);
+        }
+        if self.renewed.len() >= HOLDERS_MAX && !self.renewed.contains_key(&holder) {
+            let text = format!("more than {HOLDERS_MAX} lease holders were active within an hour");
+            return Err(Error::new(Code::TooBig, text));
+        }
+        self.renewed.insert(holder, now);
+        Ok(())
+    }
+}
+
+fn check_labels(labels: &[&str]) -> Result<()> {
+    match labels.iter().all(|label| label.len() <= LABEL_LEN_MAX) {
+        true => Ok(()),
+        false => Err(Error::new(
+            Code::Invalid,
+            format!("a name is limited to {LABEL_LEN_MAX} bytes"),
+        )),
+    }
+}
+
+impl Service {
+    fn gateways(&self) -> MutexGuard<'_, Gateways> {
+        lock(&self.gateways)
+    }
+
+    pub(super) async fn gateway(&self, peer: &Peer, op: GatewayOp) -> Result<GatewayReply> {
+        self.consensus.read_barrier().await?;
+        self.require(Feature::Gateways, "a gateway")?;
+        match &op {
+            GatewayOp::List => drop(self.caller(peer, None, &[])?),
+            GatewayOp::Sign { user, .. } if user == peer.user()? => {
+                drop(self.caller(peer, None, &[])?)
+            }
+            _ => self.check_gateway(peer)?,
+        }
+        let now = Instant::now();
+        match op {
+            GatewayOp::Announce(gateway) => {
+                check_labels(&[&gateway.protocol, &gateway.address, &gateway.host])?;
+                let mut gateways = self.gateways();
+                if gateways.announced.len() < GATEWAYS_MAX
+                    || gateways.announced.contains_key(&gateway)
+                {
+                    gateways.announced.insert(gateway, now);
+                }
+                Ok(gateways.list(now))
+            }
+            GatewayOp::Withdraw(gateway) => {
+                let mut gateways = self.gateways();
+                gateways.announced.remove(&gateway);
+                Ok(gateways.list(now))
+            }
+            GatewayOp::List => Ok(self.gateways().list(now)),
+            GatewayOp::Renew { uid, holder } => {
+                check_labels(&[&holder])?;
+                self.gateways().renew((uid, holder), now)?;
+                Ok(GatewayReply::Done)
+            }
+            GatewayOp::Idle(lease) => {
+                let renewed = self
+                    .gateways()
+                    .renewed
+                    .get(&(lease.uid, lease.holder))
+                    .copied();
+                let silent = now.saturating_duration_since(renewed.unwrap_or(self.began_at));
+                let idle = silent.min(self.clock.now().since(lease.acquired_at));
+                Ok(GatewayReply::Idle {
+                    milliseconds: idle.as_millis() as u64,
+                })
+            }
+            GatewayOp::Secret => Ok(GatewayReply::Secret(
+                self.capability_key()?.derive(b"gateway secret"),
+            )),
+            GatewayOp::Sign { user, message } => self
+                .sign_for(peer, &user, &message)
+                .map(GatewayReply::Secret),
+        }
+    }
+
+    fn sign_for(&self, peer: &Peer, name: &str, message: &[u8]) -> Result<[u8; 32]> {
+        let view = self.kv.view();
+        let Some(user) = users::user(&*view, name)? else {
+            return Err(Error::new(
+                Code::NotFound,
+                format!("there is no user {name:?}"),
+            ));
+        };
+        if name != peer.user()? {
+            // A gateway gets no token for a user whom it may not act as.
+            let other = Caller {
+                uid: user.uid,
+                gids: user.gids.clone(),
+                superuser: user.admin,
+                opened: Vec::new(),
+            };
+            self.caller(peer, Some(other), &[])?;
+        }
+        let revoked = accounts::last_revoked(&*view, Role::User, name)?;
+        let key = Key {
+            number: KeyNumber(0),
+            secret: self.authority.secret("gateway signatures"),
+        };
+        Ok(key.derive(&codec::encode(&(name, user.uid, revoked, message))))
+    }
+}

@@ -1,0 +1,164 @@
+//! Handles admin and status requests.
+
+mod accounts;
+mod certificates;
+pub(in crate::serve) mod dashboard;
+pub(in crate::serve) mod gateways;
+mod join;
+mod pools;
+mod read_encryption;
+pub(in crate::serve) mod scrub;
+mod shards;
+mod split;
+mod upgrade;
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::state::map_state::place::is_clean;
+use crate::state::map_state::users;
+use quarry_common::ids::{PgId, PoolId};
+use quarry_common::limits::PAGE_ENTRIES_MAX;
+use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus, Settings};
+use quarry_common::{Code, Error, Result};
+use std::time::Instant;
+
+impl Service {
+    pub(in crate::serve) async fn admin(&self, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
+        // These are also open to servers and join tokens, and check the peer themselves.
+        if !matches!(
+            op,
+            AdminOp::Account(_)
+                | AdminOp::Scrub(_)
+                | AdminOp::Certificate(_)
+                | AdminOp::Recovery(_)
+                | AdminOp::Join(_)
+                | AdminOp::ReadEncryption(_)
+                | AdminOp::Workers(_)
+        ) {
+            peer.user()?;
+        }
+        match op {
+            AdminOp::Account(op) => self.account(peer, op).await.map(AdminReply::Account),
+            AdminOp::Certificate(op) => self
+                .certificate(peer, op)
+                .await
+                .map(AdminReply::Certificate),
+            AdminOp::Join(op) => self.join(peer, op).await.map(AdminReply::Join),
+            AdminOp::Upgrade(op) => self.upgrade(peer, op).await.map(AdminReply::Upgrade),
+            AdminOp::Gateway(op) => self.gateway(peer, op).await.map(AdminReply::Gateway),
+            AdminOp::Dashboard(op) => self.dashboard_op(peer, op).await.map(AdminReply::Dashboard),
+            AdminOp::Shards(op) => self.shards_op(peer, op).await.map(AdminReply::Shards),
+            AdminOp::Convert(op) => Box::pin(self.convert_op(peer, op))
+                .await
+                .map(AdminReply::Convert),
+            AdminOp::InDoubt => self.in_doubt().await.map(AdminReply::InDoubt),
+            AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
+            AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
+            AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
+            AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
+            AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
+            AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
+            AdminOp::Retirement(op) => self.retirement(peer, op).await.map(AdminReply::Retirement),
+            AdminOp::ReadEncryption(op) => self
+                .read_encryption(peer, op)
+                .await
+                .map(AdminReply::ReadEncryption),
+            AdminOp::Servers => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Servers(self.servers().await?))
+            }
+            AdminOp::Status => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Status(Box::new(self.status().await?)))
+            }
+            AdminOp::Warnings => {
+                self.consensus.read_barrier().await?;
+                let servers = self.servers().await?;
+                let mut warnings = self.health().refused(Instant::now());
+                warnings.extend(self.certificate_warnings(peer, &servers)?);
+                warnings.extend(self.shard_warnings()?);
+                warnings.extend(self.other_shards_warnings().await?);
+                warnings.extend(self.endpoint.incompatible_servers());
+                warnings.extend(self.clock_warnings(&servers)?);
+                Ok(AdminReply::Warnings(warnings))
+            }
+            AdminOp::Settings => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Settings(Settings {
+                    doom_grace_seconds: self.settings.doom_grace.as_secs(),
+                    out_after_seconds: self.settings.out_after.as_secs(),
+                }))
+            }
+            AdminOp::Pgs { pool, from } => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Pgs(self.pgs(pool, from)?))
+            }
+            AdminOp::AddUser(user) => {
+                self.check_admin(peer)?;
+                self.add_user(user).await
+            }
+            AdminOp::RenewUser(name) => {
+                self.check_admin(peer)?;
+                self.consensus.read_barrier().await?;
+                self.renew_user(&name).await
+            }
+            AdminOp::Users => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Users(users::users(&*self.kv)?))
+            }
+            AdminOp::AddMetaserver(address) => {
+                self.check_admin(peer)?;
+                self.add_metaserver(address).await
+            }
+            AdminOp::RemoveMetaserver(id) => {
+                self.check_admin(peer)?;
+                self.remove_metaserver(id).await?;
+                Ok(AdminReply::Done)
+            }
+            AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
+            AdminOp::CreatePool(new) => self.create_pool(peer, new).await.map(AdminReply::Pool),
+            AdminOp::TransferLeader(id) => {
+                self.check_admin(peer)?;
+                self.consensus.transfer_leader(id).await?;
+                Ok(AdminReply::Done)
+            }
+            AdminOp::Members => Ok(self.members_known()),
+            AdminOp::Metaservers => {
+                self.consensus.read_barrier().await?;
+                Ok(AdminReply::Metaservers(self.metaservers().await?))
+            }
+        }
+    }
+
+    fn pgs(&self, id: PoolId, from: PgId) -> Result<Vec<PgStatus>> {
+        let map = self.map();
+        let pool = map.topology.pools.get(&id).ok_or_else(|| {
+            let text = format!("there is no pool {id}: 'quarry status' lists the pools");
+            Error::new(Code::NotFound, text)
+        })?;
+        let Some(table) = map.rows.get(&id) else {
+            return Ok(Vec::new());
+        };
+        let status = |(at, row): (usize, &quarry_common::map::Row)| {
+            let pg = PgId(at as u32);
+            PgStatus {
+                pg,
+                epoch: row.epoch,
+                members: row
+                    .members
+                    .iter()
+                    .map(|m| m.map(|m| (m.disk, m.state)))
+                    .collect(),
+                clean: is_clean(&map.topology, id, pool, pg, row),
+                holders: row.holders.clone(),
+            }
+        };
+        Ok(table
+            .iter()
+            .enumerate()
+            .skip(from.0 as usize)
+            .take(PAGE_ENTRIES_MAX)
+            .map(status)
+            .collect())
+    }
+}

@@ -1,0 +1,173 @@
+//! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists what is referenced, and
+//! keeps each disk's latest report in memory.
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::serve::shards::copies::if_silent;
+use crate::shards::map_copy::list_inventory;
+use crate::state::command::Action;
+use crate::state::scrub;
+use quarry_common::identity::PeerName;
+use quarry_common::ids::{DiskId, Version};
+use quarry_common::map::DiskState;
+use quarry_common::sync::lock;
+use quarry_common::version::Feature;
+use quarry_common::wire::data::DataRequest;
+use quarry_common::wire::data::inspect::Inspect;
+use quarry_common::wire::meta::scrub::{
+    DiskScrub, ScrubOp, ScrubOrders, ScrubReply, ScrubReport, ScrubStatus,
+};
+use quarry_common::wire::meta::{CodedChunk, Liveness};
+use quarry_common::{Code, Result, codec, task};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// How long a report counts as current. Dataservers report every second.
+const CURRENT_FOR: Duration = Duration::from_secs(5);
+
+/// How long a status request waits for disks that have not reported to this leader yet, so that a change of leader
+/// does not hide bad replicas.
+const FIRST_REPORT_WAIT: Duration = Duration::from_millis(1_500);
+
+/// The timeout for telling a dataserver about new orders.
+const WAKE_WAIT: Duration = Duration::from_secs(1);
+
+/// The latest report of each disk, and when it arrived.
+#[derive(Default)]
+pub(in crate::serve) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
+
+impl ScrubReports {
+    /// The number of bad or missing replicas of each disk that has reported lately.
+    pub(in crate::serve::cluster) fn bad_replicas(&self) -> BTreeMap<DiskId, u64> {
+        let reports = self.lock();
+        let current = reports
+            .values()
+            .filter(|(_, at)| at.elapsed() < CURRENT_FOR);
+        current
+            .map(|(report, _)| (report.disk, report.bad))
+            .collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<DiskId, (ScrubReport, Instant)>> {
+        lock(&self.0)
+    }
+}
+
+impl Service {
+    /// Answers a request about scrubbing.
+    pub(super) async fn scrub(&self, peer: &Peer, op: ScrubOp) -> Result<ScrubReply> {
+        self.consensus.read_barrier().await?;
+        match op {
+            ScrubOp::Status => {
+                peer.user()?;
+                self.settled_scrub_status().await.map(ScrubReply::Status)
+            }
+            ScrubOp::Change(change) => {
+                self.check_admin(peer)?;
+                self.require(Feature::Scrubbing, "scrubbing")?;
+                self.propose(Version::default(), Action::Scrub(change))
+                    .await?;
+                self.wake_scrubbers();
+                self.scrub_status().map(ScrubReply::Status)
+            }
+            ScrubOp::Report(reports) => self.scrub_orders(peer, reports).map(ScrubReply::Orders),
+            ScrubOp::Referenced { pool, first, last } => {
+                peer.dataserver()?;
+                let page = list_inventory(self, pool, first..=last).await;
+                let (chunks, next) = page.map_err(if_silent(Code::Busy))?;
+                let map = self.map();
+                let found = map.topology.pools.get(&pool);
+                if found.is_some_and(|pool| pool.redundancy.scheme().is_some()) {
+                    return Ok(ScrubReply::Coded { chunks, next });
+                }
+                let chunks = chunks.iter().map(CodedChunk::committed).collect();
+                Ok(ScrubReply::Referenced { chunks, next })
+            }
+        }
+    }
+
+    /// Notes a dataserver's reports on its own disks, and returns its orders.
+    fn scrub_orders(&self, peer: &Peer, reports: Vec<ScrubReport>) -> Result<Option<ScrubOrders>> {
+        let (server, map, now) = (peer.dataserver()?, self.map(), Instant::now());
+        let is_own = |disk: &DiskId| {
+            let found = map.topology.disks.get(disk);
+            found.is_some_and(|disk| disk.server == server)
+        };
+        let own = reports.into_iter().filter(|report| is_own(&report.disk));
+        let own = own.map(|report| (report.disk, (report, now)));
+        self.scrub_reports.lock().extend(own);
+        if !self.offers(Feature::Scrubbing)? {
+            return Ok(None);
+        }
+        let record = scrub::load(&*self.kv)?;
+        let requests = record.requests.into_iter();
+        Ok(Some(ScrubOrders {
+            now: self.clock.now(),
+            interval_seconds: record.interval_seconds,
+            requests: requests.filter(|(disk, _)| is_own(disk)).collect(),
+        }))
+    }
+
+    /// Tells the dataservers to fetch their orders now. One that misses this fetches them within a second.
+    fn wake_scrubbers(&self) {
+        let map = self.map();
+        for (id, server) in &map.topology.servers {
+            let name = PeerName::dataserver(map.topology.cluster, *id);
+            let (dial, address) = (self.dial.clone(), server.address.clone());
+            let wake = async move {
+                let peer = dial.get(&name, &address).await?;
+                let request = codec::encode(&DataRequest::Inspect(Inspect::Wake));
+                peer.requests.call(request.into(), WAKE_WAIT).await
+            };
+            task::spawn(tokio::time::timeout(WAKE_WAIT, Box::pin(wake)));
+        }
+    }
+
+    async fn settled_scrub_status(&self) -> Result<ScrubStatus> {
+        let begun = Instant::now();
+        loop {
+            let status = self.scrub_status()?;
+            let is_new = self.health().listens_for(Instant::now()) < CURRENT_FOR;
+            let is_awaited = |disk: &DiskScrub| {
+                disk.serves != Liveness::Down
+                    && !disk.is_reporting
+                    && (is_new || disk.report.is_none())
+            };
+            if !status.is_enabled
+                || !status.disks.iter().any(is_awaited)
+                || begun.elapsed() >= FIRST_REPORT_WAIT
+            {
+                return Ok(status);
+            }
+            tokio::time::sleep(FIRST_REPORT_WAIT / 30).await;
+        }
+    }
+
+    pub(in crate::serve::cluster) fn scrub_status(&self) -> Result<ScrubStatus> {
+        let (map, record) = (self.map(), scrub::load(&*self.kv)?);
+        let is_enabled = self.offers(Feature::Scrubbing)?;
+        let now = self.clock.now();
+        let health = self.health();
+        let mut reports = self.scrub_reports.lock();
+        reports.retain(|disk, _| map.topology.disks.contains_key(disk));
+        let all = map.topology.disks.iter();
+        let in_use = all.filter(|(_, disk)| disk.state != DiskState::Out);
+        let disks = in_use.map(|(id, disk)| DiskScrub {
+            disk: *id,
+            server: disk.server,
+            serves: health.serves(*id, disk),
+            request: record.requests.get(id).copied(),
+            report: reports.get(id).map(|(report, _)| report.clone()),
+            is_reporting: reports
+                .get(id)
+                .is_some_and(|(_, at)| at.elapsed() < CURRENT_FOR),
+        });
+        Ok(ScrubStatus {
+            now,
+            is_enabled,
+            interval_seconds: record.interval_seconds,
+            disks: disks.collect(),
+        })
+    }
+}

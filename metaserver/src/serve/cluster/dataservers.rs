@@ -1,0 +1,250 @@
+//! Handles requests from dataservers: registration, heartbeats, shutdown notices, reports and queries.
+
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::serve::shards::copies::if_silent;
+use crate::shards::map_copy;
+use crate::state::command::{Action, Reply};
+use crate::state::map_state::keys::keys_of;
+use quarry_common::config::values;
+use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::{
+    Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
+};
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeSet;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+/// The limit on groups per backfill report, which becomes one command of about 100 KiB.
+const REPORTS_MAX: usize = 4_096;
+
+/// The timeout for connecting back to a dataserver. Some handshakes take this long at one-third packet loss. The
+/// dataserver waits five seconds.
+const DIAL_BACK_WITHIN: Duration = Duration::from_secs(3);
+
+/// The dataservers whose addresses are being verified. Each has one check at a time, because resolving a name can block
+/// a thread.
+pub(in crate::serve) type BeingIntroduced = Mutex<BTreeSet<ServerId>>;
+
+/// Keeps a dataserver in that set until it is dropped.
+struct Introducing<'a> {
+    all: &'a BeingIntroduced,
+    server: ServerId,
+}
+
+impl<'a> Introducing<'a> {
+    fn begin(all: &'a BeingIntroduced, server: ServerId) -> Result<Introducing<'a>> {
+        let mut known = lock(&all);
+        if !known.insert(server) {
+            let text = format!("dataserver {server} is already connecting");
+            return Err(Error::new(Code::Overloaded, text));
+        }
+        Ok(Introducing { all, server })
+    }
+}
+
+impl Drop for Introducing<'_> {
+    fn drop(&mut self) {
+        let mut known = lock(&self.all);
+        known.remove(&self.server);
+    }
+}
+
+impl Service {
+    /// A dataserver starts. It is let in if it is the one that answers where it says, and no other process with its identity
+    /// does where it was before. Why it is not is told to people as well.
+    pub(in crate::serve) async fn introduce(
+        &self,
+        peer: &Peer,
+        address: String,
+        process: ProcessNumber,
+    ) -> Result<MetaReply> {
+        let server = peer.dataserver()?;
+        let _one = Introducing::begin(&self.introducing, server)?;
+        self.consensus.read_barrier().await?;
+        let let_in = self.find_out(peer, server, &address, process).await;
+        let refused = let_in.as_ref().err().map(|error| error.text.clone());
+        self.health()
+            .handle_introduced(server, refused, Instant::now());
+        let_in.map(|()| MetaReply::Noted)
+    }
+
+    /// Who answers where it says, and where it was before.
+    async fn find_out(
+        &self,
+        peer: &Peer,
+        server: ServerId,
+        address: &str,
+        process: ProcessNumber,
+    ) -> Result<()> {
+        values::check_address("advertise", address)
+            .map_err(|error| error.context(format_args!("dataserver {server}")))?;
+        let map = self.map();
+        let known = map.topology.servers.get(&server);
+        let former = known.map(|known| known.address.as_str());
+        let former = former.filter(|former| *former != address);
+        let (here, there) = tokio::join!(self.who_is_at(peer, address), async {
+            self.who_is_at(peer, former?).await.ok()
+        });
+        let own = self.identity.name().server_id()?;
+        let is_other = |found: Option<ProcessNumber>| found.is_some_and(|found| found != process);
+        let second = |at: &str| {
+            let text = format!(
+                "dataserver {server} is already running: another process with its identity \
+                 answers at {at}; stop that process, or start this one with another dataserver's \
+                 identity"
+            );
+            Error::new(Code::Configuration, text)
+        };
+        match (here, former) {
+            (_, Some(former)) if there.is_some_and(is_other) => Err(second(former)),
+            (Ok(found), _) if is_other(found) => Err(second(address)),
+            (Ok(_), _) => Ok(()),
+            (Err(error), _) => {
+                let text = format!(
+                    "metaserver {own} cannot reach {address}, which dataserver {server} \
+                     advertises: set 'advertise' in its configuration to an address that all \
+                     hosts can reach, and allow UDP traffic to it ({error})"
+                );
+                Err(Error::new(Code::NotReached, text))
+            }
+        }
+    }
+
+    /// Which process with the peer's certificate answers there now.
+    async fn who_is_at(&self, peer: &Peer, address: &str) -> Result<Option<ProcessNumber>> {
+        let dialling = tokio::time::timeout(DIAL_BACK_WITHIN, self.dial.anew(&peer.name, address));
+        let late = |_| {
+            let wait = DIAL_BACK_WITHIN.as_secs();
+            let text = format!("no answer within {wait} s");
+            Err(Error::new(Code::Unreachable, text))
+        };
+        Ok(dialling.await.unwrap_or_else(late)?.peer_process())
+    }
+
+    pub(in crate::serve) async fn register(
+        &self,
+        peer: &Peer,
+        registration: Registration,
+    ) -> Result<MetaReply> {
+        let server = peer.dataserver()?;
+        let mut reports = registration.disks.clone();
+        // The leader's randomness: what applies is in the command.
+        let action = Action::Register {
+            server,
+            registration,
+            secret: rand::random(),
+        };
+        let disks = match self.change_map(action).await? {
+            Reply::Registered(disks) => disks,
+            other => {
+                return Err(Error::bug(format!(
+                    "unexpected reply to a registration: {other:?}"
+                )));
+            }
+        };
+        for (report, disk) in reports.iter_mut().zip(&disks) {
+            report.disk = Some(*disk);
+        }
+        let map = self.map();
+        self.health()
+            .handle_heartbeat(&map, server, reports, Instant::now());
+        let named: Vec<String> = disks.iter().map(DiskId::to_string).collect();
+        tracing::info!(
+            "dataserver {server} registered with disks {}",
+            named.join(", ")
+        );
+        let keys = keys_of(&*self.kv, server)?;
+        // After the read: keys that replace those of a revoked server must not reach it.
+        self.check_not_revoked(peer)?;
+        Ok(MetaReply::Registered(Registered {
+            cluster: map.topology.cluster,
+            disks,
+            keys,
+        }))
+    }
+
+    pub(in crate::serve) async fn heartbeat(
+        &self,
+        peer: &Peer,
+        heartbeat: Heartbeat,
+    ) -> Result<MetaReply> {
+        let server = peer.dataserver()?;
+        let disks = heartbeat.disks;
+        self.health()
+            .handle_heartbeat(&self.map(), server, disks, Instant::now());
+        // The answer is a lease for writing: only a majority gives it.
+        self.consensus.read_barrier().await?;
+        let map = self.map();
+        let keys = keys_of(&*self.kv, server)?;
+        // After the read: keys that replace those of a revoked server must not reach it.
+        self.check_not_revoked(peer)?;
+        let map = map.update_since(heartbeat.epoch, None);
+        Ok(MetaReply::Heartbeat(HeartbeatReply { map, keys }))
+    }
+
+    /// A dataserver stops: what it was a member of gets substitutes at once.
+    pub(in crate::serve) fn goodbye(&self, peer: &Peer) -> Result<MetaReply> {
+        let server = peer.dataserver()?;
+        tracing::info!(%server, "a dataserver is shutting down");
+        let now = Instant::now();
+        self.health().handle_goodbye(&self.map(), server, now);
+        self.map_changed.notify_one();
+        Ok(MetaReply::Noted)
+    }
+
+    /// Somebody got no answer from a dataserver.
+    pub(in crate::serve) fn suspect(&self, peer: &Peer, server: ServerId) -> Result<MetaReply> {
+        peer.user()
+            .map(|_| ())
+            .or_else(|_| peer.dataserver().map(|_| ()))?;
+        tracing::debug!(%server, by = %peer.name, "a dataserver was reported unreachable");
+        self.health().handle_suspect(&self.map(), server);
+        Ok(MetaReply::Noted)
+    }
+
+    /// Filling members have everything. A dataserver speaks for its own disks alone.
+    pub(in crate::serve) async fn report_complete(
+        &self,
+        peer: &Peer,
+        reports: Vec<Complete>,
+    ) -> Result<MetaReply> {
+        let server = peer.dataserver()?;
+        if reports.len() > REPORTS_MAX {
+            let count = reports.len();
+            let text = format!(
+                "too many placement groups in one report: {count}, the limit is {REPORTS_MAX}"
+            );
+            return Err(Error::malformed(text));
+        }
+        let map = self.map();
+        let own = |report: &Complete| {
+            let disk = map.topology.disks.get(&report.disk);
+            disk.is_some_and(|disk| disk.server == server)
+        };
+        if let Some(other) = reports.iter().find(|report| !own(report)) {
+            let text = format!("disk {} does not belong to dataserver {server}", other.disk);
+            return Err(Error::new(Code::WrongRole, text));
+        }
+        let groups = reports.len();
+        self.change_map(Action::Complete(reports)).await?;
+        tracing::info!(%server, groups, "backfill complete");
+        Ok(MetaReply::Noted)
+    }
+
+    /// A page of the chunks that are referenced in a group now.
+    pub(in crate::serve) async fn group_chunks(
+        &self,
+        peer: &Peer,
+        pool: PoolId,
+        pg: PgId,
+        from: Option<ChunkId>,
+    ) -> Result<map_copy::GroupPage> {
+        peer.dataserver()?;
+        let map = self.map();
+        let page = map_copy::list_group(self, &map, (pool, pg), from).await;
+        page.map_err(if_silent(Code::Busy))
+    }
+}

@@ -1,0 +1,190 @@
+//! Serves checkpoints to admins frame by frame, and writes the scheduled ones.
+
+use crate::recovery::{NewCheckpoint, Summary, prune};
+use crate::serve::Service;
+use crate::serve::shards::exports::EXPORTS_MAX;
+use crate::state::recovery::{self, Change};
+use bytes::Bytes;
+use quarry_common::limits::PATH_LEN_MAX;
+use quarry_common::retention::Retention;
+use quarry_common::time::Nanos;
+use quarry_common::wire::meta::recovery::{
+    Checkpoint, CheckpointSchedule, ExportCursor, RecoveryReply, ScheduleStatus,
+};
+use quarry_common::{Code, Error, Result, task};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+/// A failed run is repeated after this long, or after the schedule's interval if that is shorter.
+const RETRY_AFTER: Duration = Duration::from_secs(60);
+
+/// The frames that may wait for the thread that writes a scheduled checkpoint.
+const QUEUED_FRAMES_MAX: usize = 2;
+
+/// Whether a schedule should run. A run that is dated in the future does not postpone the next.
+fn is_due(status: &ScheduleStatus, now: Nanos) -> bool {
+    let every = Duration::from_secs(status.schedule.every_seconds.into());
+    let is_older = |then: Nanos, age: Duration| now.since(then).max(then.since(now)) >= age;
+    match (&status.failure, &status.last) {
+        (Some((failed_at, _)), _) => is_older(*failed_at, every.min(RETRY_AFTER)),
+        (None, Some(last)) => is_older(last.taken_at, every),
+        (None, None) => true,
+    }
+}
+
+pub(super) fn check_path(path: &str) -> Result<()> {
+    if path.len() <= PATH_LEN_MAX && path.starts_with('/') && !path.contains('\0') {
+        return Ok(());
+    }
+    let text = format!(
+        "invalid path for checkpoints: expected an absolute path of at most {PATH_LEN_MAX} bytes"
+    );
+    Err(Error::new(Code::Invalid, text))
+}
+
+impl Service {
+    pub(super) async fn export(&self, at: Option<ExportCursor>) -> Result<RecoveryReply> {
+        let (payload, next) = match at {
+            Some(at) => self.export_frame(at).await?,
+            None => {
+                let (payload, at) = self.begin_export(EXPORTS_MAX).await?;
+                (payload, Some(at))
+            }
+        };
+        Ok(RecoveryReply::Frame { payload, next })
+    }
+
+    pub(super) fn check_checkpoint_schedule(&self, schedule: &CheckpointSchedule) -> Result<()> {
+        check_path(&schedule.dir)?;
+        schedule.keep.parse::<Retention>()?.zone()?;
+        let resolve =
+            |path: &Path| std::path::absolute(path).unwrap_or_else(|_| PathBuf::from(path));
+        let text = if schedule.every_seconds == 0 {
+            "invalid interval between checkpoints: expected a second or more".to_owned()
+        } else if Path::new(&schedule.dir).starts_with(resolve(&self.settings.dir)) {
+            format!(
+                "{} is inside the metaserver's directory, and would be lost with it: choose another disk",
+                schedule.dir
+            )
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(Code::Invalid, text))
+    }
+
+    pub(in crate::serve) async fn run_checkpoint_schedule(&self) -> Result<()> {
+        let status = recovery::checkpoints(&*self.kv)?.schedule;
+        let Some(status) = status.filter(|status| is_due(status, self.clock.now())) else {
+            return Ok(());
+        };
+        self.consensus.read_barrier().await?;
+        let own = self.identity.name().server_id()?;
+        let written = self.write_scheduled(&status.schedule).await;
+        let outcome = written.map_err(|error| format!("metaserver {own}: {error}"));
+        if let Err(why) = &outcome {
+            tracing::warn!("the scheduled checkpoint failed: {why}");
+        }
+        let outcome = outcome.map(|summary| Checkpoint {
+            taken_at: summary.header.taken_at,
+            server: Some(own),
+            path: summary.path.display().to_string(),
+            bytes: summary.bytes,
+        });
+        let set_at = status.set_at;
+        self.change_recovery(Change::NoteRun { set_at, outcome })
+            .await
+    }
+
+    async fn write_scheduled(&self, schedule: &CheckpointSchedule) -> Result<Summary> {
+        let dir = PathBuf::from(&schedule.dir);
+        // Until a restore is confirmed, the admin may want an older checkpoint.
+        let may_prune = !self.is_held()? && !self.clock.is_in_doubt();
+        let rule = may_prune
+            .then(|| schedule.keep.parse::<Retention>())
+            .transpose()?;
+        let cancel = CancellationToken::new();
+        let _cancel_on_drop = cancel.clone().drop_guard();
+        // The admins' checkpoints cannot take the schedule's place.
+        let (first, at) = self.begin_export(EXPORTS_MAX + 1).await?;
+        let (number, (frames, queued)) = (at.export, mpsc::channel(QUEUED_FRAMES_MAX));
+        let writer = task::spawn_blocking(move || {
+            let summary = write(&dir, &first, queued, &cancel)?;
+            rule.map_or(Ok(()), |rule| prune(&summary, &rule))
+                .map(|()| summary)
+        });
+        let sent = self.send_frames(at, frames).await;
+        self.end_export(number).await;
+        let written = writer.await;
+        // Without all frames the writer fails too, but does not know why.
+        sent?;
+        written.map_err(|error| Error::bug(format!("the checkpoint task failed: {error}")))?
+    }
+
+    /// Sends the frames from `at` on, unless the writer fails first.
+    async fn send_frames(&self, at: ExportCursor, frames: mpsc::Sender<Bytes>) -> Result<()> {
+        let mut next = Some(at);
+        while let Some(at) = next {
+            let payload;
+            (payload, next) = self.export_frame(at).await?;
+            if frames.send(payload).await.is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn write(
+    dir: &Path,
+    first: &[u8],
+    mut frames: mpsc::Receiver<Bytes>,
+    cancel: &CancellationToken,
+) -> Result<Summary> {
+    let check = || match cancel.is_cancelled() {
+        true => Err(Error::new(
+            Code::Stopping,
+            "this metaserver no longer leads",
+        )),
+        false => Ok(()),
+    };
+    let mut file = NewCheckpoint::begin(dir, first, true)?;
+    while let Some(payload) = frames.blocking_recv() {
+        file.append(&payload)?;
+    }
+    check()?;
+    file.finish_unless(check)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_schedule_runs_at_once_then_at_its_interval_and_soon_after_a_failure() {
+        let at = |seconds| Nanos::from_parts(seconds, 0);
+        let due_at = |last: Option<i64>, failed: Option<i64>, now| {
+            let status = ScheduleStatus {
+                schedule: CheckpointSchedule {
+                    dir: "/c".into(),
+                    every_seconds: 3_600,
+                    keep: "last=1".into(),
+                },
+                set_at: at(0),
+                last: last.map(|last| Checkpoint {
+                    taken_at: at(last),
+                    server: None,
+                    path: String::new(),
+                    bytes: 0,
+                }),
+                failure: failed.map(|failed| (at(failed), String::new())),
+            };
+            is_due(&status, at(now))
+        };
+        assert!(due_at(None, None, 0));
+        assert!(!due_at(Some(10), None, 3_609) && due_at(Some(10), None, 3_610));
+        assert!(!due_at(Some(10), Some(4_000), 4_059) && due_at(Some(10), Some(4_000), 4_060));
+        assert!(due_at(Some(1_000_000), None, 20));
+    }
+}

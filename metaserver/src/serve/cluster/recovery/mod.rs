@@ -1,0 +1,171 @@
+//! Serves checkpoints, and leads a restored cluster until an admin confirms the restore.
+
+mod checkpoints;
+mod dataservers;
+pub(in crate::serve) mod fencing;
+
+use crate::controller::DiskLiveness;
+use crate::serve::Service;
+use crate::serve::requests::caller::Peer;
+use crate::state::command::Action;
+use crate::state::recovery::{self, Change, RestoreRecord};
+use quarry_common::ids::{DiskId, Version};
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::recovery::{
+    Checkpoint, RecoveryOp, RecoveryReply, RecoveryStatus, RestoreStatus,
+};
+use quarry_common::{Code, Error, Result};
+use std::time::{Duration, Instant};
+
+/// How long a running dataserver may need to find a restored metaserver. Its connection to the former one at the same
+/// address ends only with QUIC's idle timeout of 10 s, because the new one has another key for stateless resets.
+const RECONNECT_WITHIN: Duration = Duration::from_secs(20);
+
+impl Service {
+    /// Whether deletion is suspended until an admin confirms a restore.
+    pub(crate) fn is_held(&self) -> Result<bool> {
+        recovery::is_held(&*self.kv)
+    }
+
+    /// Refuses `what`, such as "removing a disk", while deletion is suspended.
+    pub(crate) fn check_not_held(&self, what: &str) -> Result<()> {
+        if !self.is_held()? {
+            return Ok(());
+        }
+        let text = format!(
+            "{what} must wait until the restore of the metadata is confirmed: see 'quarry metaserver restore-status'"
+        );
+        Err(Error::new(Code::Busy, text))
+    }
+
+    pub(super) async fn recovery(&self, peer: &Peer, op: RecoveryOp) -> Result<RecoveryReply> {
+        if !matches!(op, RecoveryOp::Supersede(_)) {
+            self.consensus.read_barrier().await?;
+        }
+        match op {
+            RecoveryOp::Status => {
+                peer.user()?;
+                return Ok(RecoveryReply::Status(Box::new(self.recovery_status()?)));
+            }
+            RecoveryOp::Export(at) => {
+                self.check_admin(peer)?;
+                return Box::pin(self.export(at)).await;
+            }
+            RecoveryOp::Follow(known) => {
+                return self.follow(peer, known).await.map(RecoveryReply::Follow);
+            }
+            RecoveryOp::Referenced(chunks) => {
+                return self
+                    .referenced_of(peer, &chunks)
+                    .await
+                    .map(RecoveryReply::Referenced);
+            }
+            RecoveryOp::NoteCheckpoint(checkpoint) => {
+                self.check_admin(peer)?;
+                checkpoints::check_path(&checkpoint.path)?;
+                if self.offers(Feature::Checkpoints)? {
+                    let checkpoint = Checkpoint {
+                        server: None,
+                        ..checkpoint
+                    };
+                    self.change_recovery(Change::NoteCheckpoint(checkpoint))
+                        .await?;
+                }
+            }
+            RecoveryOp::SetSchedule(schedule) => {
+                self.check_admin(peer)?;
+                self.require(Feature::Checkpoints, "a schedule of checkpoints")?;
+                schedule
+                    .iter()
+                    .try_for_each(|schedule| self.check_checkpoint_schedule(schedule))?;
+                self.change_recovery(Change::SetSchedule(schedule)).await?;
+            }
+            RecoveryOp::Confirm { force } => {
+                self.check_admin(peer)?;
+                self.confirm_restore(force).await?;
+            }
+            RecoveryOp::Found {
+                disk,
+                pool,
+                pg_count,
+                groups,
+            } => {
+                self.check_searcher(peer, disk)?;
+                let found = Change::Found {
+                    disk,
+                    pool,
+                    pg_count,
+                    groups,
+                };
+                self.change_map(Action::Recovery(found)).await?;
+            }
+            RecoveryOp::Searched { disk, recovered } => {
+                self.check_searcher(peer, disk)?;
+                self.change_recovery(Change::Searched { disk, recovered })
+                    .await?;
+                tracing::info!(recovered, "disk {disk} has been searched after the restore");
+            }
+            RecoveryOp::Supersede(incarnation) => self.handle_superseded(peer, incarnation)?,
+        }
+        Ok(RecoveryReply::Done)
+    }
+
+    async fn change_recovery(&self, change: Change) -> Result<()> {
+        self.propose(Version::default(), Action::Recovery(change))
+            .await
+            .map(drop)
+    }
+
+    fn last_restore(&self) -> Result<RestoreRecord> {
+        recovery::last_restore(&*self.kv)?.ok_or_else(recovery::never_restored)
+    }
+
+    /// Whether a disk that may be running has not reported its chunks yet. Dataservers that the restored state does not know
+    /// get as long to connect as the others.
+    fn is_searching(&self, restore: &RestoreRecord) -> bool {
+        let unsearched = restore.unsearched(&self.map().topology);
+        let health = self.health();
+        let may_run = |disk: &DiskId| health.liveness(*disk) != DiskLiveness::Down;
+        let wait = match unsearched.is_empty() {
+            true => self.settings.down_after,
+            false => self.settings.down_after.max(RECONNECT_WITHIN),
+        };
+        restore.held
+            && (health.listens_for(Instant::now()) < wait || unsearched.iter().any(may_run))
+    }
+
+    fn recovery_status(&self) -> Result<RecoveryStatus> {
+        let checkpoints = recovery::checkpoints(&*self.kv)?;
+        let restore = recovery::last_restore(&*self.kv)?.map(|restore| RestoreStatus {
+            incarnation: restore.incarnation,
+            state_at: restore.state_at,
+            held: restore.held,
+            searching: self.is_searching(&restore),
+            searched: restore.searched.len() as u32,
+            unsearched: restore.unsearched(&self.map().topology),
+            recovered: restore.recovered,
+        });
+        Ok(RecoveryStatus {
+            now: self.clock.now(),
+            newest: checkpoints.newest,
+            schedule: checkpoints.schedule,
+            restore,
+        })
+    }
+
+    async fn confirm_restore(&self, force: bool) -> Result<()> {
+        let restore = self.last_restore()?;
+        if !restore.held {
+            return Ok(());
+        }
+        let unsearched = restore.unsearched(&self.map().topology);
+        if !force && (self.is_searching(&restore) || !unsearched.is_empty()) {
+            let text = "some disks have not been searched for chunks yet: start all dataservers and run 'quarry \
+                        metaserver restore-status --wait', or pass --force if those disks are gone for good";
+            return Err(Error::new(Code::Busy, text));
+        }
+        self.change_recovery(Change::Confirm).await?;
+        tracing::warn!("the restore is confirmed: unreferenced data will be deleted from now on");
+        Ok(())
+    }
+}

@@ -1,0 +1,109 @@
+//! A metaserver's Prometheus metrics: its own, and on the leader those of the whole cluster.
+
+use super::Service;
+use crate::kv::DiskSpace;
+use crate::raft::{Raft, blocking};
+use quarry_common::ids::{ServerId, ShardId};
+use quarry_monitor::{BoxFuture, Samples, Series, Source, catalog, collect_server};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The time for the cluster's metrics. It is below the exporter's timeout, so that the metaserver's own still arrive.
+const CLUSTER_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Answers scrapes and readiness probes until it is dropped.
+pub(crate) fn publish_metrics(
+    service: Arc<Service>,
+    raft: Arc<Raft>,
+    server: ServerId,
+) -> BoxFuture<'static, ()> {
+    quarry_monitor::publish(Metaserver {
+        service,
+        raft,
+        server,
+    })
+}
+
+struct Metaserver {
+    service: Arc<Service>,
+    raft: Arc<Raft>,
+    server: ServerId,
+}
+
+impl Source for Metaserver {
+    fn collect(&self) -> BoxFuture<'_, Samples> {
+        Box::pin(async move {
+            let (service, mut samples) = (&*self.service, Samples::default());
+            let leads = service.check_leading().is_ok();
+            let mut out = samples.series();
+            let mut out = out.with("server", self.server);
+            match service.is_first() {
+                true => collect_own(service, leads, &mut out),
+                false => collect_shard(service, leads, &mut out.with("shard", service.shard())),
+            }
+            if leads {
+                let collecting = Box::pin(super::cluster::metrics::collect(service, &mut samples));
+                let collected = tokio::time::timeout(CLUSTER_TIMEOUT, collecting).await;
+                match collected {
+                    Ok(Ok(())) => {}
+                    Ok(Err(error)) => samples.fail("the cluster", error),
+                    Err(late) => samples.fail("the cluster", late),
+                }
+            }
+            samples
+        })
+    }
+
+    fn readiness(&self) -> Result<(), String> {
+        let ready = self.raft.check_ready();
+        ready.map_err(|reason| match self.service.shard() {
+            ShardId::FIRST => format!("metaserver {}: {reason}", self.server),
+            shard => format!("metaserver {}, shard {shard}: {reason}", self.server),
+        })
+    }
+}
+
+fn collect_own(service: &Service, leads: bool, out: &mut Series<'_>) {
+    collect_server(out, &service.endpoint.identity(), &service.workers);
+    collect_requests(service, out);
+    let raft = service.consensus.metrics();
+    out.set(&catalog::RAFT_IS_LEADER, leads);
+    out.set(&catalog::RAFT_TERM, raft.term);
+    out.set(&catalog::RAFT_LAST_INDEX, raft.last_log.unwrap_or(0));
+    out.set(&catalog::RAFT_APPLIED_INDEX, raft.applied.unwrap_or(0));
+    out.set(&catalog::RAFT_LOG, raft.log_len);
+    if let Ok(space) = blocking(|| DiskSpace::of(&service.settings.dir)) {
+        out.set(&catalog::METASERVER_DISK_SIZE, space.total);
+        out.set(&catalog::METASERVER_DISK_FREE, space.free);
+    }
+}
+
+/// The Raft metrics of a shard other than shard 0 have their own names, so that queries about shard 0 need no filter.
+fn collect_shard(service: &Service, leads: bool, out: &mut Series<'_>) {
+    collect_requests(service, out);
+    let raft = service.consensus.metrics();
+    out.set(&catalog::SHARD_IS_LEADER, leads);
+    out.set(&catalog::SHARD_TERM, raft.term);
+    out.set(&catalog::SHARD_APPLIED_INDEX, raft.applied.unwrap_or(0));
+    for worker in service.workers.reports() {
+        let mut out = out.with("role", service.identity.name().role);
+        let mut out = out.with("worker", &worker.name);
+        out.set(&catalog::WORKER_ROUNDS, worker.rounds);
+        out.set(&catalog::WORKER_FAILING, worker.failing_ms.is_some());
+    }
+}
+
+/// Writes the metrics of a shard's requests and of its audit log.
+fn collect_requests(service: &Service, out: &mut Series<'_>) {
+    service.requests.collect(
+        out,
+        &catalog::METASERVER_REQUEST_DURATION,
+        &catalog::METASERVER_REQUEST_ERRORS,
+    );
+    if let Some(audit) = service.audit_stats() {
+        out.set(&catalog::AUDIT_WRITTEN, audit.written);
+        out.set(&catalog::AUDIT_LOST, audit.lost);
+        out.set(&catalog::AUDIT_GAPS, audit.gaps);
+        out.set(&catalog::AUDIT_FAILING, audit.is_failing);
+    }
+}

@@ -1,0 +1,260 @@
+//! Identifies the peer of a request, and the user whose permissions apply.
+
+use super::protected::Protected;
+use crate::serve::Service;
+use crate::session::InvalidationStreamId;
+use crate::state::accounts;
+use crate::state::map_state::users;
+use quarry_common::fair_queue::ClientId;
+use quarry_common::identity::{PeerName, Revocations, Role};
+use quarry_common::ids::{InodeId, ServerId, SessionId};
+use quarry_common::limits::{OPEN_FILE_TOKEN_LIFETIME, OPEN_FILE_TOKENS_MAX};
+use quarry_common::net::Connection;
+use quarry_common::sync::{read_lock, write_lock};
+use quarry_common::token::{CertificateHash, OpenFileToken};
+use quarry_common::wire::meta::{Caller, User};
+use quarry_common::{Code, Error, Result};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, RwLock};
+
+/// The other end of a connection, from its certificate.
+#[derive(Debug)]
+pub struct Peer {
+    /// Its name.
+    pub name: PeerName,
+    /// The hash of its certificate.
+    pub certificate: CertificateHash,
+    /// The connection.
+    pub connection: Connection,
+    /// Its share of the request queues.
+    pub client: ClientId,
+    /// The watch on the connection; 0: there was none.
+    watch: AtomicU64,
+    /// The session that has used delegations on this connection, or [`SessionId::NONE`].
+    holder: AtomicU64,
+    /// The incarnation that a dataserver has agreed to follow on this connection.
+    pub(in crate::serve) incarnation: std::sync::atomic::AtomicU16,
+    /// The requests that the leader has admitted on this connection.
+    requests: AtomicU64,
+    /// The account as it was last read.
+    account: RwLock<Option<Arc<Account>>>,
+}
+
+/// A user's rights, which hold until the accounts change.
+#[derive(Debug)]
+struct Account {
+    /// The value of [`accounts::changes`] before the rest was read.
+    changes: u64,
+    user: User,
+    /// Set for a gateway.
+    protected: Option<Protected>,
+}
+
+impl Account {
+    fn check_may_act_as(&self, other: &Caller) -> Result<()> {
+        let name = &self.user.name;
+        let text = match &self.protected {
+            _ if self.user.admin => return Ok(()),
+            Some(protected) => match protected.objection(other) {
+                Some(what) => format!(
+                    "gateway '{name}' may not act as {what}: map the request to an ordinary user"
+                ),
+                None => return Ok(()),
+            },
+            None => format!(
+                "'{name}' may not act as uid {}: only members of quarry-admin or quarry-gateway may do that",
+                other.uid
+            ),
+        };
+        Err(Error::new(Code::NotPermitted, text))
+    }
+}
+
+fn refuse(peer: &Peer, what: &str) -> Error {
+    Error::new(Code::WrongRole, format!("{} may not {what}", peer.name))
+}
+
+impl Peer {
+    /// Of a connection.
+    pub fn new(connection: Connection) -> Peer {
+        Peer {
+            name: connection.peer().clone(),
+            certificate: connection.peer_hash(),
+            connection,
+            client: ClientId::unique(),
+            watch: AtomicU64::new(0),
+            holder: AtomicU64::new(SessionId::NONE.0),
+            incarnation: 0.into(),
+            requests: AtomicU64::new(0),
+            account: RwLock::default(),
+        }
+    }
+
+    pub(super) fn count_request(&self) {
+        self.requests.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(in crate::serve) fn requests(&self) -> u64 {
+        self.requests.load(Ordering::Relaxed)
+    }
+
+    /// The watch on the connection, which may have ended.
+    pub fn watch(&self) -> Option<InvalidationStreamId> {
+        match self.watch.load(Ordering::Acquire) {
+            0 => None,
+            watch => Some(InvalidationStreamId(watch)),
+        }
+    }
+
+    /// There is a watch on the connection from now on.
+    pub fn set_watch(&self, watch: InvalidationStreamId) {
+        self.watch.store(watch.0, Ordering::Release);
+    }
+
+    /// The session whose delegations this connection's reads do not recall.
+    pub(in crate::serve) fn holder(&self) -> Option<SessionId> {
+        let session = SessionId(self.holder.load(Ordering::Acquire));
+        (session != SessionId::NONE).then_some(session)
+    }
+
+    pub(super) fn set_holder(&self, session: SessionId) {
+        self.holder.store(session.0, Ordering::Release);
+    }
+
+    /// The dataserver that it is.
+    pub fn dataserver(&self) -> Result<ServerId> {
+        if self.name.role != Role::Dataserver {
+            return Err(refuse(self, "act as a dataserver"));
+        }
+        self.name.server_id()
+    }
+
+    /// The user that it is.
+    pub fn user(&self) -> Result<&str> {
+        if self.name.role != Role::User {
+            return Err(refuse(
+                self,
+                "use the file system: a user certificate is required",
+            ));
+        }
+        Ok(self.name.id())
+    }
+}
+
+impl Service {
+    /// Refuses a revoked certificate. Its connection is closed too, but up to a moment later.
+    pub(in crate::serve) fn check_not_revoked(&self, peer: &Peer) -> Result<()> {
+        let (role, id) = (peer.name.role, peer.name.id());
+        let mut revocations = Revocations::default();
+        if let Some(until) = accounts::revoked_until(&*self.kv, role, id)? {
+            revocations.insert(role, id, until);
+        }
+        revocations.check(peer.connection.peer_credential())
+    }
+
+    /// The current account of a peer. This costs one point read unless the accounts have changed.
+    fn account_of(&self, peer: &Peer) -> Result<Arc<Account>> {
+        let changes = accounts::changes(&*self.kv)?;
+        let cached = read_lock(&peer.account);
+        if let Some(account) = cached.as_ref().filter(|known| known.changes == changes) {
+            return Ok(Arc::clone(account));
+        }
+        drop(cached);
+        let name = peer.user()?;
+        let view = self.kv.view();
+        let user = users::user(&*view, name)?;
+        // After the read, so that a user who was just removed is told of the revocation.
+        self.check_not_revoked(peer)?;
+        let user = user.ok_or_else(|| {
+            let text = format!("user '{name}' is not known to this cluster: an admin can add it with 'quarry user add {name}'");
+            Error::new(Code::AccessDenied, text)
+        })?;
+        let protected = match accounts::is_gateway(&*view, name)? {
+            true => Some(Protected::of(&accounts::all(&*view)?)),
+            false => None,
+        };
+        let account = Arc::new(Account {
+            changes,
+            user,
+            protected,
+        });
+        *write_lock(&peer.account) = Some(Arc::clone(&account));
+        Ok(account)
+    }
+
+    /// Completes when a peer's groups or admin rights differ from those it has at the first poll, or with the error
+    /// that its requests would get.
+    pub(super) async fn rights_changed(&self, peer: &Peer) -> Result<()> {
+        let mut changed = self.admitted.subscribe();
+        let first = self.account_of(peer)?;
+        while changed.changed().await.is_ok() && self.account_of(peer)?.user == first.user {}
+        Ok(())
+    }
+
+    /// The credentials against which a peer's request is checked.
+    pub(in crate::serve) fn caller(
+        &self,
+        peer: &Peer,
+        act_as: Option<Caller>,
+        opened: &[OpenFileToken],
+    ) -> Result<Caller> {
+        let account = self.account_of(peer)?;
+        let opened = self.opened(peer, opened);
+        if let Some(other) = act_as {
+            account.check_may_act_as(&other)?;
+            return Ok(Caller { opened, ..other });
+        }
+        let user = &account.user;
+        Ok(Caller {
+            uid: user.uid,
+            gids: user.gids.clone(),
+            superuser: user.admin,
+            opened,
+        })
+    }
+
+    /// What a peer has open. An opening that is not good counts for nothing: the mode decides then.
+    fn opened(&self, peer: &Peer, openings: &[OpenFileToken]) -> Vec<(InodeId, u8)> {
+        let now = self.clock.steady().seconds();
+        let good = openings.iter().take(OPEN_FILE_TOKENS_MAX).filter(|opening| {
+            let is_good = opening.is_good(&self.opening_key, &peer.certificate, now);
+            if !is_good {
+                tracing::debug!(inode = %opening.inode, peer = %peer.name, "invalid open-file token");
+            }
+            is_good
+        });
+        good.map(|opening| (opening.inode, opening.may)).collect()
+    }
+
+    /// Signs an opening for a peer.
+    pub(super) fn sign(&self, peer: &Peer, opening: OpenFileToken) -> OpenFileToken {
+        let expires_at = self.clock.now().seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
+        opening.signed(&self.opening_key, &peer.certificate, expires_at)
+    }
+
+    /// Refuses a user who is neither a gateway nor an admin.
+    pub(in crate::serve) fn check_gateway(&self, peer: &Peer) -> Result<()> {
+        let account = self.account_of(peer)?;
+        if account.user.admin || account.protected.is_some() {
+            return Ok(());
+        }
+        let text = format!(
+            "'{}' is not a gateway: use the client file from 'quarry user add NAME --gateway'",
+            account.user.name
+        );
+        Err(Error::new(Code::NotPermitted, text))
+    }
+
+    /// Whether a peer is a member of `quarry-admin`.
+    pub(in crate::serve) fn check_admin(&self, peer: &Peer) -> Result<()> {
+        let user = &self.account_of(peer)?.user;
+        if user.admin {
+            return Ok(());
+        }
+        let text = format!(
+            "'{}' is not a member of quarry-admin: use an admin's client file (--cluster FILE)",
+            user.name
+        );
+        Err(Error::new(Code::NotPermitted, text))
+    }
+}

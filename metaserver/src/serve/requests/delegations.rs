@@ -1,0 +1,150 @@
+//! Recalls delegations for the reads, snapshots and mutations that wait for them, and serves the holders' polls.
+
+use super::caller::Peer;
+use crate::kv::KvRead;
+use crate::serve::Service;
+use crate::session::InvalidationStreamId;
+use crate::state::delegation::Tracked;
+use crate::state::session;
+use quarry_common::ids::{InodeId, SessionId};
+use quarry_common::trace::{self, Phase};
+use quarry_common::wire::meta::delegation::{
+    DelegationReply, RECALL_POLL_WAIT, RECALL_READ_WAIT, RecallPoll,
+};
+use quarry_common::wire::meta::{MetaReply, Op, Read, View};
+use quarry_common::{Code, Error, Result};
+use std::time::{Duration, Instant};
+
+/// How long one attempt of a mutation waits for recalls. A client's attempt lasts five seconds.
+pub(super) const MUTATION_WAIT: Duration = Duration::from_secs(2);
+
+impl Service {
+    /// Answers a read with `answer`, which gets one view of the state. If it enters other clients' delegated trees, they
+    /// are recalled, and it is called again once they are back. Returns the last result, and for a client with an
+    /// invalidation stream the point before its view.
+    pub(super) async fn read_recalling<T>(
+        &self,
+        peer: &Peer,
+        watch: Option<InvalidationStreamId>,
+        read: &Read,
+        answer: impl Fn(&dyn KvRead) -> T,
+    ) -> Result<(u64, T)> {
+        let recalls = &self.invalidations.recalls;
+        let mut until = None;
+        loop {
+            let thread = self.queues.scan(peer.client, read).await?;
+            let (point, result, mut entered) = {
+                let point = watch.map_or(0, |_| self.invalidations.table().point());
+                // The view may predate the end of a delegation, or show one that was just granted.
+                let before = recalls.written();
+                let mut view = Tracked::new(self.kv.view());
+                if read.view() == View::Live {
+                    for table in [before, recalls.applied()].into_iter().flatten() {
+                        view.track(table);
+                    }
+                }
+                let result = answer(&view);
+                (point, result, view.finish())
+            };
+            drop(thread);
+            if let Some(own) = peer.holder() {
+                entered.retain(|root| recalls.holder(*root) != Some(own));
+            }
+            if entered.is_empty() {
+                return Ok((point, result));
+            }
+            let now = Instant::now();
+            let until = *until.get_or_insert(now + RECALL_READ_WAIT);
+            if now >= until {
+                recalls.recall(&entered, now);
+                return Ok((point, result));
+            }
+            let _timer = trace::phase(Phase::Recall);
+            if !recalls.recall_for_read(&entered, until).await {
+                return Ok((point, result));
+            }
+        }
+    }
+
+    /// Gives the holders of delegations below a directory a moment to flush, before a snapshot of it is taken.
+    pub(in crate::serve) async fn recall_below(&self, dir: InodeId) {
+        let recalls = &self.invalidations.recalls;
+        if let Some(table) = recalls.written() {
+            let roots: Vec<InodeId> = table.below(dir).collect();
+            self.recall_briefly(&roots).await;
+        }
+    }
+
+    /// Recalls delegations, and waits for them as long as a read would.
+    pub(in crate::serve) async fn recall_briefly(&self, roots: &[InodeId]) {
+        let until = Instant::now() + RECALL_READ_WAIT;
+        let _timer = trace::phase(Phase::Recall);
+        self.invalidations
+            .recalls
+            .recall_for_read(roots, until)
+            .await;
+    }
+
+    /// Why a mutation has not been applied yet. Clients of every release resend it.
+    pub(super) fn recall_pending(&self, roots: &[InodeId]) -> Result<Error> {
+        let recalls = &self.invalidations.recalls;
+        let mut held = roots.iter().map(|root| (root, recalls.holder(*root)));
+        let text = match held.find(|(_, holder)| holder.is_some()) {
+            Some((root, Some(session))) => {
+                let record = session::find(&*self.kv, session)?;
+                let user = record.map(|record| record.user).unwrap_or_default();
+                format!(
+                    "directory {root} has changes that a write-back mount of user '{user}' \
+                     (session {session}) has not committed yet: try again when that mount \
+                     responds or its session has expired"
+                )
+            }
+            _ => "a write-back mount had uncommitted changes there: try again".to_owned(),
+        };
+        Ok(Error::new(Code::Overloaded, text))
+    }
+
+    /// Marks the connection of a session that uses delegations, so that its reads do not recall them.
+    pub(super) fn note_holder(&self, peer: &Peer, session: SessionId, op: &Op) {
+        if let Op::Delegation(_) = op {
+            self.handle_holder(peer, session);
+        }
+    }
+
+    fn handle_holder(&self, peer: &Peer, session: SessionId) {
+        peer.set_holder(session);
+        if self.leases().is_of(session, peer.certificate) {
+            // Like a lock, a delegation makes others wait, so the death of its holder should be noticed early.
+            self.handle_spoke(peer, session);
+        }
+    }
+
+    /// Waits until one of a session's delegations is recalled.
+    pub(super) async fn await_recall(&self, peer: &Peer, poll: RecallPoll) -> Result<MetaReply> {
+        let RecallPoll { session, returning } = poll;
+        self.check_session(peer, session)?;
+        self.handle_holder(peer, session);
+        if !self.leases().is_of(session, peer.certificate) {
+            // A former leader has forgotten all leases.
+            self.consensus.read_barrier().await?;
+            if session::find(&*self.kv, session)?.is_none() {
+                let text = format!("session {session} has ended, and its delegations with it");
+                return Err(Error::new(Code::SessionLost, text));
+            }
+        }
+        let until = Instant::now() + RECALL_POLL_WAIT;
+        let recalls = &self.invalidations.recalls;
+        let recalled = recalls.poll(session, &returning, until).await;
+        Ok(MetaReply::Recalled(recalled))
+    }
+
+    /// Signs the open-file tokens in a reply.
+    pub(super) fn sign_openings(&self, peer: &Peer, reply: DelegationReply) -> DelegationReply {
+        let DelegationReply::Applied { openings } = reply else {
+            return reply;
+        };
+        let signed = openings.into_iter().map(|token| self.sign(peer, token));
+        let openings = signed.collect();
+        DelegationReply::Applied { openings }
+    }
+}

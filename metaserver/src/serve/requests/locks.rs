@@ -1,0 +1,307 @@
+//! Lock handling on the leader: refusing conflicts without a log entry, queueing waiters, and expiring dead clients
+//! that hold locks.
+//!
+//! Lock ownership is part of the replicated state, and is decided when the command is applied
+//! ([`crate::state::ops::lock`]).
+
+use super::caller::Peer;
+use crate::raft::not_leader;
+use crate::serve::Service;
+use crate::session::{ClientLiveness, LockQueueId, LockQueues, LockRequest};
+use crate::state::command::Action;
+use crate::state::locks::{blocker, has_any, held};
+use crate::state::ops::lock::refused;
+use crate::state::session;
+use quarry_common::ids::{RequestNumber, SessionId};
+use quarry_common::limits::LOCK_WAIT;
+use quarry_common::net::{Connection, nobody_there};
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::{LockWait, MetaReply, Op};
+use quarry_common::worker::Pace;
+use quarry_common::{Code, Error, Result};
+use std::sync::{Arc, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// The interval between liveness checks of clients that hold locks.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// How long a silent client's host is probed. Hosts report a closed port at once, but limit the rate of those reports,
+/// so the probe is repeated.
+const ASK_FOR: Duration = Duration::from_millis(1_500);
+
+/// The lock queues that an operation affects if it succeeds, each with the request that it grants.
+#[deny(clippy::wildcard_enum_match_arm)]
+pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<LockRequest>)> {
+    match op {
+        Op::Lock { inode, lock, .. } => {
+            let (inode, lock) = (*inode, *lock);
+            let wanted = LockRequest {
+                session,
+                inode,
+                lock,
+            };
+            vec![((inode, lock.kind), Some(wanted))]
+        }
+        Op::Unlock { inode, kind, .. } => vec![((*inode, *kind), None)],
+        Op::List { ops, .. } => ops.iter().flat_map(|op| changes(session, op)).collect(),
+        Op::Create { .. }
+        | Op::Mkdir { .. }
+        | Op::MakeNode { .. }
+        | Op::Symlink { .. }
+        | Op::Link { .. }
+        | Op::Unlink { .. }
+        | Op::Rmdir { .. }
+        | Op::RemoveTree { .. }
+        | Op::Rename { .. }
+        | Op::SetAttr { .. }
+        | Op::SetXattr { .. }
+        | Op::RemoveXattr { .. }
+        | Op::Publish(_)
+        | Op::CreateUnnamed { .. }
+        | Op::CommitExtents { .. }
+        | Op::Append { .. }
+        | Op::Clone(_)
+        | Op::GrantRange { .. }
+        | Op::TakeSnapshot { .. }
+        | Op::ChangeSnapshot { .. }
+        | Op::Undelete { .. }
+        | Op::SetUndelete { .. }
+        | Op::AddSchedule { .. }
+        | Op::ChangeSchedule { .. }
+        | Op::ReleaseUnnamed { .. }
+        | Op::PurgeRemoved { .. }
+        | Op::Transact(_)
+        | Op::Delegation(_)
+        | Op::Lease(_)
+        | Op::Once { .. }
+        | Op::PublishPath(_)
+        | Op::Object(_)
+        | Op::MkdirInShard { .. }
+        | Op::SetQuota { .. } => Vec::new(),
+    }
+}
+
+impl Service {
+    fn waiting(&self) -> MutexGuard<'_, LockQueues> {
+        lock(&self.waiting)
+    }
+
+    fn client_liveness(&self) -> MutexGuard<'_, ClientLiveness<Connection>> {
+        lock(&self.client_liveness)
+    }
+
+    /// Refuses a lock that can not be had now: programs that ask again and again shall not fill the log. The request is under way
+    /// ([`crate::session::InvalidationTable::begin`]).
+    ///
+    /// # Errors
+    /// `Locked`.
+    pub(super) async fn check_lock(
+        &self,
+        request: (SessionId, RequestNumber),
+        op: &Op,
+    ) -> Result<()> {
+        let Op::Lock { inode, lock, waits } = op else {
+            return Ok(());
+        };
+        let (session, _) = request;
+        let wanted = LockRequest {
+            session,
+            inode: *inode,
+            lock: *lock,
+        };
+        let look = || -> Result<Option<Error>> {
+            let held = held(&*self.kv, *inode, lock.kind)?;
+            if let Some(blocker) = blocker(&held, (session, lock.owner), &lock.held()) {
+                return Ok(Some(refused(*inode, blocker)));
+            }
+            if !*waits || self.waiting().may_have(&wanted, &held, Instant::now()) {
+                return Ok(None);
+            }
+            let text =
+                format!("inode {inode}: earlier requests are waiting for a conflicting lock");
+            Ok(Some(Error::new(Code::Locked, text)))
+        };
+        if look()?.is_none() {
+            return Ok(());
+        }
+        // A leader that was cut off does not know what was given back.
+        self.consensus.read_barrier().await?;
+        let refused = look()?;
+        // An earlier attempt of the same request may be on its way through the log, and get the lock when it is given back: then its
+        // client, which hears this one alone, has it too.
+        if self.invalidations.table().is_asked_again(request) {
+            return Ok(());
+        }
+        refused.map_or(Ok(()), Err)
+    }
+
+    /// Locks were changed: whoever waited for that is called.
+    pub(super) fn handle_locks(
+        &self,
+        peer: &Peer,
+        changes: Vec<(LockQueueId, Option<LockRequest>)>,
+    ) -> Result<()> {
+        for (line, fulfilled) in changes {
+            if let Some(wanted) = fulfilled {
+                self.waiting().handle_left(&wanted);
+                self.handle_spoke(peer, wanted.session);
+            }
+            self.call(line)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn handle_spoke(&self, peer: &Peer, session: SessionId) {
+        let connection = peer.connection.clone();
+        self.client_liveness()
+            .handle_spoke(session, connection, Instant::now());
+    }
+
+    /// A session was renewed, perhaps for the first time with this leader.
+    pub(super) fn handle_renewed(&self, peer: &Peer, session: SessionId) -> Result<()> {
+        if has_any(&*self.kv, session)? {
+            self.handle_spoke(peer, session);
+        }
+        Ok(())
+    }
+
+    fn call(&self, line: LockQueueId) -> Result<()> {
+        if self.waiting().has_line(line) {
+            let held = held(&*self.kv, line.0, line.1)?;
+            self.waiting().call(line, &held, Instant::now());
+        }
+        Ok(())
+    }
+
+    /// A session has ended, and its locks with it.
+    pub(in crate::serve) fn handle_ended(&self, session: SessionId) -> Result<()> {
+        self.leases().handle_ended(session);
+        self.client_liveness().handle_left(session);
+        self.waiting().handle_ended(session);
+        let lines = self.waiting().lines();
+        lines.into_iter().try_for_each(|line| self.call(line))
+    }
+
+    /// Nobody is known to wait, or to be there.
+    pub(in crate::serve) fn forget_locks(&self) {
+        *self.waiting() = LockQueues::default();
+        *self.client_liveness() = ClientLiveness::default();
+    }
+
+    /// Waits for the turn of somebody who wants a lock, for [`LOCK_WAIT`] at most.
+    ///
+    /// # Errors
+    /// `Deadlock`; `SessionLost`.
+    pub(super) async fn wait_for_lock(&self, peer: &Peer, wait: LockWait) -> Result<MetaReply> {
+        let LockWait {
+            session,
+            inode,
+            lock,
+            gives_up,
+        } = wait;
+        let wanted = LockRequest {
+            session,
+            inode,
+            lock,
+        };
+        let line = (inode, lock.kind);
+        self.check_session(peer, session)?;
+        if gives_up {
+            self.waiting().handle_left(&wanted);
+            self.call(line)?;
+            return Ok(MetaReply::LockTurn(false));
+        }
+        self.consensus.read_barrier().await?;
+        if !self.leases().is_of(session, peer.certificate) {
+            if session::find(&*self.kv, session)?.is_some() {
+                // As with a renewal.
+                return Err(not_leader(None));
+            }
+            let text = format!("session {session} has ended, which cancels its lock request");
+            return Err(Error::new(Code::SessionLost, text));
+        }
+        let until = Instant::now() + LOCK_WAIT;
+        let called = self.waiting().handle_asked(wanted, Instant::now());
+        let Some(called) = called else {
+            // It tries its luck every now and then.
+            tokio::time::sleep_until(until.into()).await;
+            return Ok(MetaReply::LockTurn(true));
+        };
+        loop {
+            let call = called.notified();
+            tokio::pin!(call);
+            // Before the look, so that nothing is missed in between.
+            call.as_mut().enable();
+            let (all, now) = (held(&*self.kv, inode, lock.kind)?, Instant::now());
+            if self.waiting().may_have(&wanted, &all, now) {
+                return Ok(MetaReply::LockTurn(true));
+            }
+            let read = |(inode, kind): LockQueueId| held(&*self.kv, inode, kind);
+            let is_deadlock = self.waiting().is_deadlock(&wanted, now, read)?;
+            if is_deadlock {
+                self.waiting().handle_left(&wanted);
+                let text = format!(
+                    "inode {inode}: deadlock: the lock holder is waiting, directly or \
+                     indirectly, for process {} of session {session}",
+                    lock.pid
+                );
+                return Err(Error::new(Code::Deadlock, text));
+            }
+            if tokio::time::timeout_at(until.into(), call).await.is_err() {
+                return Ok(MetaReply::LockTurn(false));
+            }
+        }
+    }
+}
+
+/// Ends the sessions of dead clients that held locks or delegations: those that are silent and whose hosts report a closed
+/// port. A client that is partitioned or paused keeps its lease.
+pub async fn expire_dead_clients(service: Arc<Service>) {
+    let worker = service
+        .workers
+        .register("dead clients", Pace::Every(LOOK_EVERY));
+    loop {
+        worker.tick().await;
+        let mut outcome = Ok(());
+        let now = Instant::now();
+        service.waiting().forget_gone(now);
+        let all = {
+            let mut client_liveness = service.client_liveness();
+            let silent = client_liveness.silent(now);
+            [silent, client_liveness.unknown()].concat()
+        };
+        let mut asked = JoinSet::new();
+        for (session, address) in all {
+            asked.spawn(async move {
+                let gone = tokio::time::timeout(ASK_FOR, nobody_there(address)).await;
+                (session, address, gone)
+            });
+        }
+        while let Some(answer) = asked.join_next().await {
+            // A panic ends the process.
+            let Ok((session, address, Ok(gone))) = answer else {
+                continue;
+            };
+            let now = Instant::now();
+            let silent = service.client_liveness().silent(now);
+            if !silent.iter().any(|(still, _)| *still == session) {
+                service
+                    .client_liveness()
+                    .handle_refused(session, address, now);
+                continue;
+            }
+            tracing::info!(%session, "ending the session of a dead client that held locks or delegations: {gone}");
+            let action = Action::EndSession {
+                session,
+                lost: true,
+            };
+            let ended = service.propose(Default::default(), action).await;
+            if let Err(error) = ended.and_then(|_| service.handle_ended(session)) {
+                tracing::warn!(%session, %error, "cannot end the session of a dead client");
+                outcome = Err(error);
+            }
+        }
+        worker.record(outcome.as_ref().copied());
+    }
+}

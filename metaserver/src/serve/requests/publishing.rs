@@ -1,0 +1,358 @@
+//! Confirms outdated receipts before a commit. If a receipt was signed by former members of its placement group, the
+//! leader has the current members confirm the chunk before it proposes the command. [`receipts`] makes the final
+//! decision when the command is applied.
+
+use super::delegations::MUTATION_WAIT;
+use crate::serve::Service;
+use crate::state::command::{Action, Reply};
+use crate::state::receipts;
+use quarry_common::fair_queue::ClientId;
+use quarry_common::identity::PeerName;
+use quarry_common::ids::{DiskId, RequestNumber, SessionId, Version};
+use quarry_common::map::ClusterMap;
+use quarry_common::net::Peer;
+use quarry_common::token::receipt::Durable;
+use quarry_common::token::{MemberMac, Receipt};
+use quarry_common::trace::{self, Phase};
+use quarry_common::wire::data::{DataReply, DataRequest};
+use quarry_common::wire::meta::delegation::DelegationOp;
+use quarry_common::wire::meta::{Caller, Op};
+use quarry_common::{Code, Error, Result, codec};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::task::JoinSet;
+
+/// How long members have to confirm chunks, which they may need to fetch first. Unfinished fetches continue, and the
+/// client, whose attempts last five seconds, retries.
+const CONFIRM_WITHIN: Duration = Duration::from_secs(4);
+
+/// The limit on concurrent confirmations per request: half of a dataserver's limit on concurrent copies.
+const CONFIRMS_AT_ONCE: usize = 16;
+
+/// The members can change during a confirmation. The leader makes this many attempts before it asks the client to
+/// retry.
+const ATTEMPTS: u32 = 4;
+
+/// The pause between attempts, which lets the membership change be applied.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// A client's mutation, as it is proposed.
+#[derive(Clone)]
+pub(in crate::serve) struct Mutation {
+    pub seen: Version,
+    pub session: SessionId,
+    pub number: RequestNumber,
+    pub answered_below: RequestNumber,
+    pub caller: Caller,
+    pub op: Op,
+    /// Whose share of the mutation queue it uses, and how many slots.
+    pub share: (ClientId, usize),
+}
+
+impl Service {
+    /// Proposes a change, and proposes it again once the delegations in its way have been returned.
+    ///
+    /// # Errors
+    /// Those of [`Service::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
+    pub(in crate::serve) async fn mutate(
+        self: &Arc<Self>,
+        mut mutation: Mutation,
+    ) -> Result<Reply> {
+        let recalls = &self.invalidations.recalls;
+        if let Some(dir) = mutation.op.snapshot_dir() {
+            self.recall_below(dir).await;
+        }
+        let mut until = None;
+        loop {
+            // Most changes need no copy. If one of them is blocked after all, the client resends it.
+            let may_be_blocked = !matches!(mutation.op, Op::Delegation(DelegationOp::Batch(_)))
+                && recalls.applied().is_some();
+            let copy = may_be_blocked.then(|| mutation.clone());
+            let roots = match self.confirm_and_propose(mutation).await? {
+                Reply::Recall(roots) => roots,
+                reply => return Ok(reply),
+            };
+            let until = *until.get_or_insert_with(|| Instant::now() + MUTATION_WAIT);
+            let _timer = trace::phase(Phase::Recall);
+            let are_back = recalls.recall_all(&roots, until).await;
+            match copy.filter(|_| are_back && Instant::now() < until) {
+                Some(copy) => mutation = copy,
+                None => return Err(self.recall_pending(&roots)?),
+            }
+        }
+    }
+
+    /// Proposes a change; first has the receipts in it confirmed that are of former members.
+    ///
+    /// # Errors
+    /// The operation's own; `NotYet` while present members do not answer: a new request, later.
+    async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
+        let (client, cost) = mutation.share;
+        if mutation.op.receipts().next().is_none() {
+            let _permit = self.queues.mutation(client, cost).await?;
+            return self.propose(mutation.seen, mutation.action(None)).await;
+        }
+        if !self.is_first() && self.lacks_records_for(&mutation.op)? {
+            Box::pin(self.catch_up()).await?;
+        }
+        let mut attempt = 1;
+        loop {
+            let map = self.map();
+            let old = old_receipts(&mutation.op, &map);
+            let confirmed = match old.is_empty() {
+                true => None,
+                false => Some(self.confirm_in_time(&map, old).await),
+            };
+            let action = mutation.clone().action(confirmed);
+            // After the confirmation, which may wait for dataservers.
+            let permit = self.queues.mutation(client, cost).await?;
+            let reply = self.propose(mutation.seen, action).await;
+            drop(permit);
+            match reply {
+                // The members changed once more.
+                Err(error) if error.code == Code::OldReceipt && attempt < ATTEMPTS => {
+                    attempt += 1;
+                    tokio::time::sleep(PAUSE).await;
+                    self.load_map()?;
+                }
+                Err(error) if error.code == Code::OldReceipt => {
+                    return Err(Error::new(Code::Overloaded, error.text));
+                }
+                other => return other,
+            }
+        }
+    }
+
+    /// What the members said.
+    ///
+    /// # Errors
+    /// `BadReceipt` if they never can, else `NotYet`. Both are recorded as the answer: a request that stayed open for as long as
+    /// dataservers are away would hold up all later ones of its session, whose open numbers are bounded.
+    async fn confirm_in_time(
+        self: &Arc<Self>,
+        map: &Arc<ClusterMap>,
+        old: Vec<Receipt>,
+    ) -> Result<Vec<Receipt>> {
+        let _timer = trace::phase(Phase::Confirm);
+        match tokio::time::timeout(CONFIRM_WITHIN, self.confirm(map, old)).await {
+            Ok(Err(error)) if error.code != Code::BadReceipt => {
+                Err(Error::new(Code::NotYet, error.text))
+            }
+            Ok(known) => known,
+            Err(_) => {
+                let text = "the chunks' placement groups have new members, which are still fetching the \
+                     chunks to confirm them: try again";
+                Err(Error::new(Code::NotYet, text))
+            }
+        }
+    }
+
+    /// The words of the present members for each chunk, as receipts of their own.
+    ///
+    /// # Errors
+    /// `BadReceipt` if a chunk can not be confirmed however often it is asked for: the receipt is not what dataservers
+    /// gave, or a member can get the chunk from nobody. Everything else passes.
+    async fn confirm(
+        self: &Arc<Self>,
+        map: &Arc<ClusterMap>,
+        old: Vec<Receipt>,
+    ) -> Result<Vec<Receipt>> {
+        let mut asked = Vec::new();
+        let mut confirmed = Vec::with_capacity(old.len());
+        for receipt in old {
+            let (pg, row) = map.locate(receipt.pool, receipt.chunk)?;
+            self.check_own_signatures(map, &receipt)?;
+            tracing::debug!(pool = %receipt.pool, %pg, chunk = %receipt.chunk, "a receipt was signed by former members");
+            let durable = Durable {
+                epoch: row.epoch,
+                ..receipt.durable()
+            };
+            asked.extend(row.chain().map(|disk| (confirmed.len(), disk, durable)));
+            confirmed.push(durable.receipt(Vec::new()));
+        }
+        let (mut in_flight, mut failed) = (JoinSet::new(), None);
+        let mut rest = asked.into_iter();
+        loop {
+            while in_flight.len() < CONFIRMS_AT_ONCE
+                && let Some((at, disk, durable)) = rest.next()
+            {
+                let (service, map) = (Arc::clone(self), Arc::clone(map));
+                in_flight.spawn(async move {
+                    let word = service.ask_member(&map, disk, durable).await;
+                    (at, disk, word)
+                });
+            }
+            match in_flight.join_next().await {
+                None => break,
+                Some(Ok((at, _, Ok(word)))) => confirmed[at].macs.push(word),
+                // The others go on: what they fetch now need not be fetched the next time.
+                Some(Ok((at, disk, Err(error)))) => {
+                    let error = refused(&confirmed[at], disk, error);
+                    if error.code == Code::BadReceipt || failed.is_none() {
+                        failed = Some(error);
+                    }
+                }
+                Some(Err(error)) => return Err(Error::bug(format!("a task failed: {error}"))),
+            }
+        }
+        failed.map_or(Ok(confirmed), Err)
+    }
+
+    /// One member's word that it has a chunk; it fetches the chunk if it must.
+    pub(in crate::serve) async fn ask_member(
+        &self,
+        map: &ClusterMap,
+        disk: DiskId,
+        durable: Durable,
+    ) -> Result<MemberMac> {
+        let request = |_: &Peer| {
+            Ok(DataRequest::Confirm {
+                disk,
+                pool: durable.pool,
+                chunk: durable.chunk,
+                epoch: durable.epoch,
+                len: durable.len,
+                crc: durable.crc,
+            })
+        };
+        let reply = self.ask_disk(map, disk, request, CONFIRM_WITHIN).await?;
+        let DataReply::Written { macs } = reply else {
+            return Err(Error::malformed("a dataserver sent an unexpected reply"));
+        };
+        let word = macs.into_iter().find(|word| word.disk == disk);
+        let word = word.ok_or_else(|| {
+            Error::malformed("the reply lacks the signature of the requested disk")
+        })?;
+        self.check_signature(map, disk, durable, &word)?;
+        Ok(word)
+    }
+
+    /// Asks the dataserver of a disk; one that does not answer is reported.
+    pub(in crate::serve) async fn ask_disk(
+        &self,
+        map: &ClusterMap,
+        disk: DiskId,
+        request: impl FnOnce(&Peer) -> Result<DataRequest>,
+        within: Duration,
+    ) -> Result<DataReply> {
+        let (known, server) = map.disk(disk)?;
+        let name = PeerName::dataserver(map.topology.cluster, known.server);
+        let asked = async {
+            let peer = self.dial.get(&name, &server.address).await?;
+            let request = codec::encode(&request(&peer)?);
+            let answer = peer.requests.call(request.into(), within).await?;
+            codec::decode::<Result<DataReply>>("a dataserver's reply", &answer)?
+        };
+        asked.await.inspect_err(|error| {
+            if matches!(
+                error.code,
+                Code::Unreachable | Code::OtherServer | Code::Disconnected
+            ) {
+                self.health().handle_suspect(map, known.server);
+            }
+        })
+    }
+
+    /// Checks that a word is the disk's own, for this.
+    ///
+    /// # Errors
+    /// `Malformed`.
+    pub(in crate::serve) fn check_signature(
+        &self,
+        map: &ClusterMap,
+        disk: DiskId,
+        durable: Durable,
+        word: &MemberMac,
+    ) -> Result<()> {
+        let receipt = durable.receipt(vec![word.clone()]);
+        receipts::check_signatures(&*self.kv.view(), &map.topology, &receipt, &[disk])?
+            .map_err(|error| Error::malformed(error.text))
+    }
+
+    /// A receipt whose own words are wrong is nobody's: dataservers are not made to look for what a client invents.
+    fn check_own_signatures(&self, map: &ClusterMap, receipt: &Receipt) -> Result<()> {
+        let disks: BTreeSet<DiskId> = receipt.macs.iter().map(|word| word.disk).collect();
+        let disks: Vec<DiskId> = disks.into_iter().collect();
+        let min = map.pool(receipt.pool)?.redundancy.min_members();
+        if disks.len() < min {
+            let text = format!(
+                "the receipt for chunk {} of pool {} is signed by {} disks, but {min} are \
+                 required: write the data again to a new chunk",
+                receipt.chunk,
+                receipt.pool,
+                disks.len()
+            );
+            return Err(Error::new(Code::BadReceipt, text));
+        }
+        let view = self.kv.view();
+        receipts::check_signatures(&*view, &map.topology, receipt, &disks)?
+    }
+}
+
+/// What a member's refusal means for the request.
+fn refused(receipt: &Receipt, disk: DiskId, error: Error) -> Error {
+    let (pool, chunk) = (receipt.pool, receipt.chunk);
+    match error.code {
+        Code::ChunkMissing | Code::ChecksumMismatch => {
+            let text = format!(
+                "the members for chunk {chunk} of pool {pool} have changed, and disk {disk} \
+                 cannot fetch it from any replica ({error}): write the data again to a new chunk"
+            );
+            Error::new(Code::BadReceipt, text)
+        }
+        _ => {
+            let text = format!(
+                "the members for chunk {chunk} of pool {pool} have changed, and disk {disk} has \
+                 not confirmed it yet: {error}"
+            );
+            Error::new(Code::NotYet, text)
+        }
+    }
+}
+
+impl Mutation {
+    fn action(self, confirmed: Option<Result<Vec<Receipt>>>) -> Action {
+        let Mutation {
+            session,
+            number,
+            answered_below,
+            caller,
+            op,
+            ..
+        } = self;
+        match confirmed {
+            None => Action::Mutate {
+                session,
+                number,
+                answered_below,
+                caller,
+                op,
+            },
+            Some(confirmed) => Action::MutateConfirmed {
+                session,
+                number,
+                answered_below,
+                caller,
+                op,
+                confirmed,
+            },
+        }
+    }
+}
+
+/// The receipts of an operation that are older than their group's members, each chunk and length once.
+fn old_receipts(op: &Op, map: &ClusterMap) -> Vec<Receipt> {
+    let mut old: Vec<Receipt> = Vec::new();
+    let mut seen = BTreeSet::new();
+    for receipt in op.receipts() {
+        // What can not be located is refused where the command is applied.
+        if let Ok((_, row)) = map.locate(receipt.pool, receipt.chunk)
+            && receipt.epoch < row.epoch
+            && seen.insert((receipt.pool, receipt.chunk, receipt.len, receipt.crc.0))
+        {
+            old.push(receipt.clone());
+        }
+    }
+    old
+}

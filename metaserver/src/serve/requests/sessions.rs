@@ -1,0 +1,124 @@
+//! Handles requests to open, renew and close sessions.
+
+use super::caller::Peer;
+use crate::raft::not_leader;
+use crate::serve::Service;
+use crate::state::command::{Action, Reply};
+use crate::state::session;
+use quarry_common::ids::{SessionId, Version};
+use quarry_common::limits::OPEN_INODES_MAX;
+use quarry_common::wire::meta::{MetaReply, Renewal};
+use quarry_common::{Code, Error, Result};
+use std::time::Instant;
+
+impl Service {
+    /// A session is of the certificate that opened it. A session that is unknown goes on to the
+    /// state machine, which knows whether it was lost.
+    pub(super) fn check_session(&self, peer: &Peer, session: SessionId) -> Result<()> {
+        if self.leases().is_of(session, peer.certificate) {
+            return Ok(());
+        }
+        let certificate = match session::find(&*self.kv, session)? {
+            Some(record) => Some(record.certificate),
+            None => session::lost_certificate(&*self.kv, session)?,
+        };
+        match certificate {
+            Some(certificate) if certificate != peer.certificate => {
+                let text = format!("session {session} belongs to another client");
+                Err(Error::new(Code::SessionLost, text))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) async fn open_session(&self, peer: &Peer) -> Result<MetaReply> {
+        self.caller(peer, None, &[])?;
+        let user = peer.user()?.to_owned();
+        let action = Action::OpenSession {
+            user,
+            certificate: peer.certificate,
+        };
+        let level = self.level()?;
+        {
+            let mut leases = self.leases();
+            if let Err(refusal) = leases.begin_opening_at(peer.certificate, level) {
+                return Err(leases.handle_refused(peer.certificate, refusal, Instant::now()));
+            }
+        }
+        let reply = self.propose(Version::default(), action).await;
+        if !matches!(reply, Ok(Reply::Session(_))) {
+            self.leases().handle_not_opened(peer.certificate);
+        }
+        match reply? {
+            Reply::Session(session) => {
+                let mut leases = self.leases();
+                leases.handle_opened(session, peer.certificate, Instant::now());
+                Ok(MetaReply::Session {
+                    session,
+                    lease_ms: self.settings.session_lease.as_millis() as u32,
+                })
+            }
+            other => Err(Error::bug(format!(
+                "unexpected reply to opening a session: {other:?}"
+            ))),
+        }
+    }
+
+    pub(super) async fn renew_session(&self, peer: &Peer, renewal: Renewal) -> Result<MetaReply> {
+        let Renewal {
+            session,
+            open,
+            marks,
+            open_chunks,
+        } = renewal;
+        if open.len() > OPEN_INODES_MAX {
+            let text = format!(
+                "the session has {} open files, the limit is {OPEN_INODES_MAX}: close some",
+                open.len()
+            );
+            return Err(Error::new(Code::TooBig, text));
+        }
+        // A leader that was cut off must not let a client believe that its session lives.
+        self.consensus.read_barrier().await?;
+        self.check_session(peer, session)?;
+        let announced = self.leases().handle_renewal(session, open, Instant::now());
+        // Too many open files must not hold back the marks, or the session would run out of chunk id ranges.
+        let renewed = !matches!(announced, Ok(false));
+        if !renewed && session::find(&*self.kv, session)?.is_some() {
+            // This metaserver did not lead for a moment, and has forgotten all leases: the client asks again.
+            return Err(not_leader(None));
+        }
+        if !renewed {
+            let text =
+                format!("session {session} has ended: its uncommitted data must be written again");
+            return Err(Error::new(Code::SessionLost, text));
+        }
+        self.handle_renewed(peer, session)?;
+        if !marks.is_empty() {
+            self.propose(
+                Version::default(),
+                Action::Mark {
+                    session,
+                    marks,
+                    open_chunks,
+                },
+            )
+            .await?;
+        }
+        announced.map(|_| MetaReply::Renewed)
+    }
+
+    pub(super) async fn close_session(&self, peer: &Peer, session: SessionId) -> Result<MetaReply> {
+        self.check_session(peer, session)?;
+        self.propose(
+            Version::default(),
+            Action::EndSession {
+                session,
+                lost: false,
+            },
+        )
+        .await?;
+        self.handle_ended(session)?;
+        Ok(MetaReply::Renewed)
+    }
+}

@@ -1,0 +1,250 @@
+//! Produces the frames of a checkpoint from views of all shards. The leader of shard 0 opens the views, and fetches the
+//! other shards' frames from their leaders.
+
+use super::{Call, LONG_CALL, SHORT_CALL};
+use crate::kv::KvRead;
+use crate::raft::blocking;
+use crate::recovery::export;
+use crate::serve::Service;
+use bytes::Bytes;
+use quarry_common::ids::ShardId;
+use quarry_common::sync::lock;
+use quarry_common::wire::meta::recovery::ExportCursor;
+use quarry_common::worker::Pace;
+use quarry_common::{Code, Error, Result, codec};
+use serde::{Deserialize, Serialize};
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+
+/// The limit on concurrent checkpoints. Each keeps RocksDB from dropping overwritten records.
+pub(in crate::serve) const EXPORTS_MAX: usize = 8;
+
+/// A view that has not been used for this long is closed.
+const IDLE_MAX: Duration = Duration::from_secs(60);
+
+/// The interval at which shard 0 tells the others that it still needs their views.
+const KEEP_EVERY: Duration = Duration::from_secs(15);
+
+/// The interval between checks for idle views.
+const EXPIRE_EVERY: Duration = Duration::from_secs(1);
+
+/// A frame's payload, and the position of the next frame unless it is the last.
+type NextFrame = (Bytes, Option<ExportCursor>);
+
+/// A request of shard 0 about the checkpoint with this number. All but `Frame` have an empty reply.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum ExportCall {
+    /// Holds back the messages to other shards, and opens a view.
+    Open(u64),
+    /// Ends the hold. Fails if it has not lasted until now.
+    Release(u64),
+    /// Keeps the view open.
+    Keep(u64),
+    /// Reads a frame. Reply: `NextFrame`.
+    Frame(ExportCursor),
+    /// Closes the view.
+    Close(u64),
+}
+
+/// The views that are being read, by their random numbers.
+#[derive(Default)]
+pub(in crate::serve) struct Exports {
+    views: Mutex<HashMap<u64, View>>,
+    /// Held while a checkpoint begins, because a leader has only one hold.
+    beginning: tokio::sync::Mutex<()>,
+}
+
+struct View {
+    state: Arc<dyn KvRead>,
+    used_at: Instant,
+    /// In shard 0: when the other shards were last told to keep theirs.
+    kept_at: Instant,
+}
+
+fn interrupted() -> Error {
+    let text = "the leader changed during the checkpoint, or the checkpoint stalled";
+    Error::new(Code::Changed, text)
+}
+
+impl Exports {
+    fn lock(&self) -> MutexGuard<'_, HashMap<u64, View>> {
+        lock(&self.views)
+    }
+
+    fn get(&self, number: u64) -> Result<Arc<dyn KvRead>> {
+        let mut views = self.lock();
+        let view = views.get_mut(&number).ok_or_else(interrupted)?;
+        view.used_at = Instant::now();
+        Ok(Arc::clone(&view.state))
+    }
+
+    /// Returns true once per [`KEEP_EVERY`].
+    fn is_keep_due(&self, number: u64) -> bool {
+        let mut views = self.lock();
+        let due = views
+            .get_mut(&number)
+            .filter(|view| view.kept_at.elapsed() >= KEEP_EVERY);
+        due.map(|view| view.kept_at = Instant::now()).is_some()
+    }
+}
+
+/// Closes all views when the leadership ends.
+struct CloseOnDrop<'a>(&'a Exports);
+
+impl Drop for CloseOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.lock().clear();
+    }
+}
+
+/// Closes abandoned views, and in shard 0 writes the scheduled checkpoints, forever.
+pub(in crate::serve) async fn take_checkpoints(service: Arc<Service>) {
+    let _close = CloseOnDrop(&service.exports);
+    let worker = service
+        .workers
+        .register("checkpoints", Pace::Every(EXPIRE_EVERY));
+    loop {
+        worker.tick().await;
+        service
+            .exports
+            .lock()
+            .retain(|_, view| view.used_at.elapsed() < IDLE_MAX);
+        match service.is_first() {
+            true => drop(worker.step(service.run_checkpoint_schedule()).await),
+            false => worker.record(Ok(())),
+        }
+    }
+}
+
+impl Service {
+    /// Opens a view of every shard, and returns the first frame. At most `limit` checkpoints may then be open.
+    pub(in crate::serve) async fn begin_export(
+        &self,
+        limit: usize,
+    ) -> Result<(Bytes, ExportCursor)> {
+        let _alone = self.exports.beginning.lock().await;
+        let number = rand::random();
+        // Before the view is opened, so that nothing waits for a shard that is down.
+        let count = self.tell_all(Call::Ping, LONG_CALL).await? + 1;
+        self.open_view(number, limit)?;
+        let begun = self.open_other_views(number, count).await;
+        self.shards.hold.end(number, None);
+        if begun.is_err() {
+            self.end_export(number).await;
+        }
+        begun
+    }
+
+    async fn open_other_views(&self, number: u64, count: usize) -> Result<(Bytes, ExportCursor)> {
+        let (open, release) = (ExportCall::Open(number), ExportCall::Release(number));
+        self.tell_all(Call::Export(open), SHORT_CALL).await?;
+        let has_held = self.shards.hold.end(number, self.leading_term());
+        self.tell_all(Call::Export(release), SHORT_CALL).await?;
+        // The hold counts only if no other leader has sent messages meanwhile.
+        self.consensus.read_barrier().await?;
+        let (view, own) = (self.exports.get(number)?, self.identity.name().server_id()?);
+        let (settings, now) = (self.shared_settings(), self.clock.now());
+        let header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
+        if header.shards as usize != count || (count > 1 && !has_held) {
+            return Err(interrupted());
+        }
+        Ok(export::first_frame(header, number))
+    }
+
+    /// The frame at `at`. The views are closed with the last one.
+    pub(in crate::serve) async fn export_frame(&self, at: ExportCursor) -> Result<NextFrame> {
+        if let Some(last) = export::last_frame(&at) {
+            self.end_export(at.export).await;
+            return Ok((last, None));
+        }
+        // This also keeps the view open while other shards are read.
+        self.exports.get(at.export)?;
+        if self.exports.is_keep_due(at.export) {
+            let keep = Call::Export(ExportCall::Keep(at.export));
+            self.tell_all(keep, LONG_CALL).await?;
+        }
+        if at.shard == ShardId::FIRST {
+            return self.own_frame(&at);
+        }
+        let (shard, call) = (at.shard, Call::Export(ExportCall::Frame(at)));
+        self.ask_shard(shard, call, LONG_CALL).await.map_err(failed)
+    }
+
+    /// Closes the views of a checkpoint. A shard that misses the request closes its own later.
+    pub(in crate::serve) async fn end_export(&self, number: u64) {
+        let was_open = self.exports.lock().remove(&number).is_some();
+        let close = Call::Export(ExportCall::Close(number));
+        if was_open && let Err(error) = self.tell_all(close, SHORT_CALL).await {
+            tracing::debug!(%error, "cannot close the view of a checkpoint");
+        }
+    }
+
+    /// Answers the leader of shard 0. The caller has passed a read barrier.
+    pub(super) fn answer_export(&self, call: ExportCall) -> Result<Bytes> {
+        match call {
+            // Shard 0 has applied its own limit. This one only bounds the views that failed leaders left behind.
+            ExportCall::Open(number) => self.open_view(number, 4 * EXPORTS_MAX)?,
+            ExportCall::Release(number) => {
+                if !self.shards.hold.end(number, self.leading_term()) {
+                    return Err(interrupted());
+                }
+            }
+            ExportCall::Keep(number) => drop(self.exports.get(number)?),
+            ExportCall::Frame(at) => return Ok(codec::encode(&self.own_frame(&at)?).into()),
+            ExportCall::Close(number) => {
+                self.shards.hold.end(number, None);
+                self.exports.lock().remove(&number);
+            }
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Begins the hold and then opens the view. A repeated request must not replace the view by a later one.
+    fn open_view(&self, number: u64, limit: usize) -> Result<()> {
+        let term = self.leading_term().ok_or_else(interrupted)?;
+        let mut views = self.exports.lock();
+        if views.contains_key(&number) {
+            return Ok(());
+        }
+        if views.len() >= limit {
+            let text = format!("{limit} checkpoints are in progress: try again in a minute");
+            return Err(Error::new(Code::Overloaded, text));
+        }
+        self.shards.hold.begin(number, term);
+        let view = View {
+            state: self.kv.view().into(),
+            used_at: Instant::now(),
+            kept_at: Instant::now(),
+        };
+        views.insert(number, view);
+        Ok(())
+    }
+
+    fn own_frame(&self, at: &ExportCursor) -> Result<NextFrame> {
+        let view = self.exports.get(at.export)?;
+        blocking(|| export::frame(&*view, at))
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        *self.consensus.leading().borrow()
+    }
+
+    /// Sends a call to all other shards, and returns their number. Fails if any of them does.
+    async fn tell_all(&self, call: Call, limit: Duration) -> Result<usize> {
+        let replies = self.ask_other_shards::<()>(call, limit).await?;
+        let count = replies.len();
+        for (_, reply) in replies {
+            reply.map_err(failed)?;
+        }
+        Ok(count)
+    }
+}
+
+/// Another shard's silence must not look like that of this leader, or the admin's client would look for another.
+fn failed(error: Error) -> Error {
+    match error.code {
+        Code::Unreachable => Error::new(Code::Busy, format!("cannot write a checkpoint: {error}")),
+        _ => error,
+    }
+}

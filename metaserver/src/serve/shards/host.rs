@@ -1,0 +1,131 @@
+//! Connects the code that works across shards to this leader's log, state, network and clock.
+
+use crate::kv::KvRead;
+use crate::serve::Service;
+use crate::shards::commit::{self, FaultPoint};
+use crate::shards::link::{BoxFuture, Host};
+use crate::state::command::{Action, Reply};
+use bytes::Bytes;
+use quarry_common::Result;
+use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
+use quarry_common::wire::meta::txn::InDoubt;
+use std::path::PathBuf;
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+/// The directory in which drills arm fault points. The first coordinator that reaches a point with a file there renames
+/// the file to `POINT.held`, writes its process id into it, and waits until it is removed.
+static FAULT_POINTS: LazyLock<Option<PathBuf>> =
+    LazyLock::new(|| std::env::var_os("QUARRY_TEST_FAULT_POINTS").map(PathBuf::from));
+
+/// How often a held coordinator checks whether it is released.
+const RELEASE_POLL: Duration = Duration::from_millis(20);
+
+/// Recovers and forgets this shard's transactions until it is dropped.
+pub(in crate::serve) async fn finish_transactions(service: Arc<Service>) {
+    service.commits.run(&*service).await;
+}
+
+impl Service {
+    /// This shard's unfinished transactions.
+    pub(in crate::serve) async fn in_doubt(&self) -> Result<Vec<InDoubt>> {
+        commit::list(self, self.clock.now()).await
+    }
+}
+
+/// Keeps a request in the invalidation table until it is dropped.
+struct InFlight<'a> {
+    service: &'a Service,
+    key: (SessionId, RequestNumber),
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        self.service.invalidations.table().finish(self.key, &[]);
+    }
+}
+
+impl Host for Service {
+    fn shard(&self) -> ShardId {
+        Service::shard(self)
+    }
+
+    fn propose(&self, seen: Version, action: Action) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(Service::propose(self, seen, action))
+    }
+
+    fn propose_and_invalidate(
+        &self,
+        key: (SessionId, RequestNumber),
+        seen: Version,
+        action: Action,
+    ) -> BoxFuture<'_, Result<Reply>> {
+        Box::pin(async move {
+            self.invalidations.table().begin(None, key);
+            let _in_flight = InFlight { service: self, key };
+            let reply = Service::propose(self, seen, action).await?;
+            let acked = self.invalidations.table().told(key);
+            if let Some(mut acked) = acked {
+                while acked.changed().await.is_ok() {}
+            }
+            // The end of a leadership ends the wait too, although clients may still have their leases.
+            self.check_leading()?;
+            Ok(reply)
+        })
+    }
+
+    fn read(&self) -> BoxFuture<'_, Result<Box<dyn KvRead>>> {
+        Box::pin(async move {
+            self.consensus.read_barrier().await?;
+            Ok(self.kv.view())
+        })
+    }
+
+    fn view(&self) -> Box<dyn KvRead> {
+        self.kv.view()
+    }
+
+    fn send(&self, to: ShardId, request: Bytes) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(self.send_to_shard(to, request))
+    }
+
+    fn recall(&self, roots: Vec<quarry_common::ids::InodeId>) -> BoxFuture<'_, ()> {
+        Box::pin(async move { self.recall_briefly(&roots).await })
+    }
+
+    fn now(&self) -> Duration {
+        self.began_at.elapsed()
+    }
+
+    fn sleep(&self, duration: Duration) -> BoxFuture<'_, ()> {
+        Box::pin(tokio::time::sleep(duration))
+    }
+
+    fn random(&self) -> u64 {
+        rand::random()
+    }
+
+    fn answer_plane(
+        &self,
+        request: crate::shards::map_copy::Request,
+    ) -> BoxFuture<'_, Result<Bytes>> {
+        Box::pin(self.handle_plane(request))
+    }
+
+    fn reach(&self, point: FaultPoint) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let Some(dir) = &*FAULT_POINTS else { return };
+            let (armed, held) = (
+                dir.join(point.to_string()),
+                dir.join(format!("{point}.held")),
+            );
+            let pid = std::process::id().to_string();
+            if std::fs::rename(armed, &held).is_ok() && std::fs::write(&held, pid).is_ok() {
+                tracing::warn!(%point, "a test holds this coordinator");
+                while held.exists() {
+                    tokio::time::sleep(RELEASE_POLL).await;
+                }
+            }
+        })
+    }
+}

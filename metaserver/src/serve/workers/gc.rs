@@ -1,0 +1,252 @@
+//! Garbage collection on the leader: its pass over the shard's unreferenced chunks, and its answers about them.
+//!
+//! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
+//! index of that in memory, a [`DeleteQueue`].
+
+use crate::raft::blocking;
+use crate::serve::{Service, lookup};
+use crate::state::command::{Action, Reply};
+use crate::state::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
+use crate::state::keys::SystemKey;
+use crate::state::session::OpenRanges;
+use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
+use quarry_common::{Error, Result};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::Mutex;
+
+/// The interval between scans for unreferenced chunks. Nothing waits for removed data to be collected.
+const EVERY: Duration = Duration::from_secs(5);
+
+/// The limit on the entries of the queue, about 250 MB. Beyond it, the disks' requests scan the state instead.
+const QUEUE_LEN_MAX: usize = 8_000_000;
+
+/// The queue is loaded only with this many pending deletes or fewer, so that it is not dropped again at once.
+const QUEUE_LOAD_MAX: u64 = 6_000_000;
+
+/// The leader's in-memory state of garbage collection.
+#[derive(Debug, Default)]
+pub(in crate::serve) struct PendingDeletes {
+    /// The queue, and the term in which it was loaded. Views of the state for it are taken under this lock, so that it never
+    /// sees the state go back.
+    queue: Mutex<Option<(u64, DeleteQueue)>>,
+    /// Set when a command may have marked chunks that the queue lacks.
+    is_incomplete: AtomicBool,
+}
+
+/// Sets a flag unless it is disarmed, also when its future is cancelled.
+struct SetOnDrop<'a>(Option<&'a AtomicBool>);
+
+impl SetOnDrop<'_> {
+    fn disarm(mut self) {
+        self.0 = None;
+    }
+}
+
+impl Drop for SetOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Some(flag) = self.0 {
+            flag.store(true, Ordering::Release);
+        }
+    }
+}
+
+/// Frees the queue's memory when the leadership ends.
+struct FreeOnDrop<'a>(&'a PendingDeletes);
+
+impl Drop for FreeOnDrop<'_> {
+    fn drop(&mut self) {
+        if let Ok(mut queue) = self.0.queue.try_lock() {
+            *queue = None;
+        }
+    }
+}
+
+/// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
+pub async fn collect_garbage(service: Arc<Service>) {
+    let _free = FreeOnDrop(&service.pending_deletes);
+    let mut swept_at = Epoch::ZERO;
+    let pace = quarry_common::worker::Pace::Every(EVERY);
+    let worker = service.workers.register("garbage collection", pace);
+    loop {
+        worker.tick().await;
+        if !service.consensus.is_leader() {
+            swept_at = Epoch::ZERO;
+            continue;
+        }
+        worker.step(pass(&service, &mut swept_at)).await;
+    }
+}
+
+async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
+    if service.is_held()? {
+        return Ok(());
+    }
+    service.discard_incomplete_queue().await?;
+    let mut from = None;
+    loop {
+        let page = blocking(|| candidates(service, from))?;
+        service.doom(page.chunks).await?;
+        from = page.next;
+        if from.is_none() {
+            break;
+        }
+    }
+    // A chunk is normally forgotten when the last member reports it. If that member has left the group, no report comes.
+    let epoch = service.map().epoch;
+    while epoch > *swept_at {
+        let since = *swept_at;
+        let page =
+            blocking(|| gc::forgettable_since(&*service.kv.view(), &service.map(), since, from))?;
+        service.gone(None, page.chunks.clone()).await?;
+        if let Some((_, queue)) = &mut *service.pending_deletes.queue.lock().await {
+            queue.handle_swept(&page.chunks);
+        }
+        from = page.next;
+        if from.is_none() {
+            *swept_at = epoch;
+        }
+    }
+    Ok(())
+}
+
+/// A page of what lost its references and nobody may commit any more, as far as can be seen from here: both are looked
+/// at again when the command is applied.
+fn candidates(service: &Service, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
+    let view = service.kv.view();
+    let mut page = gc::unreferenced(&*view, from)?;
+    let (map, open) = (service.map(), OpenRanges::of(&*view));
+    let mut kept = Vec::new();
+    for (pool, chunk) in page.chunks {
+        if gc::chunk_status(&map.topology, &open, pool, chunk)? == ChunkStatus::Nobodys {
+            kept.push((pool, chunk));
+        }
+    }
+    page.chunks = kept;
+    Ok(page)
+}
+
+impl Service {
+    async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        if self.is_held()? {
+            return Ok(());
+        }
+        // The command may be applied although it fails or this future is dropped.
+        let in_doubt = SetOnDrop(Some(&self.pending_deletes.is_incomplete));
+        match self
+            .propose(Version::default(), Action::Doom(chunks.clone()))
+            .await?
+        {
+            Reply::Doomed(0) => {}
+            Reply::Doomed(count) => tracing::info!(count, "marked chunks for deletion"),
+            other => {
+                return Err(Error::bug(format!(
+                    "unexpected reply to marking chunks for deletion: {other:?}"
+                )));
+            }
+        }
+        let mut loaded = self.pending_deletes.queue.lock().await;
+        if let Some((_, queue)) = &mut *loaded {
+            blocking(|| queue.handle_marked(&*self.kv.view(), &chunks))?;
+        }
+        loaded.take_if(|(_, queue)| queue.len() > QUEUE_LEN_MAX);
+        in_doubt.disarm();
+        Ok(())
+    }
+
+    /// Discards the queue if it may lack chunks. The next request loads it again.
+    async fn discard_incomplete_queue(&self) -> Result<()> {
+        let is_incomplete = &self.pending_deletes.is_incomplete;
+        if is_incomplete.swap(false, Ordering::AcqRel) {
+            let unfinished = SetOnDrop(Some(is_incomplete));
+            // Commands are applied in order, so after this one none of those in doubt is still in flight.
+            self.propose(Version::default(), Action::Doom(Vec::new()))
+                .await?;
+            *self.pending_deletes.queue.lock().await = None;
+            unfinished.disarm();
+        }
+        Ok(())
+    }
+
+    pub(in crate::serve) async fn gone(
+        &self,
+        disk: Option<DiskId>,
+        chunks: Vec<(PoolId, ChunkId)>,
+    ) -> Result<()> {
+        if chunks.is_empty() {
+            return Ok(());
+        }
+        let action = Action::Gone { disk, chunks };
+        self.propose(Version::default(), action).await.map(drop)
+    }
+
+    /// A page of this shard's chunks that a disk should delete now.
+    pub(in crate::serve) async fn own_due(
+        &self,
+        disk: DiskId,
+        from: Option<(PoolId, ChunkId)>,
+    ) -> Result<ChunkPage> {
+        if self.is_held()? {
+            return Ok(ChunkPage::default());
+        }
+        // Before the barrier, which then covers what earlier leaders marked.
+        let term = *self.consensus.leading().borrow();
+        self.consensus.read_barrier().await?;
+        let until = self.clock.version_before(self.settings.doom_grace);
+        let mut loaded = self.pending_deletes.queue.lock().await;
+        let (view, map) = (self.kv.view(), self.map());
+        loaded.take_if(|(loaded_in, queue)| Some(*loaded_in) != term || !queue.matches(&map));
+        if let Some(term) = term
+            && loaded.is_none()
+            && self.doomed_chunks()? <= QUEUE_LOAD_MAX
+        {
+            *loaded = Some((term, blocking(|| DeleteQueue::load(&*view, &map))?));
+        }
+        if let Some((_, queue)) = &mut *loaded {
+            return blocking(|| queue.due(&*view, &map, disk, until, from));
+        }
+        drop(loaded);
+        blocking(|| gc::due(&*view, &map, disk, until, from))
+    }
+
+    /// Marks those of a disk's chunks for deletion that nothing refers to and no session can commit. Returns all of them
+    /// that are pending delete.
+    pub(in crate::serve) async fn doom_unreferenced(
+        &self,
+        chunks: Vec<(PoolId, ChunkId)>,
+    ) -> Result<Vec<(PoolId, ChunkId)>> {
+        self.consensus.read_barrier().await?;
+        if self.is_held()? {
+            return Ok(Vec::new());
+        }
+        let nobodys = blocking(|| self.with_status(&chunks, ChunkStatus::Nobodys))?;
+        self.doom(nobodys).await?;
+        blocking(|| self.with_status(&chunks, ChunkStatus::Doomed))
+    }
+
+    /// Those of `chunks` that stand so.
+    fn with_status(
+        &self,
+        chunks: &[(PoolId, ChunkId)],
+        wanted: ChunkStatus,
+    ) -> Result<Vec<(PoolId, ChunkId)>> {
+        let view = self.kv.view();
+        let (map, open) = (self.map(), OpenRanges::of(&*view));
+        let mut found = Vec::new();
+        for (pool, chunk) in chunks {
+            if gc::chunk_status(&map.topology, &open, *pool, *chunk)? == wanted {
+                found.push((*pool, *chunk));
+            }
+        }
+        Ok(found)
+    }
+
+    /// How many chunks wait for their deletion.
+    pub(in crate::serve) fn doomed_chunks(&self) -> Result<u64> {
+        lookup::number(&*self.kv, SystemKey::DoomedChunks)
+    }
+}

@@ -1,0 +1,12 @@
+//! The background tasks of every shard. `admission` and `clock` run on all replicas, and the others only on the leader.
+
+pub(super) mod admission;
+mod backups;
+pub(super) mod clock;
+pub(super) mod conversion;
+pub(super) mod gc;
+pub(super) mod maintenance;
+pub(super) mod merging;
+mod own_session;
+pub(super) mod schedules;
+mod shortage;

@@ -1,0 +1,159 @@
+//! The sessions in which a leader writes chunks itself, for extent merging and for conversion.
+
+use crate::serve::Service;
+use crate::state::command::{Action, Reply};
+use quarry_common::ids::{ChunkId, PoolId, RequestNumber, SessionId, Version};
+use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
+use std::time::Instant;
+
+/// The number of chunk ids granted for one pass.
+const IDS: u32 = 1_024;
+
+/// The certificate hash of the leader's own session. No real certificate has it.
+const CERTIFICATE: [u8; 32] = [0; 32];
+
+/// A session of the leader, opened on first use, and the chunk ids that it was granted.
+#[derive(Default)]
+pub(super) struct Ids {
+    session: Option<SessionId>,
+    rest: BTreeMap<PoolId, Range>,
+    /// How often more were asked for.
+    asked: u64,
+}
+
+impl Ids {
+    /// Returns a new chunk id, and the session that may commit it.
+    pub(in crate::serve) async fn take(
+        &mut self,
+        service: &Service,
+        pool: PoolId,
+    ) -> Result<(SessionId, ChunkId)> {
+        let lives = |session: &SessionId| service.renew_own(*session).is_ok();
+        let session = match self.session.filter(lives) {
+            Some(session) => session,
+            None => {
+                // The lease of one may have run out while long files were looked through.
+                *self = Ids::default();
+                *self.session.insert(open_session(service).await?)
+            }
+        };
+        let left = self.rest.get(&pool).filter(|range| range.count > 0);
+        let range = match left {
+            Some(range) => *range,
+            None => {
+                self.asked += 1;
+                grant(service, session, pool, RequestNumber(self.asked)).await?
+            }
+        };
+        let rest = Range {
+            first: ChunkId(range.first.0 + 1),
+            count: range.count - 1,
+            ..range
+        };
+        self.rest.insert(pool, rest);
+        Ok((session, range.first))
+    }
+
+    /// Ends the session. Its uncommitted chunks become garbage.
+    pub(super) async fn give_back(self, service: &Service) -> Result<()> {
+        let Some(session) = self.session else {
+            return Ok(());
+        };
+        let end = Action::EndSession {
+            session,
+            lost: false,
+        };
+        service.propose(Version::default(), end).await?;
+        service.leases().handle_ended(session);
+        Ok(())
+    }
+}
+
+async fn open_session(service: &Service) -> Result<SessionId> {
+    service.leases().begin_opening(CERTIFICATE)?;
+    let open = Action::OpenSession {
+        user: String::new(),
+        certificate: CERTIFICATE,
+    };
+    match service.propose(Version::default(), open).await {
+        Ok(Reply::Session(session)) => {
+            let mut leases = service.leases();
+            leases.handle_opened(session, CERTIFICATE, Instant::now());
+            Ok(session)
+        }
+        other => {
+            service.leases().handle_not_opened(CERTIFICATE);
+            other.and_then(|reply| Err(unexpected(&reply)))
+        }
+    }
+}
+
+/// Ids of a pool.
+async fn grant(
+    service: &Service,
+    session: SessionId,
+    pool: PoolId,
+    number: RequestNumber,
+) -> Result<Range> {
+    let action = Action::Mutate {
+        session,
+        number,
+        answered_below: number,
+        caller: Caller {
+            uid: Default::default(),
+            gids: vec![Default::default()],
+            superuser: true,
+            opened: Vec::new(),
+        },
+        op: Op::GrantRange { pool, count: IDS },
+    };
+    // Files that stand in the metadata alone may be there before the first chunk.
+    let is_first_grant = service.admit_grant(pool).await?;
+    let granted = service.propose(Version::default(), action).await;
+    if is_first_grant {
+        service.load_map()?;
+    }
+    match granted? {
+        Reply::Op(OpReply::Range(grant)) => Ok(grant.range),
+        other => Err(unexpected(&other)),
+    }
+}
+
+fn unexpected(reply: &Reply) -> Error {
+    Error::bug(format!(
+        "unexpected reply in the leader's own session: {reply:?}"
+    ))
+}
+
+impl Service {
+    /// Renews a session of the leader until `work` completes.
+    pub(super) async fn renewing<T>(
+        &self,
+        session: SessionId,
+        work: impl Future<Output = Result<T>>,
+    ) -> Result<T> {
+        tokio::pin!(work);
+        loop {
+            tokio::select! {
+                done = &mut work => return done,
+                () = tokio::time::sleep(self.settings.renew_every()) => self.renew_own(session)?,
+            }
+        }
+    }
+
+    /// Keeps the leader's session, which ends like any other if the leader does.
+    fn renew_own(&self, session: SessionId) -> Result<()> {
+        let renewed = self
+            .leases()
+            .handle_renewal(session, Vec::new(), Instant::now())?;
+        match renewed {
+            true => Ok(()),
+            false => {
+                let text = "the leader's own session has expired";
+                Err(Error::new(Code::SessionLost, text))
+            }
+        }
+    }
+}
