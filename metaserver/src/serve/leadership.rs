@@ -3,29 +3,28 @@
 //! The leader's in-memory state lives exactly as long as its leadership. It is built from the replicated state, which
 //! holds everything that earlier leaders acknowledged, and is discarded at the end.
 
+use super::shards::copies::follow_first_shard;
+use super::shards::exports::take_checkpoints;
+use super::shards::follow_shard_table;
+use super::shards::host::finish_transactions;
+use super::shards::transactions::drop_shadows;
+use super::workers::conversion::convert;
 use super::{
-    Service, collect_garbage, expire_dead_clients, merge, place, reconcile_members,
-    run_maintenance, run_schedules,
+    ShardService, collect_garbage, expire_dead_clients, merge, run_maintenance, run_schedules,
 };
 use crate::config::ClusterSeed;
 use crate::raft::{OPENRAFT_LEASE, blocking, not_leader};
 use crate::session::Leases;
-use crate::state::command::{Action, Bootstrap};
 use crate::state::map_state::downs;
 use crate::state::{delegation, session};
-use quarry_common::ids::{KeyNumber, ServerId};
+use quarry_common::ids::ServerId;
 use quarry_common::limits::INVALIDATION_LEASE;
 use quarry_common::task::Stop;
-use quarry_common::token::Key;
-use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::no_leader_because;
 use quarry_common::{Error, Result};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-
-/// The undelete period of a new cluster in seconds: one day.
-const UNDELETE_FOR: u32 = 24 * 3600;
 
 /// The delay before a leader that could not start serving tries again.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
@@ -54,7 +53,7 @@ pub struct BootstrapOptions {
 
 /// Serves as the leader whenever this metaserver leads, until all is to stop; `lead` follows.
 pub async fn lead(
-    service: Arc<Service>,
+    service: Arc<ShardService>,
     bootstrap_options: BootstrapOptions,
     lead: watch::Sender<LeaderStatus>,
     stop: Stop,
@@ -94,62 +93,43 @@ pub async fn lead(
 }
 
 /// Starts the background work of a leader.
-fn spawn_tasks(service: &Arc<Service>, part: &Stop) {
+fn spawn_tasks(service: &Arc<ShardService>, part: &Stop) {
     let own = || Arc::clone(service);
     part.spawn_cancellable("housekeeping", run_maintenance(own()));
     part.spawn_cancellable("collection", collect_garbage(own()));
     part.spawn_cancellable("clients", expire_dead_clients(own()));
     part.spawn_cancellable("merging", merge(own()));
-    part.spawn_cancellable("conversion", super::workers::conversion::convert(own()));
+    part.spawn_cancellable("conversion", convert(own()));
     part.spawn_cancellable("schedules", run_schedules(own()));
-    part.spawn_cancellable(
-        "checkpoints",
-        super::shards::exports::take_checkpoints(own()),
-    );
-    part.spawn_cancellable(
-        "transactions",
-        super::shards::host::finish_transactions(own()),
-    );
-    part.spawn_cancellable("shadows", super::shards::transactions::drop_shadows(own()));
-    if service.is_first() {
-        part.spawn_cancellable("placement", place(own()));
-        part.spawn_cancellable(
-            "drain",
-            super::cluster::workers::retirement::complete_removals(own()),
-        );
-        part.spawn_cancellable(
-            "keys",
-            super::cluster::workers::rotation::rotate_keys(own()),
-        );
-        part.spawn_cancellable("members", reconcile_members(own()));
-        part.spawn_cancellable(
-            "fencing",
-            super::cluster::recovery::fencing::fence_former(own()),
-        );
+    part.spawn_cancellable("checkpoints", take_checkpoints(own()));
+    part.spawn_cancellable("transactions", finish_transactions(own()));
+    part.spawn_cancellable("shadows", drop_shadows(own()));
+    if let Some(cluster) = service.cluster() {
+        cluster.spawn_workers(part);
     } else {
-        part.spawn_cancellable("copying", super::shards::copies::follow_first_shard(own()));
-        part.spawn_cancellable("members", super::shards::follow_shard_table(own()));
+        part.spawn_cancellable("copying", follow_first_shard(own()));
+        part.spawn_cancellable("members", follow_shard_table(own()));
     }
 }
 
 /// Returns when no client believes any more what the last leader told it. That one has shown nobody that it leads since a
 /// majority gave its votes to this metaserver, which takes those who heard no leader for openraft's lease; or it was this
 /// metaserver before it was started again.
-async fn outlast(service: Arc<Service>, elected_at: Instant) {
+async fn outlast(service: Arc<ShardService>, elected_at: Instant) {
     let until = (elected_at + INVALIDATION_LEASE - OPENRAFT_LEASE)
         .max(service.began_at + INVALIDATION_LEASE);
     tokio::time::sleep_until((until + DROPPED_WITHIN).into()).await;
     service.invalidations.table().handle_last_leader_over();
 }
 
-impl Service {
-    async fn begin_leading(&self, bootstrap_options: &BootstrapOptions) -> Result<()> {
+impl ShardService {
+    async fn begin_leading(self: &Arc<Self>, bootstrap_options: &BootstrapOptions) -> Result<()> {
         // Behind a barrier: the state holds what was agreed on.
         self.consensus.read_barrier().await?;
         self.check_clock().await?;
         self.consensus.announce(&bootstrap_options.address).await?;
-        if self.is_first() {
-            self.begin_first_shard(bootstrap_options).await?;
+        if let Some(cluster) = self.cluster() {
+            cluster.begin_first_shard(bootstrap_options).await?;
         } else {
             self.activate_shard().await?;
             self.begin_copying().await?;
@@ -166,21 +146,6 @@ impl Service {
         self.update_admission()?;
         self.set_serving(true);
         Ok(())
-    }
-
-    async fn begin_first_shard(&self, bootstrap_options: &BootstrapOptions) -> Result<()> {
-        self.load_map()?;
-        let members = self.voters();
-        match (self.map().topology.pools.len(), &bootstrap_options.seed) {
-            // Nobody has led before.
-            (0, Some(seed)) => {
-                let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
-                self.change_map(begin).await?;
-            }
-            _ => self.invalidations.table().handle_lead(),
-        }
-        self.follow_members().await?;
-        self.load_map()
     }
 
     fn end_leading(&self) {
@@ -218,18 +183,8 @@ impl Service {
             .map(|member| (member.id, member.address))
             .collect()
     }
-}
 
-fn bootstrap(seed: &ClusterSeed, metaservers: Vec<(ServerId, String)>) -> Bootstrap {
-    Bootstrap {
-        cluster: seed.cluster,
-        metaservers,
-        pool: seed.pool(),
-        capability_key: Key {
-            number: KeyNumber(1),
-            secret: rand::random(),
-        },
-        users: seed.users.clone(),
-        undelete: UNDELETE_FOR,
+    pub(super) fn voter_ids(&self) -> Vec<ServerId> {
+        self.voters().into_iter().map(|(id, _)| id).collect()
     }
 }

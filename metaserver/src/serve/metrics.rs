@@ -1,8 +1,9 @@
 //! A metaserver's Prometheus metrics: its own, and on the leader those of the whole cluster.
 
-use super::Service;
+use super::ShardService;
 use crate::kv::DiskSpace;
 use crate::raft::{Raft, blocking};
+use crate::state::schedules;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_monitor::{BoxFuture, Samples, Series, Source, catalog, collect_server};
 use std::sync::Arc;
@@ -13,7 +14,7 @@ const CLUSTER_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Answers scrapes and readiness probes until it is dropped.
 pub(crate) fn publish_metrics(
-    service: Arc<Service>,
+    service: Arc<ShardService>,
     raft: Arc<Raft>,
     server: ServerId,
 ) -> BoxFuture<'static, ()> {
@@ -25,7 +26,7 @@ pub(crate) fn publish_metrics(
 }
 
 struct Metaserver {
-    service: Arc<Service>,
+    service: Arc<ShardService>,
     raft: Arc<Raft>,
     server: ServerId,
 }
@@ -42,7 +43,7 @@ impl Source for Metaserver {
                 false => collect_shard(service, leads, &mut out.with("shard", service.shard())),
             }
             if leads {
-                let collecting = Box::pin(super::cluster::metrics::collect(service, &mut samples));
+                let collecting = Box::pin(collect_as_leader(&self.service, &mut samples));
                 let collected = tokio::time::timeout(CLUSTER_TIMEOUT, collecting).await;
                 match collected {
                     Ok(Ok(())) => {}
@@ -63,7 +64,7 @@ impl Source for Metaserver {
     }
 }
 
-fn collect_own(service: &Service, leads: bool, out: &mut Series<'_>) {
+fn collect_own(service: &ShardService, leads: bool, out: &mut Series<'_>) {
     collect_server(out, &service.endpoint.identity(), &service.workers);
     collect_requests(service, out);
     let raft = service.consensus.metrics();
@@ -79,7 +80,7 @@ fn collect_own(service: &Service, leads: bool, out: &mut Series<'_>) {
 }
 
 /// The Raft metrics of a shard other than shard 0 have their own names, so that queries about shard 0 need no filter.
-fn collect_shard(service: &Service, leads: bool, out: &mut Series<'_>) {
+fn collect_shard(service: &ShardService, leads: bool, out: &mut Series<'_>) {
     collect_requests(service, out);
     let raft = service.consensus.metrics();
     out.set(&catalog::SHARD_IS_LEADER, leads);
@@ -94,8 +95,8 @@ fn collect_shard(service: &Service, leads: bool, out: &mut Series<'_>) {
 }
 
 /// Writes the metrics of a shard's requests and of its audit log.
-fn collect_requests(service: &Service, out: &mut Series<'_>) {
-    service.requests.collect(
+fn collect_requests(service: &ShardService, out: &mut Series<'_>) {
+    service.request_metrics.collect(
         out,
         &catalog::METASERVER_REQUEST_DURATION,
         &catalog::METASERVER_REQUEST_ERRORS,
@@ -106,4 +107,35 @@ fn collect_requests(service: &Service, out: &mut Series<'_>) {
         out.set(&catalog::AUDIT_GAPS, audit.gaps);
         out.set(&catalog::AUDIT_FAILING, audit.is_failing);
     }
+}
+
+pub(super) fn collect_schedules(
+    service: &ShardService,
+    out: &mut Series<'_>,
+) -> quarry_common::Result<()> {
+    let (mut ok, mut failed, mut paused) = (0u64, 0u64, 0u64);
+    for (_, _, schedule) in schedules::schedules(&*service.kv, None)? {
+        match (schedule.paused, schedule.failed) {
+            (true, _) => paused += 1,
+            (false, Some(_)) => failed += 1,
+            (false, None) => ok += 1,
+        }
+    }
+    for (outcome, count) in [("ok", ok), ("failed", failed), ("paused", paused)] {
+        out.with("state", outcome)
+            .set(&catalog::CLUSTER_SCHEDULES, count);
+    }
+    Ok(())
+}
+
+/// The leader of shard 0 adds the cluster's metrics, and any other leader only its schedules.
+async fn collect_as_leader(
+    service: &Arc<ShardService>,
+    samples: &mut Samples,
+) -> quarry_common::Result<()> {
+    if let Some(cluster) = service.cluster() {
+        return super::cluster::metrics::collect(&cluster, samples).await;
+    }
+    let out = &mut samples.series();
+    blocking(|| collect_schedules(service, &mut out.with("shard", service.shard())))
 }

@@ -8,8 +8,8 @@ use crate::clock::ClusterClock;
 use crate::kv::{Kv, Recent, Rocks, RocksOptions, Watched};
 use crate::raft::{Consensus, Network, Raft, RaftOptions};
 use crate::serve::{
-    BootstrapOptions, Invalidations, LeaderStatus, Service, Settings, follow_admission, keep_time,
-    lead, publish_metrics,
+    BootstrapOptions, Invalidations, LeaderStatus, Settings, ShardService, follow_admission,
+    keep_time, lead, publish_metrics,
 };
 use crate::state::apply::Machine;
 use crate::state::audit::Sink;
@@ -64,7 +64,7 @@ impl Replica {
 
 /// An open replica.
 pub(super) struct Group {
-    pub(super) service: Arc<Service>,
+    pub(super) service: Arc<ShardService>,
     pub(super) raft: Arc<Raft>,
     dir: PathBuf,
     alarm: Arc<Alarm>,
@@ -79,7 +79,7 @@ impl Group {
         replica: &Replica,
         kv: Arc<dyn Kv>,
         alarm: &Arc<Alarm>,
-        first: Option<&Arc<Service>>,
+        first: Option<&Arc<ShardService>>,
     ) -> Result<Group> {
         let authority = Authority::from_pem(&setup.authority.to_pem())?;
         let audit = setup.audit.queue(replica.shard)?;
@@ -102,7 +102,7 @@ impl Group {
             Arc::new(machine.with_audit(audit.clone().map(|queue| queue as Arc<dyn Sink>)));
         let raft = Arc::new(Raft::rejoin(options, Arc::clone(&kv), machine).await?);
         alarm.attach(&raft);
-        let service = Service::new(
+        let service = ShardService::new(
             Arc::clone(&raft) as Arc<dyn Consensus>,
             kv,
             Arc::clone(&setup.identity),

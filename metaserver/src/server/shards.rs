@@ -10,7 +10,7 @@ use super::recovery::{Cause, Recovery};
 use super::standby::Standby;
 use crate::kv::io_error;
 use crate::raft::{Consensus, GroupMember, MEMBERS, RESTORE, blocking};
-use crate::serve::Service;
+use crate::serve::ShardService;
 use quarry_common::durable::create_directory;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::net::Endpoint;
@@ -36,7 +36,7 @@ pub(super) struct Hosting {
     pub(super) setup: Setup,
     pub(super) endpoint: Endpoint,
     /// The service of shard 0.
-    pub(super) first: Arc<Service>,
+    pub(super) first: Arc<ShardService>,
     pub(super) alarm: Arc<Alarm>,
     pub(super) stop: Stop,
     /// Whether a start verifies all files, and not only their beginning.

@@ -1,14 +1,17 @@
 //! Handles requests from dataservers: registration, heartbeats, shutdown notices, reports and queries.
 
-use crate::serve::Service;
+use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
+use crate::serve::workers::admission::generation;
 use crate::shards::map_copy;
+use crate::state::accounts;
 use crate::state::command::{Action, Reply};
 use crate::state::map_state::keys::keys_of;
 use quarry_common::config::values;
 use quarry_common::ids::{ChunkId, DiskId, PgId, PoolId, ProcessNumber, ServerId};
 use quarry_common::sync::lock;
+use quarry_common::wire::meta::account::AccountReply;
 use quarry_common::wire::meta::{
     Complete, Heartbeat, HeartbeatReply, MetaReply, Registered, Registration,
 };
@@ -26,7 +29,7 @@ const DIAL_BACK_WITHIN: Duration = Duration::from_secs(3);
 
 /// The dataservers whose addresses are being verified. Each has one check at a time, because resolving a name can block
 /// a thread.
-pub(in crate::serve) type BeingIntroduced = Mutex<BTreeSet<ServerId>>;
+pub(super) type BeingIntroduced = Mutex<BTreeSet<ServerId>>;
 
 /// Keeps a dataserver in that set until it is dropped.
 struct Introducing<'a> {
@@ -36,7 +39,7 @@ struct Introducing<'a> {
 
 impl<'a> Introducing<'a> {
     fn begin(all: &'a BeingIntroduced, server: ServerId) -> Result<Introducing<'a>> {
-        let mut known = lock(&all);
+        let mut known = lock(all);
         if !known.insert(server) {
             let text = format!("dataserver {server} is already connecting");
             return Err(Error::new(Code::Overloaded, text));
@@ -47,12 +50,12 @@ impl<'a> Introducing<'a> {
 
 impl Drop for Introducing<'_> {
     fn drop(&mut self) {
-        let mut known = lock(&self.all);
+        let mut known = lock(self.all);
         known.remove(&self.server);
     }
 }
 
-impl Service {
+impl ClusterService {
     /// A dataserver starts. It is let in if it is the one that answers where it says, and no other process with its identity
     /// does where it was before. Why it is not is told to people as well.
     pub(in crate::serve) async fn introduce(
@@ -62,7 +65,7 @@ impl Service {
         process: ProcessNumber,
     ) -> Result<MetaReply> {
         let server = peer.dataserver()?;
-        let _one = Introducing::begin(&self.introducing, server)?;
+        let _one = Introducing::begin(&self.state.introducing, server)?;
         self.consensus.read_barrier().await?;
         let let_in = self.find_out(peer, server, &address, process).await;
         let refused = let_in.as_ref().err().map(|error| error.text.clone());
@@ -244,7 +247,26 @@ impl Service {
     ) -> Result<map_copy::GroupPage> {
         peer.dataserver()?;
         let map = self.map();
-        let page = map_copy::list_group(self, &map, (pool, pg), from).await;
+        let page = map_copy::list_group(&*self.shard, &map, (pool, pg), from).await;
         page.map_err(if_silent(Code::Busy))
+    }
+
+    /// Answers a dataserver's poll. The usual answer, that nothing has changed, needs no read barrier: a deposed leader
+    /// stops answering within seconds.
+    pub(super) async fn admission_for_dataserver(
+        &self,
+        known: Option<u64>,
+    ) -> Result<AccountReply> {
+        let is_current = known == Some(accounts::changes(&*self.kv)?);
+        if !is_current {
+            self.consensus.read_barrier().await?;
+        }
+        let (changes, level) = generation(&*self.kv)?;
+        let revocations = (known != Some(changes)).then(|| accounts::revocations(&*self.kv));
+        Ok(AccountReply::Admission {
+            changes,
+            level,
+            revocations: revocations.transpose()?,
+        })
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! No other shard may call a chunk unreferenced. A silent shard only delays the deletion of its own chunks.
 
-use crate::serve::Service;
+use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::link::join_all;
@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 /// Chunks with their pools.
 type Chunks = Vec<(PoolId, ChunkId)>;
 
-impl Service {
+impl ClusterService {
     /// Refuses a request about another dataserver's disk, or about too many chunks.
     fn check_disk(&self, peer: &Peer, disk: DiskId, chunks: usize) -> Result<()> {
         let server = peer.dataserver()?;
@@ -44,7 +44,7 @@ impl Service {
     ) -> Result<Vec<Result<R>>> {
         let mut calls = Vec::new();
         for (shard, own) in map_copy::by_shard(chunks, shards::count(&*self.kv)?) {
-            calls.push(map_copy::call::<R>(self, shard, request(own)));
+            calls.push(map_copy::call::<R>(&*self.shard, shard, request(own)));
         }
         let replies = join_all(calls).await.into_iter();
         Ok(replies
@@ -67,7 +67,7 @@ impl Service {
             self.own_due(disk, from).await?
         } else if cursor.shard.0 < count && !self.is_held()? {
             let request = Request::Due { disk, from };
-            let page = map_copy::call::<ChunkPage>(self, cursor.shard, request).await;
+            let page = map_copy::call::<ChunkPage>(&*self.shard, cursor.shard, request).await;
             page.unwrap_or_else(|error| {
                 tracing::debug!(%error, "skipping a shard's pending deletes");
                 ChunkPage::default()

@@ -2,7 +2,7 @@
 //!
 //! A handshake shows all three, whatever release the server runs, so the leader opens a short connection to each.
 
-use crate::serve::Service;
+use super::ClusterService;
 use quarry_common::identity::{Credential, PeerName};
 use quarry_common::ids::ServerId;
 use quarry_common::net::Dial;
@@ -28,7 +28,7 @@ const PROBES_MAX: usize = 64;
 type Key = (ServerRole, ServerId);
 
 /// The results of the probes. They are kept across terms, so a server that is down keeps its last known version.
-pub(in crate::serve) struct Survey {
+pub(super) struct Survey {
     probes: Mutex<HashMap<Key, Probe>>,
     permits: Semaphore,
     /// Signals each finished probe.
@@ -44,21 +44,23 @@ struct Probe {
     error: Option<Error>,
 }
 
-impl Survey {
-    pub(in crate::serve) fn new() -> Arc<Survey> {
-        Arc::new(Survey {
+impl Default for Survey {
+    fn default() -> Survey {
+        Survey {
             probes: Mutex::default(),
             permits: Semaphore::new(PROBES_MAX),
             finished: watch::Sender::new(()),
-        })
+        }
     }
+}
 
+impl Survey {
     fn probes(&self) -> MutexGuard<'_, HashMap<Key, Probe>> {
         lock(&self.probes)
     }
 
     /// The servers whose latest handshake failed because one side refused the other's certificate.
-    pub(in crate::serve) fn refused_certificates<'a>(
+    pub(super) fn refused_certificates<'a>(
         &self,
         servers: &'a [ServerInfo],
     ) -> Vec<(&'a ServerInfo, Error)> {
@@ -120,7 +122,7 @@ fn handshake(credential: &Credential, build: Build, clock_ahead_ms: Option<i64>)
     }
 }
 
-impl Service {
+impl ClusterService {
     /// All servers, for status reports. Servers that are slow to respond are reported as they were last seen.
     pub(super) async fn servers(&self) -> Result<Servers> {
         let now = Instant::now();
@@ -135,7 +137,7 @@ impl Service {
         let cluster = self.identity.name().cluster;
         let mut servers = self.unprobed_servers();
         let deadline = tokio::time::Instant::now() + wait;
-        let mut finished = self.survey.finished.subscribe();
+        let mut finished = self.state.survey.finished.subscribe();
         let mut pending: Vec<&ServerInfo> = servers.iter().collect();
         pending.retain(|server| (server.role, server.id) != own);
         loop {
@@ -144,7 +146,7 @@ impl Service {
                     ServerRole::Metaserver => PeerName::metaserver(cluster, server.id),
                     ServerRole::Dataserver => PeerName::dataserver(cluster, server.id),
                 };
-                !self.survey.refresh(&self.dial, name, server, since)
+                !self.state.survey.refresh(&self.dial, name, server, since)
             });
             if pending.is_empty()
                 || tokio::time::timeout_at(deadline, finished.changed())
@@ -154,7 +156,7 @@ impl Service {
                 break;
             }
         }
-        let probes = self.survey.probes();
+        let probes = self.state.survey.probes();
         for server in &mut servers {
             let key = (server.role, server.id);
             if key == own {

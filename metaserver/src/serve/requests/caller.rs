@@ -1,7 +1,7 @@
 //! Identifies the peer of a request, and the user whose permissions apply.
 
 use super::protected::Protected;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
 use crate::state::accounts;
 use crate::state::map_state::users;
@@ -141,7 +141,7 @@ impl Peer {
     }
 }
 
-impl Service {
+impl ShardService {
     /// Refuses a revoked certificate. Its connection is closed too, but up to a moment later.
     pub(in crate::serve) fn check_not_revoked(&self, peer: &Peer) -> Result<()> {
         let (role, id) = (peer.name.role, peer.name.id());
@@ -217,7 +217,7 @@ impl Service {
     fn opened(&self, peer: &Peer, openings: &[OpenFileToken]) -> Vec<(InodeId, u8)> {
         let now = self.clock.steady().seconds();
         let good = openings.iter().take(OPEN_FILE_TOKENS_MAX).filter(|opening| {
-            let is_good = opening.is_good(&self.opening_key, &peer.certificate, now);
+            let is_good = opening.is_good(&self.handlers.opening_key, &peer.certificate, now);
             if !is_good {
                 tracing::debug!(inode = %opening.inode, peer = %peer.name, "invalid open-file token");
             }
@@ -229,7 +229,7 @@ impl Service {
     /// Signs an opening for a peer.
     pub(super) fn sign(&self, peer: &Peer, opening: OpenFileToken) -> OpenFileToken {
         let expires_at = self.clock.now().seconds() + OPEN_FILE_TOKEN_LIFETIME.as_secs();
-        opening.signed(&self.opening_key, &peer.certificate, expires_at)
+        opening.signed(&self.handlers.opening_key, &peer.certificate, expires_at)
     }
 
     /// Refuses a user who is neither a gateway nor an admin.

@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use crate::raft::Raft;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
 use quarry_common::limits::{INVALIDATION_TIMEOUT, REQUESTS_IN_FLIGHT_MAX};
@@ -16,7 +16,12 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
 
 /// Accepts connections until the endpoint is closed. `serving` and `raft` are those of shard 0.
-pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpoint, stop: Stop) {
+pub async fn accept_loop(
+    serving: Arc<ShardService>,
+    raft: Arc<Raft>,
+    endpoint: Endpoint,
+    stop: Stop,
+) {
     while let Some(connection) = endpoint.accept().await {
         let (serving, raft, streams) = (Arc::clone(&serving), Arc::clone(&raft), stop.clone());
         stop.spawn_cancellable("connection", serve(serving, raft, connection, streams));
@@ -24,14 +29,14 @@ pub async fn accept_loop(serving: Arc<Service>, raft: Arc<Raft>, endpoint: Endpo
 }
 
 /// A shard's service, and its view of the other end of a connection.
-type Destination = (Arc<Service>, Arc<Peer>);
+type Destination = (Arc<ShardService>, Arc<Peer>);
 
 /// The other end of a connection, and the service whose state it refers to.
-type PeerOfService = (Weak<Service>, Arc<Peer>);
+type PeerOfService = (Weak<ShardService>, Arc<Peer>);
 
 /// Finds the shard for what arrives on one connection.
 struct Router {
-    first: Arc<Service>,
+    first: Arc<ShardService>,
     raft: Arc<Raft>,
     peer: Arc<Peer>,
     /// Each other shard has its own invalidation stream and copy of the account, which end with its service.
@@ -113,7 +118,12 @@ impl Router {
 }
 
 /// A client drops its cache when this stream ends, including the permissions in it.
-async fn push(service: &Service, peer: &Peer, send: SendStream, reader: BulkReader) -> Result<()> {
+async fn push(
+    service: &ShardService,
+    peer: &Peer,
+    send: SendStream,
+    reader: BulkReader,
+) -> Result<()> {
     tokio::select! {
         biased;
         changed = service.rights_changed(peer) => changed,
@@ -121,9 +131,12 @@ async fn push(service: &Service, peer: &Peer, send: SendStream, reader: BulkRead
     }
 }
 
-async fn serve(first: Arc<Service>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
+async fn serve(first: Arc<ShardService>, raft: Arc<Raft>, connection: Connection, stop: Stop) {
     let peer = Arc::new(Peer::new(connection.clone()));
-    let _listed = first.dashboard.clients.add(&peer);
+    let cluster = first.cluster();
+    let _listed = cluster
+        .as_ref()
+        .and_then(|cluster| cluster.list_client(&peer));
     let router = Arc::new(Router {
         first: Arc::clone(&first),
         raft,

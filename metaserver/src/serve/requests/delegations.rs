@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use crate::kv::KvRead;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::session::InvalidationStreamId;
 use crate::state::delegation::Tracked;
 use crate::state::session;
@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 /// How long one attempt of a mutation waits for recalls. A client's attempt lasts five seconds.
 pub(super) const MUTATION_WAIT: Duration = Duration::from_secs(2);
 
-impl Service {
+impl ShardService {
     /// Answers a read with `answer`, which gets one view of the state. If it enters other clients' delegated trees, they
     /// are recalled, and it is called again once they are back. Returns the last result, and for a client with an
     /// invalidation stream the point before its view.
@@ -32,7 +32,7 @@ impl Service {
         let recalls = &self.invalidations.recalls;
         let mut until = None;
         loop {
-            let thread = self.queues.scan(peer.client, read).await?;
+            let thread = self.handlers.queues.scan(peer.client, read).await?;
             let (point, result, mut entered) = {
                 let point = watch.map_or(0, |_| self.invalidations.table().point());
                 // The view may predate the end of a delegation, or show one that was just granted.

@@ -4,7 +4,7 @@
 use super::caller::Peer;
 use crate::kv::{Family, KvRead};
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::shards::map_copy::{group_chunks, listed};
 use crate::shards::reads;
 use crate::state::command::Action;
@@ -34,7 +34,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// The recounts by their numbers. They take their steps one at a time.
 #[derive(Default)]
-pub(in crate::serve) struct Recounts(Arc<Mutex<BTreeMap<u64, Job>>>);
+pub(super) struct Recounts(Arc<Mutex<BTreeMap<u64, Job>>>);
 
 struct Job {
     stage: Stage,
@@ -140,9 +140,9 @@ fn one_step() -> impl FnMut() -> bool {
     move || Instant::now() < until
 }
 
-impl Service {
+impl ShardService {
     /// Answers a request of `quarry fsck`.
-    pub(in crate::serve) async fn fsck(&self, peer: &Peer, op: FsckOp) -> Result<FsckReply> {
+    pub(super) async fn fsck(&self, peer: &Peer, op: FsckOp) -> Result<FsckReply> {
         self.consensus.read_barrier().await?;
         self.check_admin(peer)?;
         match op {
@@ -171,12 +171,17 @@ impl Service {
             }
             FsckOp::Borders { from } => Box::pin(reads::check_borders(self, from.as_deref())).await,
             FsckOp::Recount(number) => {
-                let result = self.recounts.advance(number, || self.kv.view()).await?;
+                let result = self
+                    .handlers
+                    .recounts
+                    .advance(number, || self.kv.view())
+                    .await?;
                 Ok(FsckReply::Counts(result))
             }
             FsckOp::CorrectCounts(number) => {
                 self.require(Feature::Scrubbing, "correcting counts")?;
-                let Findings { wrong, corrections } = self.recounts.findings(number).await?;
+                let Findings { wrong, corrections } =
+                    self.handlers.recounts.findings(number).await?;
                 let action = Action::CorrectCounts(corrections);
                 self.propose(Version::default(), action).await?;
                 for count in wrong.found.iter().filter(|count| count.repairable) {

@@ -1,7 +1,7 @@
 //! Serves invalidation streams: one `Push` stream per client, which notifies it of other clients' changes.
 
 use super::caller::Peer;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::session::{InvalidationStreamId, InvalidationTable, Recalls};
 use crate::state::apply::{AppliedCommand, Listener};
 use crate::state::delegation::Table;
@@ -57,7 +57,7 @@ fn ended(why: &str) -> Error {
     )
 }
 
-impl Service {
+impl ShardService {
     /// Serves a `Push` stream until the client leaves, says nothing any more, or this metaserver does not lead any more.
     /// What answers on the same connection show from now on is of interest to it.
     pub(super) async fn push(

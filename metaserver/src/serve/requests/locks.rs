@@ -6,7 +6,7 @@
 
 use super::caller::Peer;
 use crate::raft::not_leader;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::session::{ClientLiveness, LockQueueId, LockQueues, LockRequest};
 use crate::state::command::Action;
 use crate::state::locks::{blocker, has_any, held};
@@ -82,13 +82,13 @@ pub(super) fn changes(session: SessionId, op: &Op) -> Vec<(LockQueueId, Option<L
     }
 }
 
-impl Service {
+impl ShardService {
     fn waiting(&self) -> MutexGuard<'_, LockQueues> {
-        lock(&self.waiting)
+        lock(&self.handlers.waiting)
     }
 
     fn client_liveness(&self) -> MutexGuard<'_, ClientLiveness<Connection>> {
-        lock(&self.client_liveness)
+        lock(&self.handlers.client_liveness)
     }
 
     /// Refuses a lock that can not be had now: programs that ask again and again shall not fill the log. The request is under way
@@ -257,7 +257,7 @@ impl Service {
 
 /// Ends the sessions of dead clients that held locks or delegations: those that are silent and whose hosts report a closed
 /// port. A client that is partitioned or paused keeps its lease.
-pub async fn expire_dead_clients(service: Arc<Service>) {
+pub async fn expire_dead_clients(service: Arc<ShardService>) {
     let worker = service
         .workers
         .register("dead clients", Pace::Every(LOOK_EVERY));

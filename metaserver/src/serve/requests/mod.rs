@@ -3,15 +3,58 @@
 //! `connection` routes a request to its shard, and `dispatch` to its handler. `caller` authenticates it, and `overload`
 //! admits it. Mutations go through Raft, and reads through a read barrier and a view of the state.
 
+mod admin;
 pub(super) mod caller;
 pub(super) mod connection;
 mod delegations;
 mod dispatch;
-pub(super) mod fsck;
+mod fsck;
 pub(super) mod invalidation;
 pub(super) mod locks;
-pub(super) mod overload;
+mod mutations;
+mod overload;
 pub(super) mod protected;
 pub(super) mod publishing;
 mod reads;
 mod sessions;
+
+use super::ShardService;
+use crate::session::{ClientLiveness, LockQueues};
+use quarry_common::fair_queue::Refusals;
+use quarry_common::identity::Authority;
+use quarry_common::ids::KeyNumber;
+use quarry_common::net::Connection;
+use quarry_common::token::Key;
+use std::sync::Mutex;
+
+/// The state of a shard that only its request handlers use.
+pub(super) struct HandlerState {
+    /// Signs open-file tokens. Only the metaservers have this key.
+    opening_key: Key,
+    waiting: Mutex<LockQueues>,
+    client_liveness: Mutex<ClientLiveness<Connection>>,
+    recounts: fsck::Recounts,
+    queues: overload::RequestQueues,
+}
+
+impl HandlerState {
+    pub(super) fn new(authority: &Authority) -> HandlerState {
+        HandlerState {
+            opening_key: Key {
+                number: KeyNumber(0),
+                secret: authority.secret("quarry openings of files 1"),
+            },
+            waiting: Mutex::default(),
+            client_liveness: Mutex::default(),
+            recounts: Default::default(),
+            queues: Default::default(),
+        }
+    }
+}
+
+impl ShardService {
+    /// Counts the requests that were refused because of overload.
+    pub(super) fn refusals(&self) -> &Refusals {
+        &self.handlers.queues.refusals
+    }
+}

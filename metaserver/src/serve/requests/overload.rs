@@ -39,7 +39,7 @@ const MUTATION_COST_MAX: usize = 512;
 const POINT_READS_MAX: usize = 16;
 
 /// The queues of one metaserver.
-pub(in crate::serve) struct RequestQueues {
+pub(super) struct RequestQueues {
     reads: FairQueue,
     /// Reads that may occupy a runtime thread for milliseconds. They leave one thread to everything else.
     scans: FairQueue,

@@ -3,7 +3,7 @@
 //! decision when the command is applied.
 
 use super::delegations::MUTATION_WAIT;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::command::{Action, Reply};
 use crate::state::receipts;
 use quarry_common::fair_queue::ClientId;
@@ -50,11 +50,11 @@ pub(in crate::serve) struct Mutation {
     pub share: (ClientId, usize),
 }
 
-impl Service {
+impl ShardService {
     /// Proposes a change, and proposes it again once the delegations in its way have been returned.
     ///
     /// # Errors
-    /// Those of [`Service::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
+    /// Those of [`ShardService::confirm_and_propose`]; `Overloaded` while a holder has not returned a delegation.
     pub(in crate::serve) async fn mutate(
         self: &Arc<Self>,
         mut mutation: Mutation,
@@ -90,7 +90,7 @@ impl Service {
     async fn confirm_and_propose(self: &Arc<Self>, mutation: Mutation) -> Result<Reply> {
         let (client, cost) = mutation.share;
         if mutation.op.receipts().next().is_none() {
-            let _permit = self.queues.mutation(client, cost).await?;
+            let _permit = self.handlers.queues.mutation(client, cost).await?;
             return self.propose(mutation.seen, mutation.action(None)).await;
         }
         if !self.is_first() && self.lacks_records_for(&mutation.op)? {
@@ -106,7 +106,7 @@ impl Service {
             };
             let action = mutation.clone().action(confirmed);
             // After the confirmation, which may wait for dataservers.
-            let permit = self.queues.mutation(client, cost).await?;
+            let permit = self.handlers.queues.mutation(client, cost).await?;
             let reply = self.propose(mutation.seen, action).await;
             drop(permit);
             match reply {

@@ -2,7 +2,7 @@
 
 use super::caller::Peer;
 use crate::kv::KvRead;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::shards::reads::{self, LockWait};
 use crate::state::read;
 use quarry_common::ids::{ChunkId, InodeId, PoolId};
@@ -12,7 +12,7 @@ use quarry_common::wire::Revision;
 use quarry_common::wire::meta::{Caller, Read, ReadReply, Watched, shown_by_read};
 use quarry_common::{Code, Result};
 
-impl Service {
+impl ShardService {
     /// Answers a read. For a client with an invalidation stream, `watched` receives the concurrent changes.
     pub(super) async fn answer_read(
         &self,
@@ -21,7 +21,7 @@ impl Service {
         read: &Read,
         watched: &mut Option<Watched>,
     ) -> Result<ReadReply> {
-        let _admitted = self.queues.read(peer.client).await?;
+        let _admitted = self.handlers.queues.read(peer.client).await?;
         let timer = trace::phase(Phase::Barrier);
         self.consensus.read_barrier().await?;
         drop(timer);

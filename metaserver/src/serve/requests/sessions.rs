@@ -1,17 +1,18 @@
 //! Handles requests to open, renew and close sessions.
 
 use super::caller::Peer;
-use crate::raft::not_leader;
-use crate::serve::Service;
+use crate::raft::{blocking, not_leader};
+use crate::serve::ShardService;
 use crate::state::command::{Action, Reply};
-use crate::state::session;
+use crate::state::{accounts, session};
+use quarry_common::identity::Role;
 use quarry_common::ids::{SessionId, Version};
 use quarry_common::limits::OPEN_INODES_MAX;
 use quarry_common::wire::meta::{MetaReply, Renewal};
 use quarry_common::{Code, Error, Result};
 use std::time::Instant;
 
-impl Service {
+impl ShardService {
     /// A session is of the certificate that opened it. A session that is unknown goes on to the
     /// state machine, which knows whether it was lost.
     pub(super) fn check_session(&self, peer: &Peer, session: SessionId) -> Result<()> {
@@ -120,5 +121,22 @@ impl Service {
         .await?;
         self.handle_ended(session)?;
         Ok(MetaReply::Renewed)
+    }
+
+    /// Ends the sessions that a user opened before the latest revocation, which releases their locks and uncommitted
+    /// chunks. If this is interrupted, their leases expire instead.
+    pub(in crate::serve) async fn end_revoked_sessions(&self, name: &str) -> Result<()> {
+        let revoked_at = accounts::last_revoked(&*self.kv, Role::User, name)?;
+        let mut sessions = blocking(|| session::all(&*self.kv))?;
+        sessions.retain(|(_, record)| record.user == name && Some(record.opened) < revoked_at);
+        for (session, _) in sessions {
+            let end = Action::EndSession {
+                session,
+                lost: true,
+            };
+            self.propose(Default::default(), end).await?;
+            self.handle_ended(session)?;
+        }
+        Ok(())
     }
 }

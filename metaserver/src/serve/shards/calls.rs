@@ -5,7 +5,7 @@
 
 use super::exports::ExportCall;
 use crate::raft::{GroupMember, blocking};
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::link::{self, BoxFuture};
 use crate::state::command::Action;
@@ -24,7 +24,7 @@ use std::time::Duration;
 pub(in crate::serve) const SHORT_CALL: Duration = Duration::from_secs(1);
 
 /// The time for a call that must outlast an election. A client's attempt lasts five seconds.
-pub(super) const LONG_CALL: Duration = Duration::from_secs(3);
+pub(in crate::serve) const LONG_CALL: Duration = Duration::from_secs(3);
 
 /// An upper bound for the requests of [`link`], whose callers have shorter timeouts of their own.
 const INTERSHARD_CALL: Duration = Duration::from_secs(10);
@@ -61,7 +61,7 @@ fn encoded<T: Serialize>(value: T) -> Result<Bytes> {
     Ok(codec::encode(&value).into())
 }
 
-impl Service {
+impl ShardService {
     /// Sends an encoded [`link::Request`] to the leader of a shard, and returns the reply.
     ///
     /// # Errors
@@ -72,7 +72,7 @@ impl Service {
         self.exchange(to, call, INTERSHARD_CALL).await
     }
 
-    /// Sends a call to the leader of a shard, and decodes the reply. Fails like [`Service::send_to_shard`].
+    /// Sends a call to the leader of a shard, and decodes the reply. Fails like [`ShardService::send_to_shard`].
     pub(super) async fn ask_shard<R: DeserializeOwned>(
         &self,
         to: ShardId,

@@ -1,7 +1,8 @@
 //! Keeps the other shards' copies of shard 0's records current, and answers the leaders' requests about chunks.
 
 use crate::kv::Family;
-use crate::serve::Service;
+use crate::serve::ShardService;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::link::{join_all, timeout};
 use crate::shards::map_copy::{self, Copier, Request, reply};
@@ -27,14 +28,14 @@ const ANNOUNCE_WITHIN: Duration = Duration::from_secs(2);
 
 /// The leader's in-memory state of the copies.
 #[derive(Debug, Default)]
-pub(in crate::serve) struct CopyState {
+pub(super) struct CopyState {
     copier: Copier,
     /// The copy from which the map and the capability key in memory were loaded.
     loaded: Mutex<Stamp>,
 }
 
 /// Polls shard 0 for changes, forever.
-pub(in crate::serve) async fn follow_first_shard(service: Arc<Service>) {
+pub(in crate::serve) async fn follow_first_shard(service: Arc<ShardService>) {
     let worker = service.workers.register("map copying", Pace::Every(EVERY));
     worker.run(|| service.catch_up()).await;
 }
@@ -47,10 +48,10 @@ pub(in crate::serve) fn if_silent(code: Code) -> impl Fn(Error) -> Error {
     }
 }
 
-impl Service {
+impl ShardService {
     /// Answers a request from the leader of a shard, which may be this one.
     pub(super) async fn handle_plane(&self, request: Request) -> Result<Bytes> {
-        let copier = &self.copies.copier;
+        let copier = &self.shards.copies.copier;
         match request {
             Request::Fetch { shard, from, index } => {
                 reply(copier.send_page(self, shard, from, index).await)
@@ -84,7 +85,7 @@ impl Service {
     /// Prepares a new leader of a shard other than shard 0. With a copy it serves also while shard 0 is down.
     pub(in crate::serve) async fn begin_copying(&self) -> Result<()> {
         if !copies::has_copy(&*self.kv)? {
-            self.copies.copier.catch_up(self).await?;
+            self.shards.copies.copier.catch_up(self).await?;
         }
         self.load_map()
     }
@@ -94,38 +95,14 @@ impl Service {
     /// # Errors
     /// `Overloaded` if shard 0 has no leader.
     pub(in crate::serve) async fn catch_up(&self) -> Result<()> {
-        let fetched = self.copies.copier.catch_up(self).await;
+        let fetched = self.shards.copies.copier.catch_up(self).await;
         let stamp = copies::stamp(&*self.kv)?;
-        let mut loaded = lock(&self.copies.loaded);
+        let mut loaded = lock(&self.shards.copies.loaded);
         if *loaded != stamp {
             self.load_map()?;
             *loaded = stamp;
         }
         fetched.map_err(if_silent(Code::Overloaded))
-    }
-
-    /// In shard 0: has the other shards copy its latest changes, so that the next request to any of them sees those.
-    pub(in crate::serve) async fn announce_copies(&self) {
-        self.announce(None).await;
-    }
-
-    /// Like [`Service::announce_copies`]. The shards also end the sessions of the user `revoked`.
-    pub(in crate::serve) async fn announce(&self, revoked: Option<&str>) {
-        let count = shards::count(&*self.kv).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read the shard table");
-            1
-        });
-        let mut calls = Vec::new();
-        for shard in (1..count).map(ShardId) {
-            let revoked = revoked.map(str::to_owned);
-            let call = map_copy::call::<()>(self, shard, Request::CatchUp { revoked });
-            calls.push(timeout(self, ANNOUNCE_WITHIN, call));
-        }
-        for (shard, outcome) in (1..count).zip(join_all(calls).await) {
-            if !matches!(outcome, Some(Ok(()))) {
-                tracing::warn!("shard {shard} has not copied the latest change of shard 0 yet");
-            }
-        }
     }
 
     /// Whether a peer is a user whom only shard 0 may know so far.
@@ -173,5 +150,31 @@ impl Service {
             self.change_map(action).await?;
         }
         Ok(())
+    }
+}
+
+impl ClusterService {
+    /// In shard 0: has the other shards copy its latest changes, so that the next request to any of them sees those.
+    pub(in crate::serve) async fn announce_copies(&self) {
+        self.announce(None).await;
+    }
+
+    /// Like [`ClusterService::announce_copies`]. The shards also end the sessions of the user `revoked`.
+    pub(in crate::serve) async fn announce(&self, revoked: Option<&str>) {
+        let count = shards::count(&*self.kv).unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot read the shard table");
+            1
+        });
+        let mut calls = Vec::new();
+        for shard in (1..count).map(ShardId) {
+            let revoked = revoked.map(str::to_owned);
+            let call = map_copy::call::<()>(&*self.shard, shard, Request::CatchUp { revoked });
+            calls.push(timeout(&*self.shard, ANNOUNCE_WITHIN, call));
+        }
+        for (shard, outcome) in (1..count).zip(join_all(calls).await) {
+            if !matches!(outcome, Some(Ok(()))) {
+                tracing::warn!("shard {shard} has not copied the latest change of shard 0 yet");
+            }
+        }
     }
 }

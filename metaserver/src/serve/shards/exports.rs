@@ -5,7 +5,8 @@ use super::{Call, LONG_CALL, SHORT_CALL};
 use crate::kv::KvRead;
 use crate::raft::blocking;
 use crate::recovery::export;
-use crate::serve::Service;
+use crate::serve::ShardService;
+use crate::serve::cluster::ClusterService;
 use bytes::Bytes;
 use quarry_common::ids::ShardId;
 use quarry_common::sync::lock;
@@ -34,7 +35,7 @@ type NextFrame = (Bytes, Option<ExportCursor>);
 
 /// A request of shard 0 about the checkpoint with this number. All but `Frame` have an empty reply.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum ExportCall {
+pub(in crate::serve) enum ExportCall {
     /// Holds back the messages to other shards, and opens a view.
     Open(u64),
     /// Ends the hold. Fails if it has not lasted until now.
@@ -49,7 +50,7 @@ pub(super) enum ExportCall {
 
 /// The views that are being read, by their random numbers.
 #[derive(Default)]
-pub(in crate::serve) struct Exports {
+pub(super) struct Exports {
     views: Mutex<HashMap<u64, View>>,
     /// Held while a checkpoint begins, because a leader has only one hold.
     beginning: tokio::sync::Mutex<()>,
@@ -99,31 +100,92 @@ impl Drop for CloseOnDrop<'_> {
 }
 
 /// Closes abandoned views, and in shard 0 writes the scheduled checkpoints, forever.
-pub(in crate::serve) async fn take_checkpoints(service: Arc<Service>) {
-    let _close = CloseOnDrop(&service.exports);
+pub(in crate::serve) async fn take_checkpoints(service: Arc<ShardService>) {
+    let _close = CloseOnDrop(&service.shards.exports);
     let worker = service
         .workers
         .register("checkpoints", Pace::Every(EXPIRE_EVERY));
     loop {
         worker.tick().await;
         service
+            .shards
             .exports
             .lock()
             .retain(|_, view| view.used_at.elapsed() < IDLE_MAX);
-        match service.is_first() {
-            true => drop(worker.step(service.run_checkpoint_schedule()).await),
-            false => worker.record(Ok(())),
+        match service.cluster() {
+            Some(cluster) => drop(worker.step(cluster.run_checkpoint_schedule()).await),
+            None => worker.record(Ok(())),
         }
     }
 }
 
-impl Service {
+impl ShardService {
+    /// Answers the leader of shard 0. The caller has passed a read barrier.
+    pub(super) fn answer_export(&self, call: ExportCall) -> Result<Bytes> {
+        match call {
+            // Shard 0 has applied its own limit. This one only bounds the views that failed leaders left behind.
+            ExportCall::Open(number) => self.open_view(number, 4 * EXPORTS_MAX)?,
+            ExportCall::Release(number) => {
+                if !self.shards.hold.end(number, self.leading_term()) {
+                    return Err(interrupted());
+                }
+            }
+            ExportCall::Keep(number) => drop(self.shards.exports.get(number)?),
+            ExportCall::Frame(at) => return Ok(codec::encode(&self.own_frame(&at)?).into()),
+            ExportCall::Close(number) => {
+                self.shards.hold.end(number, None);
+                self.shards.exports.lock().remove(&number);
+            }
+        }
+        Ok(Bytes::new())
+    }
+
+    /// Begins the hold and then opens the view. A repeated request must not replace the view by a later one.
+    fn open_view(&self, number: u64, limit: usize) -> Result<()> {
+        let term = self.leading_term().ok_or_else(interrupted)?;
+        let mut views = self.shards.exports.lock();
+        if views.contains_key(&number) {
+            return Ok(());
+        }
+        if views.len() >= limit {
+            let text = format!("{limit} checkpoints are in progress: try again in a minute");
+            return Err(Error::new(Code::Overloaded, text));
+        }
+        self.shards.hold.begin(number, term);
+        let view = View {
+            state: self.kv.view().into(),
+            used_at: Instant::now(),
+            kept_at: Instant::now(),
+        };
+        views.insert(number, view);
+        Ok(())
+    }
+
+    fn own_frame(&self, at: &ExportCursor) -> Result<NextFrame> {
+        let view = self.shards.exports.get(at.export)?;
+        blocking(|| export::frame(&*view, at))
+    }
+
+    fn leading_term(&self) -> Option<u64> {
+        *self.consensus.leading().borrow()
+    }
+}
+
+/// Another shard's silence must not look like that of this leader, or the admin's client would look for another.
+fn failed(error: Error) -> Error {
+    match error.code {
+        Code::Unreachable => Error::new(Code::Busy, format!("cannot write a checkpoint: {error}")),
+        _ => error,
+    }
+}
+
+impl ClusterService {
     /// Opens a view of every shard, and returns the first frame. At most `limit` checkpoints may then be open.
     pub(in crate::serve) async fn begin_export(
         &self,
         limit: usize,
     ) -> Result<(Bytes, ExportCursor)> {
-        let _alone = self.exports.beginning.lock().await;
+        let _alone = self.shards.exports.beginning.lock().await;
         let number = rand::random();
         // Before the view is opened, so that nothing waits for a shard that is down.
         let count = self.tell_all(Call::Ping, LONG_CALL).await? + 1;
@@ -143,7 +205,10 @@ impl Service {
         self.tell_all(Call::Export(release), SHORT_CALL).await?;
         // The hold counts only if no other leader has sent messages meanwhile.
         self.consensus.read_barrier().await?;
-        let (view, own) = (self.exports.get(number)?, self.identity.name().server_id()?);
+        let (view, own) = (
+            self.shards.exports.get(number)?,
+            self.identity.name().server_id()?,
+        );
         let (settings, now) = (self.shared_settings(), self.clock.now());
         let header = blocking(|| export::header(&*view, own, &self.authority, settings, now))?;
         if header.shards as usize != count || (count > 1 && !has_held) {
@@ -159,8 +224,8 @@ impl Service {
             return Ok((last, None));
         }
         // This also keeps the view open while other shards are read.
-        self.exports.get(at.export)?;
-        if self.exports.is_keep_due(at.export) {
+        self.shards.exports.get(at.export)?;
+        if self.shards.exports.is_keep_due(at.export) {
             let keep = Call::Export(ExportCall::Keep(at.export));
             self.tell_all(keep, LONG_CALL).await?;
         }
@@ -173,61 +238,11 @@ impl Service {
 
     /// Closes the views of a checkpoint. A shard that misses the request closes its own later.
     pub(in crate::serve) async fn end_export(&self, number: u64) {
-        let was_open = self.exports.lock().remove(&number).is_some();
+        let was_open = self.shards.exports.lock().remove(&number).is_some();
         let close = Call::Export(ExportCall::Close(number));
         if was_open && let Err(error) = self.tell_all(close, SHORT_CALL).await {
             tracing::debug!(%error, "cannot close the view of a checkpoint");
         }
-    }
-
-    /// Answers the leader of shard 0. The caller has passed a read barrier.
-    pub(super) fn answer_export(&self, call: ExportCall) -> Result<Bytes> {
-        match call {
-            // Shard 0 has applied its own limit. This one only bounds the views that failed leaders left behind.
-            ExportCall::Open(number) => self.open_view(number, 4 * EXPORTS_MAX)?,
-            ExportCall::Release(number) => {
-                if !self.shards.hold.end(number, self.leading_term()) {
-                    return Err(interrupted());
-                }
-            }
-            ExportCall::Keep(number) => drop(self.exports.get(number)?),
-            ExportCall::Frame(at) => return Ok(codec::encode(&self.own_frame(&at)?).into()),
-            ExportCall::Close(number) => {
-                self.shards.hold.end(number, None);
-                self.exports.lock().remove(&number);
-            }
-        }
-        Ok(Bytes::new())
-    }
-
-    /// Begins the hold and then opens the view. A repeated request must not replace the view by a later one.
-    fn open_view(&self, number: u64, limit: usize) -> Result<()> {
-        let term = self.leading_term().ok_or_else(interrupted)?;
-        let mut views = self.exports.lock();
-        if views.contains_key(&number) {
-            return Ok(());
-        }
-        if views.len() >= limit {
-            let text = format!("{limit} checkpoints are in progress: try again in a minute");
-            return Err(Error::new(Code::Overloaded, text));
-        }
-        self.shards.hold.begin(number, term);
-        let view = View {
-            state: self.kv.view().into(),
-            used_at: Instant::now(),
-            kept_at: Instant::now(),
-        };
-        views.insert(number, view);
-        Ok(())
-    }
-
-    fn own_frame(&self, at: &ExportCursor) -> Result<NextFrame> {
-        let view = self.exports.get(at.export)?;
-        blocking(|| export::frame(&*view, at))
-    }
-
-    fn leading_term(&self) -> Option<u64> {
-        *self.consensus.leading().borrow()
     }
 
     /// Sends a call to all other shards, and returns their number. Fails if any of them does.
@@ -238,13 +253,5 @@ impl Service {
             reply.map_err(failed)?;
         }
         Ok(count)
-    }
-}
-
-/// Another shard's silence must not look like that of this leader, or the admin's client would look for another.
-fn failed(error: Error) -> Error {
-    match error.code {
-        Code::Unreachable => Error::new(Code::Busy, format!("cannot write a checkpoint: {error}")),
-        _ => error,
     }
 }

@@ -1,7 +1,7 @@
 //! Connects the code that works across shards to this leader's log, state, network and clock.
 
 use crate::kv::KvRead;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::shards::commit::{self, FaultPoint};
 use crate::shards::link::{BoxFuture, Host};
 use crate::state::command::{Action, Reply};
@@ -22,11 +22,11 @@ static FAULT_POINTS: LazyLock<Option<PathBuf>> =
 const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// Recovers and forgets this shard's transactions until it is dropped.
-pub(in crate::serve) async fn finish_transactions(service: Arc<Service>) {
-    service.commits.run(&*service).await;
+pub(in crate::serve) async fn finish_transactions(service: Arc<ShardService>) {
+    service.shards.commits.run(&*service).await;
 }
 
-impl Service {
+impl ShardService {
     /// This shard's unfinished transactions.
     pub(in crate::serve) async fn in_doubt(&self) -> Result<Vec<InDoubt>> {
         commit::list(self, self.clock.now()).await
@@ -35,7 +35,7 @@ impl Service {
 
 /// Keeps a request in the invalidation table until it is dropped.
 struct InFlight<'a> {
-    service: &'a Service,
+    service: &'a ShardService,
     key: (SessionId, RequestNumber),
 }
 
@@ -45,13 +45,13 @@ impl Drop for InFlight<'_> {
     }
 }
 
-impl Host for Service {
+impl Host for ShardService {
     fn shard(&self) -> ShardId {
-        Service::shard(self)
+        ShardService::shard(self)
     }
 
     fn propose(&self, seen: Version, action: Action) -> BoxFuture<'_, Result<Reply>> {
-        Box::pin(Service::propose(self, seen, action))
+        Box::pin(ShardService::propose(self, seen, action))
     }
 
     fn propose_and_invalidate(
@@ -63,7 +63,7 @@ impl Host for Service {
         Box::pin(async move {
             self.invalidations.table().begin(None, key);
             let _in_flight = InFlight { service: self, key };
-            let reply = Service::propose(self, seen, action).await?;
+            let reply = ShardService::propose(self, seen, action).await?;
             let acked = self.invalidations.table().told(key);
             if let Some(mut acked) = acked {
                 while acked.changed().await.is_ok() {}

@@ -3,7 +3,7 @@
 
 use super::placement::{preferred_leaders, targets};
 use crate::raft::GroupMember;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::copies;
 use crate::state::shards::Change;
 use quarry_common::ids::ServerId;
@@ -52,7 +52,7 @@ fn next_step(info: &ShardInfo, members: &[GroupMember], own: ServerId) -> Option
 }
 
 /// Follows the shard table, forever.
-pub(in crate::serve) async fn follow_shard_table(service: Arc<Service>) {
+pub(in crate::serve) async fn follow_shard_table(service: Arc<ShardService>) {
     let worker = service.workers.register("membership", Pace::Every(EVERY));
     let mut successor = None;
     loop {
@@ -61,7 +61,7 @@ pub(in crate::serve) async fn follow_shard_table(service: Arc<Service>) {
     }
 }
 
-impl Service {
+impl ShardService {
     /// Has shard 0 count this shard, before its first leader serves.
     pub(in crate::serve) async fn activate_shard(&self) -> Result<()> {
         match copies::has_copy(&*self.kv)? {

@@ -1,9 +1,9 @@
-//! Lets one process serve several shards, each with a [`Service`] of its own.
+//! Lets one process serve several shards, each with a [`ShardService`] of its own.
 //!
 //! Every metaserver is a member of shard 0, whose service knows the process's other `replicas`. `transport` carries
-//! `calls` from one shard to the leader of another, and `hold` stops them during a checkpoint. `admin` changes the shard
-//! table, `members` makes a shard's Raft group follow it, and `placement` chooses members and leaders. `reports` collects
-//! the status of all shards.
+//! `calls` from one shard to the leader of another, and `hold` stops them while `exports` begins a checkpoint. `members`
+//! makes a shard's Raft group follow the shard table, and `placement` chooses members and leaders. `host`, `transactions`
+//! and `copies` drive [`crate::shards`]. `reports`, `totals` and `sizes` describe a shard to shard 0.
 
 mod calls;
 pub(super) mod copies;
@@ -13,40 +13,63 @@ pub(super) mod host;
 mod members;
 pub(super) mod placement;
 mod replicas;
-mod reports;
+pub(super) mod reports;
 pub(super) mod sizes;
-pub(super) mod totals;
+mod totals;
 pub(super) mod transactions;
 mod transport;
 
-use calls::LONG_CALL;
-pub(super) use calls::{Call, SHORT_CALL};
+pub(super) use calls::{Call, LONG_CALL, SHORT_CALL};
 pub(super) use members::follow_shard_table;
 
-use super::Service;
+use super::ShardService;
+use crate::shards::commit::{Driver, Protocol};
+use crate::shards::planner::Planner;
 use quarry_common::ids::{ServerId, ShardId};
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::{Code, Error, Result};
 use std::sync::Arc;
 
 /// A service's own shard, and its state for reaching the others.
-#[derive(Default)]
 pub(super) struct ShardState {
     id: ShardId,
     /// The service of shard 0 in this process. `None` in that service itself.
-    first: Option<Arc<Service>>,
+    first: Option<Arc<ShardService>>,
     /// Only shard 0 has entries.
     replicas: replicas::Replicas,
     routes: transport::Routes,
-    pub(super) hold: hold::Hold,
-    last_totals: reports::LastTotals,
+    hold: hold::Hold,
+    copies: copies::CopyState,
+    commits: Driver,
+    planner: Planner,
+    exports: exports::Exports,
+    totals: tokio::sync::Mutex<totals::TotalsCache>,
 }
 
-impl Service {
+impl ShardState {
+    /// Creates the state of shard 0.
+    pub(super) fn new(protocol: Protocol) -> ShardState {
+        ShardState {
+            id: ShardId::FIRST,
+            first: None,
+            replicas: Default::default(),
+            routes: Default::default(),
+            hold: Default::default(),
+            copies: Default::default(),
+            commits: Driver::new(protocol),
+            planner: Default::default(),
+            exports: Default::default(),
+            totals: Default::default(),
+        }
+    }
+}
+
+impl ShardService {
     /// Makes this the service of `shard`, in the process in which `first` serves shard 0.
-    pub(crate) fn for_shard(mut self, shard: ShardId, first: Arc<Service>) -> Service {
+    pub(crate) fn for_shard(mut self, shard: ShardId, first: Arc<ShardService>) -> ShardService {
         self.shards.id = shard;
         self.shards.first = Some(first);
+        self.cluster = None;
         self
     }
 
@@ -61,7 +84,7 @@ impl Service {
     }
 
     /// The service of shard 0 in this process, which may or may not lead.
-    pub(super) fn first(&self) -> &Service {
+    pub(super) fn first(&self) -> &ShardService {
         self.shards.first.as_deref().unwrap_or(self)
     }
 

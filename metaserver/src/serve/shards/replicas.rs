@@ -4,9 +4,10 @@
 //! when the metaserver restarts within its process.
 
 use crate::raft::{GroupMember, Raft, not_leader};
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::shards;
 use quarry_common::ids::ShardId;
+use quarry_common::sync::write_lock;
 use quarry_common::wire::meta::no_leader_because;
 use quarry_common::wire::meta::shards::ShardTable;
 use quarry_common::{Code, Error, Result};
@@ -20,17 +21,17 @@ pub(super) struct Replicas(RwLock<BTreeMap<ShardId, Replica>>);
 enum Replica {
     /// It does not run yet. The reason is empty during an ordinary start.
     Waiting(watch::Receiver<String>),
-    Running(Weak<Service>, Weak<Raft>),
+    Running(Weak<ShardService>, Weak<Raft>),
 }
 
-impl Service {
+impl ShardService {
     fn replicas(&self) -> RwLockReadGuard<'_, BTreeMap<ShardId, Replica>> {
         let replicas = self.first().shards.replicas.0.read();
         replicas.unwrap_or_else(PoisonError::into_inner)
     }
 
     fn set_replica(&self, shard: ShardId, replica: Option<Replica>) {
-        let mut replicas = crate::serve::write(&self.first().shards.replicas.0);
+        let mut replicas = write_lock(&self.first().shards.replicas.0);
         match replica {
             Some(replica) => replicas.insert(shard, replica),
             None => replicas.remove(&shard),
@@ -43,7 +44,7 @@ impl Service {
     }
 
     /// Routes the requests for the shard of `service` to it and to `raft`, for as long as they exist.
-    pub(crate) fn add_running_replica(&self, service: &Arc<Service>, raft: &Arc<Raft>) {
+    pub(crate) fn add_running_replica(&self, service: &Arc<ShardService>, raft: &Arc<Raft>) {
         let replica = Replica::Running(Arc::downgrade(service), Arc::downgrade(raft));
         self.set_replica(service.shard(), Some(replica));
     }
@@ -59,7 +60,7 @@ impl Service {
     }
 
     /// The service of `shard` in this process. Shard 0 finds itself only through another shard.
-    pub(in crate::serve) fn replica(&self, shard: ShardId) -> Option<Arc<Service>> {
+    pub(in crate::serve) fn replica(&self, shard: ShardId) -> Option<Arc<ShardService>> {
         if shard == ShardId::FIRST {
             return self.shards.first.clone();
         }
@@ -70,7 +71,7 @@ impl Service {
     }
 
     /// The services of all shards other than shard 0 in this process.
-    pub(in crate::serve) fn other_replicas(&self) -> Vec<Arc<Service>> {
+    pub(in crate::serve) fn other_replicas(&self) -> Vec<Arc<ShardService>> {
         let shards: Vec<ShardId> = self.replicas().keys().copied().collect();
         let services = shards.into_iter().filter_map(|shard| self.replica(shard));
         services.collect()

@@ -1,21 +1,18 @@
-//! Each shard's report on itself, and their sum on the leader of shard 0.
+//! A shard's reports on itself, for the leader of shard 0.
 
-use super::{Call, LONG_CALL, SHORT_CALL};
 use crate::kv;
-use crate::serve::Service;
-use quarry_common::Result;
-use quarry_common::ids::ShardId;
-use quarry_common::sync::lock;
-use quarry_common::wire::meta::Status;
-use quarry_common::wire::meta::shards::{ShardReport, ShardStatus, ShardTotals};
-use std::collections::BTreeMap;
-use std::sync::Mutex;
+use crate::serve::ShardService;
+use crate::state::read::{self, PathEnd};
+use crate::state::schedules::schedules;
+use quarry_common::wire::meta::Caller;
+use quarry_common::wire::meta::dashboard::{DashboardReply, ListedSchedule, SCHEDULES_MAX};
+use quarry_common::wire::meta::shards::{ShardReport, ShardTotals};
+use quarry_common::{Code, Result};
 
-/// The last totals of each shard. They stand in for a silent one, so that `df` keeps working.
-#[derive(Default)]
-pub(super) struct LastTotals(Mutex<BTreeMap<ShardId, ShardTotals>>);
+/// A list of schedules ends after this many bytes of paths and messages.
+pub(in crate::serve) const SCHEDULES_LEN_MAX: usize = 1 << 20;
 
-impl Service {
+impl ShardService {
     /// This shard's totals. Without `scans` they come from counters and memory alone, and `orphans` is 0.
     pub(super) async fn shard_totals(&self, scans: bool) -> Result<ShardTotals> {
         let totals = self.own_totals(scans).await?;
@@ -38,7 +35,7 @@ impl Service {
         Ok(warnings)
     }
 
-    pub(super) async fn shard_report(&self) -> Result<ShardReport> {
+    pub(in crate::serve) async fn shard_report(&self) -> Result<ShardReport> {
         Ok(ShardReport {
             leader: self.own_id()?,
             members: self.metaservers().await?,
@@ -47,70 +44,36 @@ impl Service {
         })
     }
 
-    /// The condition of all shards.
-    pub(in crate::serve) async fn shard_statuses(&self) -> Result<Vec<ShardStatus>> {
-        let table = self.shard_table()?;
-        let others = self.ask_other_shards(Call::Report, LONG_CALL);
-        let (own, others) = tokio::join!(self.shard_report(), others);
-        let reports = [(ShardId::FIRST, own)].into_iter().chain(others?);
-        let status = |((shard, report), info)| ShardStatus {
-            shard,
-            info,
-            report,
-        };
-        Ok(reports.zip(table.shards).map(status).collect())
-    }
-
-    /// Adds the totals of the other shards to the status of shard 0.
-    pub(super) async fn add_other_totals(&self, status: &mut Status, scans: bool) -> Result<()> {
-        let replies = self.ask_other_shards(Call::Totals { scans }, SHORT_CALL);
-        let replies: Vec<(ShardId, Result<ShardTotals>)> = replies.await?;
-        let mut last = lock(&self.shards.last_totals.0);
-        for (shard, reply) in replies {
-            let totals = last.entry(shard).or_default();
-            *totals = reply.unwrap_or(*totals);
-            status.bytes = status.bytes.saturating_add(totals.bytes);
-            status.files += totals.files;
-            status.directories += totals.directories;
-            status.sessions += totals.sessions;
-            status.orphans += totals.orphans;
-            status.unreferenced_chunks += totals.unreferenced_chunks;
-            status.doomed_chunks += totals.doomed_chunks;
-        }
-        Ok(())
-    }
-
-    /// The warnings of the other shards, and one for each shard that is silent or has not started.
-    pub(in crate::serve) async fn other_shards_warnings(&self) -> Result<Vec<String>> {
-        let replies: Vec<(ShardId, Result<Vec<String>>)> =
-            self.ask_other_shards(Call::Warnings, SHORT_CALL).await?;
-        let mut warnings = Vec::new();
-        for (shard, reply) in replies {
-            match reply {
-                Ok(own) => warnings.extend(own.iter().map(|text| format!("shard {shard}: {text}"))),
-                Err(error) => warnings.push(format!(
-                    "the files of shard {shard} are unavailable, and its totals are outdated: {error}"
-                )),
+    /// This shard's schedules in directories that `caller` may enter.
+    pub(in crate::serve) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
+        let view = self.kv.view();
+        let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
+        for (dir, number, record) in schedules(&*view, None)? {
+            let path = match self.path_of(dir) {
+                Err(error) if error.code == Code::NotFound => continue,
+                path => path?,
+            };
+            // The final dot makes the walk check the directory itself too.
+            let (inside, end) = (
+                [&path[..], b"/."].concat(),
+                PathEnd::Existing { follow: false },
+            );
+            if !caller.superuser && read::resolve(&*view, caller, &inside, end).is_err() {
+                continue;
             }
+            if listed.len() == SCHEDULES_MAX || len > SCHEDULES_LEN_MAX {
+                more = true;
+                break;
+            }
+            len += path.len() + record.failed.as_ref().map_or(0, String::len);
+            let has_backup = record.backed_up != number;
+            listed.push(ListedSchedule {
+                path,
+                backed_up: has_backup.then(|| record.backed_up.time()),
+                schedule: record.told(dir, number),
+            });
         }
-        let table = self.local_shard_table()?;
-        if let Some(founder) = table.pending.as_ref().and_then(|info| info.members.first()) {
-            warnings.push(format!(
-                "shard {} has not started yet: it needs metaserver {founder} and a majority of its members",
-                table.count()
-            ));
-        }
-        Ok(warnings)
-    }
-
-    /// Whether each shard other than shard 0 has a leader that answers.
-    pub(in crate::serve) async fn other_shards_up(&self) -> Result<Vec<(ShardId, bool)>> {
-        let replies = self
-            .ask_other_shards::<()>(Call::Ping, SHORT_CALL)
-            .await?
-            .into_iter();
-        Ok(replies
-            .map(|(shard, reply)| (shard, reply.is_ok()))
-            .collect())
+        let schedules = listed;
+        Ok(DashboardReply::Schedules { schedules, more })
     }
 }

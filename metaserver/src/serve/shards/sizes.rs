@@ -4,7 +4,8 @@
 
 use super::copies::if_silent;
 use crate::kv::{Family, KvRead, blocking, try_scan};
-use crate::serve::Service;
+use crate::serve::ShardService;
+use crate::serve::cluster::ClusterService;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request};
 use crate::state::records::{ChunkRecord, Record};
@@ -59,27 +60,7 @@ impl GroupSizes {
     }
 }
 
-impl Service {
-    /// The sizes over all shards.
-    ///
-    /// # Errors
-    /// `Busy` if a shard is silent, since the space that a drain needs would be underestimated.
-    pub(in crate::serve) async fn group_sizes(&self) -> Result<GroupSizes> {
-        let mut sizes = self.own_group_sizes()?;
-        let mut calls = Vec::new();
-        for shard in (1..shards::count(&*self.kv)?).map(ShardId) {
-            calls.push(map_copy::call::<GroupSizes>(
-                self,
-                shard,
-                Request::GroupSizes,
-            ));
-        }
-        for more in join_all(calls).await {
-            sizes.add(&more.map_err(if_silent(Code::Busy))?);
-        }
-        Ok(sizes)
-    }
-
+impl ShardService {
     /// The sizes of this shard's chunks.
     pub(super) fn own_group_sizes(&self) -> Result<GroupSizes> {
         blocking(|| GroupSizes::estimate(&*self.kv.view(), &self.map().topology))
@@ -107,6 +88,28 @@ fn sample(state: &dyn KvRead, pool: PoolId, pg_count: u32, len: usize) -> Result
         sizes.fill(u64::try_from(total / u128::from(pg_count)).unwrap_or(u64::MAX));
     }
     Ok(sizes)
+}
+
+impl ClusterService {
+    /// The sizes over all shards.
+    ///
+    /// # Errors
+    /// `Busy` if a shard is silent, since the space that a drain needs would be underestimated.
+    pub(in crate::serve) async fn group_sizes(&self) -> Result<GroupSizes> {
+        let mut sizes = self.own_group_sizes()?;
+        let mut calls = Vec::new();
+        for shard in (1..shards::count(&*self.kv)?).map(ShardId) {
+            calls.push(map_copy::call::<GroupSizes>(
+                &*self.shard,
+                shard,
+                Request::GroupSizes,
+            ));
+        }
+        for more in join_all(calls).await {
+            sizes.add(&more.map_err(if_silent(Code::Busy))?);
+        }
+        Ok(sizes)
+    }
 }
 
 #[cfg(test)]

@@ -1,12 +1,10 @@
-//! Answers status requests. Every `df` on a mount sends one, so a request visits neither all groups nor all sessions.
+//! Counts a shard's files, bytes and sessions for status requests.
 
-use crate::controller::MapSummary;
 use crate::kv::KvRead;
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::read::usage::{self, Totals};
 use quarry_common::Result;
-use quarry_common::wire::meta::admin::Status;
 use std::time::{Duration, Instant};
 
 /// Sessions and orphans have no stored counter. Up to this many are counted for every request.
@@ -15,15 +13,14 @@ const COUNTED_ALWAYS_MAX: u64 = 128;
 /// How long a larger count is reused.
 const COUNT_REUSED_FOR: Duration = Duration::from_secs(5);
 
-/// The expensive parts of the last status.
+/// The expensive part of the last totals.
 #[derive(Debug, Default)]
-pub(in crate::serve) struct StatusCache {
-    summary: MapSummary,
+pub(super) struct TotalsCache {
     /// The last full count, and when it was made.
     counted: Option<(Instant, Totals)>,
 }
 
-impl StatusCache {
+impl TotalsCache {
     fn totals(&mut self, state: &dyn KvRead, now: Instant) -> Result<Totals> {
         if let Some((at, counted)) = self.counted
             && counted.sessions + counted.orphans > COUNTED_ALWAYS_MAX
@@ -41,73 +38,20 @@ impl StatusCache {
     }
 }
 
-impl Service {
-    /// The status of the cluster. The caller has passed a read barrier.
-    pub(in crate::serve) async fn status(&self) -> Result<Status> {
-        self.cluster_status(true).await
-    }
-
-    /// The status for those who poll it, from counters and memory alone. Its `orphans` is 0.
-    pub(in crate::serve) async fn status_without_scans(&self) -> Result<Status> {
-        self.cluster_status(false).await
-    }
-
-    async fn cluster_status(&self, scans: bool) -> Result<Status> {
-        // Concurrent requests wait here, and then find the work done.
-        let mut cache = self.status_cache.lock().await;
-        let mut status = blocking(|| {
-            let totals = self.count(&mut cache, scans)?;
-            self.status_with(&mut cache, totals)
-        })?;
-        drop(cache);
-        self.add_other_totals(&mut status, scans).await?;
-        Ok(status)
-    }
-
+impl ShardService {
     /// The totals of this shard alone.
-    pub(super) async fn own_totals(&self, scans: bool) -> Result<Totals> {
-        let mut cache = self.status_cache.lock().await;
+    pub(in crate::serve) async fn own_totals(&self, scans: bool) -> Result<Totals> {
+        let mut cache = self.shards.totals.lock().await;
         blocking(|| self.count(&mut cache, scans))
     }
 
-    fn count(&self, cache: &mut StatusCache, scans: bool) -> Result<Totals> {
+    fn count(&self, cache: &mut TotalsCache, scans: bool) -> Result<Totals> {
         if scans {
             return cache.totals(&*self.kv.view(), Instant::now());
         }
         let mut totals = usage::stored_totals(&*self.kv.view())?;
         totals.sessions = self.leases().session_count() as u64;
         Ok(totals)
-    }
-
-    fn status_with(&self, cache: &mut StatusCache, totals: Totals) -> Result<Status> {
-        let map = self.map();
-        cache.summary.update(&map);
-        let now = Instant::now();
-        let health = self.health();
-        let disks = map.topology.disks.iter();
-        let up = disks.filter(|(id, disk)| health.is_read(**id, disk));
-        let up = up.map(|(id, _)| *id).collect();
-        let servers = health.servers_with(&map, cache.summary.groups_per_disk(), now);
-        let (leads_for, none_goes_out) = (health.listens_for(now), health.many_are_down(&map));
-        // Heartbeats need this lock.
-        drop(health);
-        Ok(Status {
-            cluster: map.topology.cluster,
-            epoch: map.epoch,
-            leader: self.identity.name().server_id()?,
-            leads_for_ms: u64::try_from(leads_for.as_millis()).unwrap_or(u64::MAX),
-            none_goes_out,
-            metaservers: map.topology.metaservers.clone().into_iter().collect(),
-            servers,
-            pools: cache.summary.pools(up),
-            bytes: totals.bytes,
-            files: totals.files,
-            directories: totals.directories,
-            sessions: totals.sessions,
-            orphans: totals.orphans,
-            unreferenced_chunks: totals.unreferenced_chunks,
-            doomed_chunks: self.doomed_chunks()?,
-        })
     }
 }
 
@@ -120,7 +64,7 @@ mod tests {
     #[test]
     fn few_sessions_are_counted_for_every_request() {
         let (mut world, mut cache, now) =
-            (World::in_memory(), StatusCache::default(), Instant::now());
+            (World::in_memory(), TotalsCache::default(), Instant::now());
         let before = cache.totals(&*world.kv, now).unwrap().sessions;
         world.open_session();
         assert_eq!(cache.totals(&*world.kv, now).unwrap().sessions, before + 1);
@@ -129,7 +73,7 @@ mod tests {
     #[test]
     fn many_sessions_are_counted_once_in_a_while_but_usage_is_always_current() {
         let (mut world, mut cache, now) =
-            (World::in_memory(), StatusCache::default(), Instant::now());
+            (World::in_memory(), TotalsCache::default(), Instant::now());
         for _ in 0..=COUNTED_ALWAYS_MAX {
             world.open_session();
         }

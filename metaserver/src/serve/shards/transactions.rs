@@ -1,6 +1,6 @@
 //! Connects mutations, schedules and the dropping of shadows to the [transactions](crate::shards::planner) across shards.
 
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::requests::publishing::Mutation;
 use crate::shards::link::BoxFuture;
@@ -18,7 +18,7 @@ use std::time::Duration;
 const DROP_SHADOWS_EVERY: Duration = Duration::from_secs(5);
 
 /// Drops the shadows of this shard's removed directories until it is dropped.
-pub(in crate::serve) async fn drop_shadows(service: Arc<Service>) {
+pub(in crate::serve) async fn drop_shadows(service: Arc<ShardService>) {
     loop {
         tokio::time::sleep(DROP_SHADOWS_EVERY).await;
         if matches!(service.is_sharded(), Ok(true))
@@ -29,12 +29,12 @@ pub(in crate::serve) async fn drop_shadows(service: Arc<Service>) {
     }
 }
 
-impl Service {
+impl ShardService {
     pub(in crate::serve) fn as_leader(&self) -> Leader<'_> {
         Leader {
             host: self,
-            driver: &self.commits,
-            planner: &self.planner,
+            driver: &self.shards.commits,
+            planner: &self.shards.planner,
         }
     }
 
@@ -45,7 +45,7 @@ impl Service {
     /// Applies a mutation in the shards that it needs.
     ///
     /// # Errors
-    /// Those of [`Service::mutate`] and [`Leader::mutate`].
+    /// Those of [`ShardService::mutate`] and [`Leader::mutate`].
     pub(in crate::serve) async fn mutate_anywhere(
         self: &Arc<Self>,
         peer: &Peer,

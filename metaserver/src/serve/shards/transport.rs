@@ -3,7 +3,7 @@
 //! A shard finds another's leader by pinging all metaservers, so it depends on neither shard 0 nor the shard table.
 
 use super::Call;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::shards::link::Unordered;
 use bytes::Bytes;
 use quarry_common::identity::PeerName;
@@ -53,7 +53,7 @@ fn is_about_the_leader(error: &Error) -> bool {
     )
 }
 
-impl Service {
+impl ShardService {
     /// Sends `call` until the leader of `to` has answered, for at most `limit`.
     ///
     /// # Errors

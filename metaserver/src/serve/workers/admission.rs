@@ -1,13 +1,11 @@
-//! Applies the revocations and the feature level to the connections of this metaserver, leader or not, and passes them
-//! on to the dataservers.
+//! Applies the revocations and the feature level to the connections of this metaserver, leader or not.
 
 use crate::kv::KvRead;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::{accounts, level};
 use quarry_common::Result;
 use quarry_common::net::Admission;
 use quarry_common::version::FeatureLevel;
-use quarry_common::wire::meta::account::AccountReply;
 use quarry_common::worker::Pace;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,17 +17,17 @@ const EVERY: Duration = Duration::from_millis(200);
 /// The account change counter and the feature level, from which the admission rules follow.
 pub(in crate::serve) type Generation = (u64, FeatureLevel);
 
-fn generation(state: &dyn KvRead) -> Result<Generation> {
+pub(in crate::serve) fn generation(state: &dyn KvRead) -> Result<Generation> {
     Ok((accounts::changes(state)?, level::load(state)?))
 }
 
 /// Keeps the endpoint's admission rules in step with the state, forever.
-pub async fn follow_admission(service: Arc<Service>) {
+pub async fn follow_admission(service: Arc<ShardService>) {
     let worker = service.workers.register("revocations", Pace::Every(EVERY));
     worker.run(|| async { service.update_admission() }).await;
 }
 
-impl Service {
+impl ShardService {
     /// Applies the rules in the state if they have changed, which closes the connections that they refuse.
     pub(crate) fn update_admission(&self) -> Result<()> {
         let mut result = Ok(());
@@ -56,24 +54,5 @@ impl Service {
             *applied = Some(current);
         }
         Ok(())
-    }
-
-    /// Answers a dataserver's poll. The usual answer, that nothing has changed, needs no read barrier: a deposed leader
-    /// stops answering within seconds.
-    pub(in crate::serve) async fn admission_for_dataserver(
-        &self,
-        known: Option<u64>,
-    ) -> Result<AccountReply> {
-        let is_current = known == Some(accounts::changes(&*self.kv)?);
-        if !is_current {
-            self.consensus.read_barrier().await?;
-        }
-        let (changes, level) = generation(&*self.kv)?;
-        let revocations = (known != Some(changes)).then(|| accounts::revocations(&*self.kv));
-        Ok(AccountReply::Admission {
-            changes,
-            level,
-            revocations: revocations.transpose()?,
-        })
     }
 }

@@ -1,6 +1,6 @@
 //! Runs scheduled backups on the leader, each in its own process and a few at a time.
 
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::history;
 use crate::state::map_state::users;
 use crate::state::schedules::ScheduleRecord;
@@ -156,7 +156,7 @@ impl Backups {
     /// Backs up the newest snapshot of a schedule, if that was not done and is not under way, nor too many others are.
     pub fn begin(
         &mut self,
-        service: &Arc<Service>,
+        service: &Arc<ShardService>,
         key: Key,
         schedule: &ScheduleRecord,
         target: &str,
@@ -253,7 +253,7 @@ impl Job {
     }
 }
 
-impl Service {
+impl ShardService {
     /// What lets a process speak for an admin: the text of a client file.
     fn client_file(&self) -> Result<String> {
         let admin = users::users(&*self.kv)?.into_iter().find(|user| user.admin);

@@ -3,13 +3,17 @@
 //! The replicated state records which chunks are pending delete and which disks have deleted them. The leader keeps only an
 //! index of that in memory, a [`DeleteQueue`].
 
+use crate::kv::Family;
 use crate::raft::blocking;
-use crate::serve::{Service, lookup};
+use crate::serve::{ShardService, lookup};
 use crate::state::command::{Action, Reply};
 use crate::state::gc::{self, ChunkPage, ChunkStatus, DeleteQueue};
-use crate::state::keys::SystemKey;
+use crate::state::keys::{self, SystemKey};
+use crate::state::records::ChunkRecord;
 use crate::state::session::OpenRanges;
+use crate::state::txn::load;
 use quarry_common::ids::{ChunkId, DiskId, Epoch, PoolId, Version};
+use quarry_common::wire::meta::CommittedChunk;
 use quarry_common::{Error, Result};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -64,7 +68,7 @@ impl Drop for FreeOnDrop<'_> {
 }
 
 /// Marks unreferenced chunks for deletion, forever. An error aborts the pass, and the next pass starts over.
-pub async fn collect_garbage(service: Arc<Service>) {
+pub async fn collect_garbage(service: Arc<ShardService>) {
     let _free = FreeOnDrop(&service.pending_deletes);
     let mut swept_at = Epoch::ZERO;
     let pace = quarry_common::worker::Pace::Every(EVERY);
@@ -79,7 +83,7 @@ pub async fn collect_garbage(service: Arc<Service>) {
     }
 }
 
-async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
+async fn pass(service: &ShardService, swept_at: &mut Epoch) -> Result<()> {
     if service.is_held()? {
         return Ok(());
     }
@@ -113,7 +117,7 @@ async fn pass(service: &Service, swept_at: &mut Epoch) -> Result<()> {
 
 /// A page of what lost its references and nobody may commit any more, as far as can be seen from here: both are looked
 /// at again when the command is applied.
-fn candidates(service: &Service, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
+fn candidates(service: &ShardService, from: Option<(PoolId, ChunkId)>) -> Result<ChunkPage> {
     let view = service.kv.view();
     let mut page = gc::unreferenced(&*view, from)?;
     let (map, open) = (service.map(), OpenRanges::of(&*view));
@@ -127,7 +131,7 @@ fn candidates(service: &Service, from: Option<(PoolId, ChunkId)>) -> Result<Chun
     Ok(page)
 }
 
-impl Service {
+impl ShardService {
     async fn doom(&self, chunks: Vec<(PoolId, ChunkId)>) -> Result<()> {
         if chunks.is_empty() {
             return Ok(());
@@ -248,5 +252,25 @@ impl Service {
     /// How many chunks wait for their deletion.
     pub(in crate::serve) fn doomed_chunks(&self) -> Result<u64> {
         lookup::number(&*self.kv, SystemKey::DoomedChunks)
+    }
+
+    /// Those of `chunks` that this shard refers to.
+    pub(in crate::serve) async fn own_referenced(
+        &self,
+        chunks: &[(PoolId, ChunkId)],
+    ) -> Result<Vec<(PoolId, CommittedChunk)>> {
+        self.consensus.read_barrier().await?;
+        let view = self.kv.view();
+        blocking(|| {
+            let mut referenced = Vec::new();
+            for &(pool, chunk) in chunks {
+                let record: Option<ChunkRecord> =
+                    load(&*view, Family::Chunks, &keys::chunk(pool, chunk))?;
+                if let Some(ChunkRecord { len, crc, .. }) = record.filter(ChunkRecord::is_stored) {
+                    referenced.push((pool, CommittedChunk { chunk, len, crc }));
+                }
+            }
+            Ok(referenced)
+        })
     }
 }

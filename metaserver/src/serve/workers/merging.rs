@@ -8,7 +8,7 @@
 use super::own_session::Ids;
 use crate::kv::Family;
 use crate::raft::blocking;
-use crate::serve::{Service, lookup};
+use crate::serve::{ShardService, lookup};
 use crate::state::command::{Action, Merged};
 use crate::state::extents::{Found, Job, QUIET, find};
 use crate::state::keys;
@@ -44,7 +44,7 @@ const PAUSE: u32 = 2;
 const MAKE_WITHIN: Duration = Duration::from_secs(120);
 
 /// Puts fragmented files together, for ever. An error ends a pass, and the next one goes on with the file after it.
-pub async fn merge(service: Arc<Service>) {
+pub async fn merge(service: Arc<ShardService>) {
     let mut after = InodeId(0);
     let worker = service
         .workers
@@ -62,7 +62,7 @@ pub async fn merge(service: Arc<Service>) {
     }
 }
 
-async fn pass(service: &Arc<Service>, after: &mut InodeId, ids: &mut Ids) -> Result<()> {
+async fn pass(service: &Arc<ShardService>, after: &mut InodeId, ids: &mut Ids) -> Result<()> {
     if service.is_held()? {
         return Ok(());
     }
@@ -91,12 +91,12 @@ async fn pause_after(begun: Instant, renew_every: Duration) {
 }
 
 /// The pool of all new replicated chunks, whatever the pools of their sources are.
-pub(super) fn replicated_pool(map: &ClusterMap) -> Result<PoolId> {
+pub(in crate::serve) fn replicated_pool(map: &ClusterMap) -> Result<PoolId> {
     let first = map.topology.pools.keys().next().copied();
     first.ok_or_else(|| Error::bug("there are files but no pool"))
 }
 
-impl Service {
+impl ShardService {
     /// Merges what is to be merged of a file now. Its version if nothing is left, also for later.
     async fn merge_file(
         self: &Arc<Self>,

@@ -1,6 +1,6 @@
 //! The sessions in which a leader writes chunks itself, for extent merging and for conversion.
 
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::command::{Action, Reply};
 use quarry_common::ids::{ChunkId, PoolId, RequestNumber, SessionId, Version};
 use quarry_common::wire::meta::{Caller, Op, OpReply, Range};
@@ -27,7 +27,7 @@ impl Ids {
     /// Returns a new chunk id, and the session that may commit it.
     pub(in crate::serve) async fn take(
         &mut self,
-        service: &Service,
+        service: &ShardService,
         pool: PoolId,
     ) -> Result<(SessionId, ChunkId)> {
         let lives = |session: &SessionId| service.renew_own(*session).is_ok();
@@ -57,7 +57,7 @@ impl Ids {
     }
 
     /// Ends the session. Its uncommitted chunks become garbage.
-    pub(super) async fn give_back(self, service: &Service) -> Result<()> {
+    pub(super) async fn give_back(self, service: &ShardService) -> Result<()> {
         let Some(session) = self.session else {
             return Ok(());
         };
@@ -71,7 +71,7 @@ impl Ids {
     }
 }
 
-async fn open_session(service: &Service) -> Result<SessionId> {
+async fn open_session(service: &ShardService) -> Result<SessionId> {
     service.leases().begin_opening(CERTIFICATE)?;
     let open = Action::OpenSession {
         user: String::new(),
@@ -92,7 +92,7 @@ async fn open_session(service: &Service) -> Result<SessionId> {
 
 /// Ids of a pool.
 async fn grant(
-    service: &Service,
+    service: &ShardService,
     session: SessionId,
     pool: PoolId,
     number: RequestNumber,
@@ -127,7 +127,7 @@ fn unexpected(reply: &Reply) -> Error {
     ))
 }
 
-impl Service {
+impl ShardService {
     /// Renews a session of the leader until `work` completes.
     pub(super) async fn renewing<T>(
         &self,

@@ -9,7 +9,7 @@
 
 use super::backups::Backups;
 use crate::kv::Family;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::command::Action;
 use crate::state::records::InodeRecord;
 use crate::state::schedules::{Run, ScheduleRecord, schedules};
@@ -44,7 +44,7 @@ const NAME_FORMAT: &str = "auto-%Y-%m-%dT%H-%M-%S";
 const FAILED_LEN_MAX: usize = 64 << 10;
 
 /// Runs schedules, for ever. An error ends a pass, and the next one begins anew.
-pub async fn run_schedules(service: Arc<Service>) {
+pub async fn run_schedules(service: Arc<ShardService>) {
     let mut backups = Backups::default();
     let worker = service.workers.register("schedules", Pace::Every(EVERY));
     loop {
@@ -53,7 +53,7 @@ pub async fn run_schedules(service: Arc<Service>) {
     }
 }
 
-async fn pass(service: &Arc<Service>, backups: &mut Backups) -> Result<()> {
+async fn pass(service: &Arc<ShardService>, backups: &mut Backups) -> Result<()> {
     for (key, backed_up) in backups.news(Instant::now()) {
         let action = Action::NoteBackup {
             dir: key.0,
@@ -200,7 +200,7 @@ fn taken_at(at: Version, name: &[u8]) -> Nanos {
     named.unwrap_or(at.time())
 }
 
-impl Service {
+impl ShardService {
     /// Refuses a plan that means nothing, before it is agreed on.
     pub(in crate::serve) fn check_plan(&self, op: &Op) -> Result<()> {
         let Op::AddSchedule { plan, .. } = op else {

@@ -4,7 +4,7 @@
 //! on their way out keeps the shards from each purging for the same shortage.
 
 use crate::controller::PendingReclaim;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::shards::link::join_all;
 use crate::shards::map_copy::{self, Request};
 use crate::state::shards;
@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 /// Time for the passes of garbage collection. Released data leaves the disks within a lease, the grace period and this.
 const GC_PASSES_WITHIN: Duration = Duration::from_secs(60);
 
-impl Service {
+impl ShardService {
     /// If disks are full, purges once in the shard whose deleted files expire first. Returns whether it did.
     pub(super) async fn reclaim_space(&self, reclaim: &mut PendingReclaim) -> Result<bool> {
         let within = self.settings.session_lease + GC_PASSES_WITHIN + self.settings.doom_grace;

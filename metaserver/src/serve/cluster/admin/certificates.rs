@@ -1,7 +1,7 @@
 //! Renews the certificates of dataservers and users, lists certificates, and warns before they expire.
 
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::certificates::{change_for, known};
 use crate::state::command::Action;
@@ -19,7 +19,7 @@ use quarry_common::{Code, Error, Result, task};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-impl Service {
+impl ClusterService {
     pub(super) async fn certificate(
         &self,
         peer: &Peer,
@@ -85,9 +85,9 @@ impl Service {
     }
 
     /// Records a peer's certificate in the background, if it is new to the cluster.
-    pub(in crate::serve) fn note_certificate(self: &Arc<Self>, peer: &Peer) -> Result<()> {
+    pub(in crate::serve) fn note_certificate(&self, peer: &Peer) -> Result<()> {
         if let Some(action) = self.recording(peer.connection.peer_credential())? {
-            let service = Arc::clone(self);
+            let service = Arc::clone(&self.shard);
             task::spawn(async move {
                 if let Err(error) = service.propose(Version::default(), action).await {
                     tracing::debug!(%error, "cannot record a certificate");

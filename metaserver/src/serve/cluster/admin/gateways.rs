@@ -3,7 +3,7 @@
 //! A new leader knows neither. Gateways announce themselves again within seconds, and holders count as heard of at the
 //! start of the term.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::accounts;
 use crate::state::map_state::users;
@@ -30,7 +30,7 @@ const HOLDERS_MAX: usize = 1_000_000;
 
 /// The live gateways and lease holders.
 #[derive(Debug, Default)]
-pub(in crate::serve) struct Gateways {
+pub(in crate::serve::cluster) struct Gateways {
     announced: BTreeMap<GatewayInfo, Instant>,
     renewed: HashMap<(Uid, String), Instant>,
     /// The number of holders at which the silent ones are next removed.
@@ -69,9 +69,9 @@ fn check_labels(labels: &[&str]) -> Result<()> {
     }
 }
 
-impl Service {
+impl ClusterService {
     fn gateways(&self) -> MutexGuard<'_, Gateways> {
-        lock(&self.gateways)
+        lock(&self.state.gateways)
     }
 
     pub(super) async fn gateway(&self, peer: &Peer, op: GatewayOp) -> Result<GatewayReply> {

@@ -1,6 +1,6 @@
 //! Creates join tokens, and exchanges them for the identities of new servers.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
 use crate::state::join::{self, Change};
@@ -13,7 +13,7 @@ use quarry_common::wire::meta::servers::ServerRole;
 use quarry_common::{Code, Error, Result};
 use std::time::SystemTime;
 
-impl Service {
+impl ClusterService {
     pub(super) async fn join(&self, peer: &Peer, op: JoinOp) -> Result<JoinReply> {
         self.consensus.read_barrier().await?;
         self.require(Feature::JoinTokens, "a join token")?;

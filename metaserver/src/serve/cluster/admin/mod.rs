@@ -1,42 +1,36 @@
-//! Handles admin and status requests.
+//! Handles admin and status requests about the whole cluster.
 
 mod accounts;
 mod certificates;
+mod clocks;
 pub(in crate::serve) mod dashboard;
-pub(in crate::serve) mod gateways;
+pub(super) mod gateways;
 mod join;
+mod metaservers;
+mod policies;
 mod pools;
 mod read_encryption;
-pub(in crate::serve) mod scrub;
+pub(super) mod scrub;
 mod shards;
 mod split;
 mod upgrade;
 
-use crate::serve::Service;
+use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::map_state::place::is_clean;
 use crate::state::map_state::users;
 use quarry_common::ids::{PgId, PoolId};
 use quarry_common::limits::PAGE_ENTRIES_MAX;
-use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus, Settings};
+use quarry_common::wire::meta::admin::{AdminOp, AdminReply, PgStatus};
 use quarry_common::{Code, Error, Result};
 use std::time::Instant;
 
-impl Service {
-    pub(in crate::serve) async fn admin(&self, peer: &Peer, op: AdminOp) -> Result<AdminReply> {
-        // These are also open to servers and join tokens, and check the peer themselves.
-        if !matches!(
-            op,
-            AdminOp::Account(_)
-                | AdminOp::Scrub(_)
-                | AdminOp::Certificate(_)
-                | AdminOp::Recovery(_)
-                | AdminOp::Join(_)
-                | AdminOp::ReadEncryption(_)
-                | AdminOp::Workers(_)
-        ) {
-            peer.user()?;
-        }
+impl ClusterService {
+    pub(in crate::serve) async fn cluster_admin(
+        &self,
+        peer: &Peer,
+        op: AdminOp,
+    ) -> Result<AdminReply> {
         match op {
             AdminOp::Account(op) => self.account(peer, op).await.map(AdminReply::Account),
             AdminOp::Certificate(op) => self
@@ -51,11 +45,9 @@ impl Service {
             AdminOp::Convert(op) => Box::pin(self.convert_op(peer, op))
                 .await
                 .map(AdminReply::Convert),
-            AdminOp::InDoubt => self.in_doubt().await.map(AdminReply::InDoubt),
             AdminOp::Keys(op) => self.keys(peer, op).await.map(AdminReply::Keys),
             AdminOp::Recovery(op) => self.recovery(peer, op).await.map(AdminReply::Recovery),
             AdminOp::Balance(op) => self.balance(peer, op).await.map(AdminReply::Balance),
-            AdminOp::Fsck(op) => self.fsck(peer, op).await.map(AdminReply::Fsck),
             AdminOp::Scrub(op) => self.scrub(peer, op).await.map(AdminReply::Scrub),
             AdminOp::Workers(op) => self.workers_op(peer, op).map(AdminReply::Workers),
             AdminOp::Retirement(op) => self.retirement(peer, op).await.map(AdminReply::Retirement),
@@ -81,13 +73,6 @@ impl Service {
                 warnings.extend(self.endpoint.incompatible_servers());
                 warnings.extend(self.clock_warnings(&servers)?);
                 Ok(AdminReply::Warnings(warnings))
-            }
-            AdminOp::Settings => {
-                self.consensus.read_barrier().await?;
-                Ok(AdminReply::Settings(Settings {
-                    doom_grace_seconds: self.settings.doom_grace.as_secs(),
-                    out_after_seconds: self.settings.out_after.as_secs(),
-                }))
             }
             AdminOp::Pgs { pool, from } => {
                 self.consensus.read_barrier().await?;
@@ -117,16 +102,14 @@ impl Service {
             }
             AdminOp::Split { pool, from } => self.request_split(peer, pool, from).await,
             AdminOp::CreatePool(new) => self.create_pool(peer, new).await.map(AdminReply::Pool),
-            AdminOp::TransferLeader(id) => {
-                self.check_admin(peer)?;
-                self.consensus.transfer_leader(id).await?;
-                Ok(AdminReply::Done)
-            }
-            AdminOp::Members => Ok(self.members_known()),
-            AdminOp::Metaservers => {
-                self.consensus.read_barrier().await?;
-                Ok(AdminReply::Metaservers(self.metaservers().await?))
-            }
+            AdminOp::InDoubt
+            | AdminOp::Fsck(_)
+            | AdminOp::Settings
+            | AdminOp::TransferLeader(_)
+            | AdminOp::Members
+            | AdminOp::Metaservers => Err(Error::bug(
+                "a request about one shard reached the dispatcher for the cluster",
+            )),
         }
     }
 

@@ -1,6 +1,6 @@
 //! Answers the requests about the encryption of reads over TCP.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::accounts;
 use crate::state::command::Action;
@@ -8,7 +8,7 @@ use quarry_common::Result;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::read_encryption::ReadEncryptionOp;
 
-impl Service {
+impl ClusterService {
     /// Applies a request, and returns whether reads are encrypted.
     pub(super) async fn read_encryption(&self, peer: &Peer, op: ReadEncryptionOp) -> Result<bool> {
         if peer.dataserver().is_err() {

@@ -1,7 +1,7 @@
 //! Handles requests about scrubbing. The disks do the work: the leader hands out orders, lists what is referenced, and
 //! keeps each disk's latest report in memory.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::copies::if_silent;
 use crate::shards::map_copy::list_inventory;
@@ -35,7 +35,7 @@ const WAKE_WAIT: Duration = Duration::from_secs(1);
 
 /// The latest report of each disk, and when it arrived.
 #[derive(Default)]
-pub(in crate::serve) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
+pub(in crate::serve::cluster) struct ScrubReports(Mutex<BTreeMap<DiskId, (ScrubReport, Instant)>>);
 
 impl ScrubReports {
     /// The number of bad or missing replicas of each disk that has reported lately.
@@ -54,7 +54,7 @@ impl ScrubReports {
     }
 }
 
-impl Service {
+impl ClusterService {
     /// Answers a request about scrubbing.
     pub(super) async fn scrub(&self, peer: &Peer, op: ScrubOp) -> Result<ScrubReply> {
         self.consensus.read_barrier().await?;
@@ -74,7 +74,7 @@ impl Service {
             ScrubOp::Report(reports) => self.scrub_orders(peer, reports).map(ScrubReply::Orders),
             ScrubOp::Referenced { pool, first, last } => {
                 peer.dataserver()?;
-                let page = list_inventory(self, pool, first..=last).await;
+                let page = list_inventory(&*self.shard, pool, first..=last).await;
                 let (chunks, next) = page.map_err(if_silent(Code::Busy))?;
                 let map = self.map();
                 let found = map.topology.pools.get(&pool);
@@ -96,7 +96,7 @@ impl Service {
         };
         let own = reports.into_iter().filter(|report| is_own(&report.disk));
         let own = own.map(|report| (report.disk, (report, now)));
-        self.scrub_reports.lock().extend(own);
+        self.state.scrub_reports.lock().extend(own);
         if !self.offers(Feature::Scrubbing)? {
             return Ok(None);
         }
@@ -149,7 +149,7 @@ impl Service {
         let is_enabled = self.offers(Feature::Scrubbing)?;
         let now = self.clock.now();
         let health = self.health();
-        let mut reports = self.scrub_reports.lock();
+        let mut reports = self.state.scrub_reports.lock();
         reports.retain(|disk, _| map.topology.disks.contains_key(disk));
         let all = map.topology.disks.iter();
         let in_use = all.filter(|(_, disk)| disk.state != DiskState::Out);

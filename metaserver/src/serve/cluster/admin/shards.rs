@@ -1,6 +1,6 @@
 //! Handles the requests of `quarry shard` on the leader of shard 0.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::placement::{choose_members, preferred_leaders, targets};
 use crate::state::command::Action;
@@ -10,7 +10,7 @@ use quarry_common::version::Feature;
 use quarry_common::wire::meta::shards::{ShardInfo, ShardTable, ShardsOp, ShardsReply};
 use quarry_common::{Code, Error, Result};
 
-impl Service {
+impl ClusterService {
     pub(super) async fn shards_op(&self, peer: &Peer, op: ShardsOp) -> Result<ShardsReply> {
         self.consensus.read_barrier().await?;
         match op {
@@ -31,7 +31,7 @@ impl Service {
     }
 
     /// The shard table, with the metaservers as the members of shard 0.
-    pub(in crate::serve) fn shard_table(&self) -> Result<ShardTable> {
+    pub(in crate::serve::cluster) fn shard_table(&self) -> Result<ShardTable> {
         let mut table = shards::table(&*self.kv)?;
         let all = self.consensus.members().into_iter();
         if let Some(first) = table.shards.first_mut() {
@@ -41,10 +41,6 @@ impl Service {
             };
         }
         Ok(table)
-    }
-
-    pub(in crate::serve) fn voter_ids(&self) -> Vec<ServerId> {
-        self.voters().into_iter().map(|(id, _)| id).collect()
     }
 
     async fn add_shard(&self, shard: ShardId, mut on: Vec<ServerId>) -> Result<()> {
@@ -101,7 +97,7 @@ impl Service {
     }
 
     /// Refuses to remove a metaserver from the cluster while it hosts a shard other than shard 0.
-    pub(in crate::serve::cluster) fn check_hosts_no_shard(&self, server: ServerId) -> Result<()> {
+    pub(super) fn check_hosts_no_shard(&self, server: ServerId) -> Result<()> {
         let table = shards::table(&*self.kv)?;
         let Some((shard, _)) = table.with_pending().find(|(_, info)| info.is_on(server)) else {
             return Ok(());

@@ -1,6 +1,6 @@
 //! Handles an admin's request to split the placement groups of a pool.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
 use crate::state::map_state::split::Split;
@@ -9,7 +9,7 @@ use quarry_common::ids::PoolId;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::admin::AdminReply;
 
-impl Service {
+impl ClusterService {
     /// Answers `AdminOp::Split`.
     pub(super) async fn request_split(
         &self,

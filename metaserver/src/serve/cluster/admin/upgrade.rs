@@ -1,6 +1,6 @@
 //! Handles requests about the feature level.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
 use quarry_common::Result;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 /// How long finalizing waits for handshakes. A client resends its request after five seconds.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(3);
 
-impl Service {
+impl ClusterService {
     pub(in crate::serve) async fn upgrade(
         &self,
         peer: &Peer,

@@ -2,10 +2,11 @@
 
 mod status;
 
+use super::ClusterService;
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::metrics::collect_schedules;
 use crate::state::map_state::retirement;
-use crate::state::{recovery, schedules};
+use crate::state::recovery;
 use quarry_common::Result;
 use quarry_common::wire::meta::MetaserverStatus;
 use quarry_monitor::{Samples, Series, catalog};
@@ -14,13 +15,12 @@ use std::time::{Duration, Instant};
 /// How long the result of a handshake with a server is reused. This bounds the handshakes, however often scrapes come.
 const CLOCKS_REUSED_FOR: Duration = Duration::from_secs(60);
 
-/// Writes the metrics. They need no read barrier, because a stale value lasts only until the next scrape. The leader of a
-/// shard other than shard 0 adds only its schedules.
-pub(in crate::serve) async fn collect(service: &Service, samples: &mut Samples) -> Result<()> {
+/// Writes the metrics. They need no read barrier, because a stale value lasts only until the next scrape.
+pub(in crate::serve) async fn collect(
+    service: &ClusterService,
+    samples: &mut Samples,
+) -> Result<()> {
     let out = &mut samples.series();
-    if !service.is_first() {
-        return blocking(|| collect_schedules(service, &mut out.with("shard", service.shard())));
-    }
     status::collect(&service.status_without_scans().await?, out);
     blocking(|| collect_stored(service, out))?;
 
@@ -58,7 +58,7 @@ fn collect_voters(metaservers: &[MetaserverStatus], out: &mut Series<'_>) {
 }
 
 /// Writes the state of scrubbing, maintenance windows, schedules and checkpoints.
-fn collect_stored(service: &Service, out: &mut Series<'_>) -> Result<()> {
+fn collect_stored(service: &ClusterService, out: &mut Series<'_>) -> Result<()> {
     for disk in service.scrub_status()?.disks {
         if let Some(report) = disk.report.filter(|_| disk.is_reporting) {
             let mut out = out.with("server", disk.server);
@@ -85,22 +85,6 @@ fn collect_stored(service: &Service, out: &mut Series<'_>) -> Result<()> {
     if let Some(schedule) = checkpoints.schedule {
         let is_failing = schedule.failure.is_some();
         out.set(&catalog::CLUSTER_CHECKPOINT_FAILING, is_failing);
-    }
-    Ok(())
-}
-
-fn collect_schedules(service: &Service, out: &mut Series<'_>) -> Result<()> {
-    let (mut ok, mut failed, mut paused) = (0u64, 0u64, 0u64);
-    for (_, _, schedule) in schedules::schedules(&*service.kv, None)? {
-        match (schedule.paused, schedule.failed) {
-            (true, _) => paused += 1,
-            (false, Some(_)) => failed += 1,
-            (false, None) => ok += 1,
-        }
-    }
-    for (outcome, count) in [("ok", ok), ("failed", failed), ("paused", paused)] {
-        out.with("state", outcome)
-            .set(&catalog::CLUSTER_SCHEDULES, count);
     }
     Ok(())
 }

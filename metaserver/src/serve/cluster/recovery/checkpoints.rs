@@ -1,7 +1,7 @@
 //! Serves checkpoints to admins frame by frame, and writes the scheduled ones.
 
 use crate::recovery::{NewCheckpoint, Summary, prune};
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::shards::exports::EXPORTS_MAX;
 use crate::state::recovery::{self, Change};
 use bytes::Bytes;
@@ -44,7 +44,7 @@ pub(super) fn check_path(path: &str) -> Result<()> {
     Err(Error::new(Code::Invalid, text))
 }
 
-impl Service {
+impl ClusterService {
     pub(super) async fn export(&self, at: Option<ExportCursor>) -> Result<RecoveryReply> {
         let (payload, next) = match at {
             Some(at) => self.export_frame(at).await?,

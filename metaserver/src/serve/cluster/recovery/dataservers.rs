@@ -1,19 +1,13 @@
 //! Brings the dataservers into a restored cluster's incarnation.
 
-use crate::kv::Family;
-use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::shards::map_copy::Request;
 use crate::state::command::Action;
-use crate::state::keys;
-use crate::state::records::ChunkRecord;
 use crate::state::recovery::Change;
-use crate::state::txn::load;
-use quarry_common::identity::Role;
 use quarry_common::ids::{ChunkId, DiskId, PoolId};
-use quarry_common::wire::meta::recovery::{Incarnation, Orders, REFERENCED_CHUNKS_MAX, RecoveryOp};
-use quarry_common::wire::meta::{AdminOp, CommittedChunk, MetaBody};
+use quarry_common::wire::meta::CommittedChunk;
+use quarry_common::wire::meta::recovery::{Incarnation, Orders, REFERENCED_CHUNKS_MAX};
 use quarry_common::{Code, Error, Result};
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -38,39 +32,7 @@ fn judge(own: Incarnation, known: Option<Incarnation>) -> Verdict {
     }
 }
 
-impl Service {
-    /// After a restore, refuses a dataserver's request until it knows of the restore, and so of the hold on deletion.
-    pub(in crate::serve) fn check_follows(&self, peer: &Peer, body: &MetaBody) -> Result<()> {
-        if peer.name.role != Role::Dataserver {
-            return Ok(());
-        }
-        let number = self.map().epoch.incarnation();
-        if number == 0
-            || matches!(
-                body,
-                MetaBody::Admin(AdminOp::Recovery(RecoveryOp::Follow(_)))
-            )
-        {
-            return Ok(());
-        }
-        if peer.incarnation.load(Ordering::Acquire) != number {
-            let text = format!(
-                "the metadata was restored: this dataserver must follow incarnation {number} first"
-            );
-            return Err(Error::new(Code::NoLease, text));
-        }
-        // A member that compared its chunks now would miss the holders that are still to come, and count chunks as lost.
-        let is_listing = matches!(
-            body,
-            MetaBody::GroupChunks { .. } | MetaBody::GroupCodedChunks { .. }
-        );
-        if is_listing && self.is_searching(&self.last_restore()?) {
-            let text = "the disks are still being searched after a restore of the metadata";
-            return Err(Error::new(Code::Busy, text));
-        }
-        Ok(())
-    }
-
+impl ClusterService {
     pub(super) async fn follow(&self, peer: &Peer, known: Option<Incarnation>) -> Result<Orders> {
         let server = peer.dataserver()?;
         match judge(self.last_restore()?.incarnation, known) {
@@ -142,26 +104,6 @@ impl Service {
         }
         let committed = chunks.iter().map(|chunk| referenced.get(chunk).copied());
         Ok(committed.collect())
-    }
-
-    /// Those of `chunks` that this shard refers to.
-    pub(in crate::serve) async fn own_referenced(
-        &self,
-        chunks: &[(PoolId, ChunkId)],
-    ) -> Result<Vec<(PoolId, CommittedChunk)>> {
-        self.consensus.read_barrier().await?;
-        let view = self.kv.view();
-        blocking(|| {
-            let mut referenced = Vec::new();
-            for &(pool, chunk) in chunks {
-                let record: Option<ChunkRecord> =
-                    load(&*view, Family::Chunks, &keys::chunk(pool, chunk))?;
-                if let Some(ChunkRecord { len, crc, .. }) = record.filter(ChunkRecord::is_stored) {
-                    referenced.push((pool, CommittedChunk { chunk, len, crc }));
-                }
-            }
-            Ok(referenced)
-        })
     }
 }
 

@@ -5,7 +5,7 @@
 
 use crate::raft::end_process;
 use crate::recovery::{check_not_superseded, mark_superseded};
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::recovery;
 use quarry_common::identity::{PeerName, Role};
@@ -16,7 +16,6 @@ use quarry_common::wire::meta::recovery::{Incarnation, RecoveryOp};
 use quarry_common::wire::meta::{AdminOp, MetaBody};
 use quarry_common::worker::Pace;
 use quarry_common::{Code, Error, Result};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
@@ -27,7 +26,7 @@ const EVERY: Duration = Duration::from_secs(1);
 const FENCE_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Tells the former metaservers to stop, whenever they are reachable.
-pub(in crate::serve) async fn fence_former(service: Arc<Service>) {
+pub(in crate::serve::cluster) async fn fence_former(service: ClusterService) {
     let is_recent = |restored_at| service.clock.now().since(restored_at) < FENCE_FOR;
     if !service
         .last_restore()
@@ -50,7 +49,7 @@ pub(in crate::serve) async fn fence_former(service: Arc<Service>) {
     }
 }
 
-async fn round(service: &Service, dial: &Dial) -> Result<Incarnation> {
+async fn round(service: &ClusterService, dial: &Dial) -> Result<Incarnation> {
     let (restore, map) = (service.last_restore()?, service.map());
     // A restore that the dataservers do not follow, such as a rehearsal, must not stop the real cluster.
     if restore.registered.len() * 2 <= map.topology.disks.len().saturating_sub(restore.out.len()) {
@@ -79,7 +78,7 @@ async fn tell(dial: Dial, (id, name): (ServerId, PeerName), address: String, cal
     }
 }
 
-impl Service {
+impl ClusterService {
     /// Ends this process for good if `by` is a later restore than this metaserver knows.
     pub(super) fn handle_superseded(&self, peer: &Peer, by: Incarnation) -> Result<()> {
         if peer.name.role != Role::Metaserver {

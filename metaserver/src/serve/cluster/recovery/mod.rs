@@ -2,42 +2,20 @@
 
 mod checkpoints;
 mod dataservers;
-pub(in crate::serve) mod fencing;
+pub(super) mod fencing;
 
-use crate::controller::DiskLiveness;
-use crate::serve::Service;
+use super::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
-use crate::state::recovery::{self, Change, RestoreRecord};
-use quarry_common::ids::{DiskId, Version};
+use crate::state::recovery::{self, Change};
+use quarry_common::ids::Version;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::recovery::{
     Checkpoint, RecoveryOp, RecoveryReply, RecoveryStatus, RestoreStatus,
 };
 use quarry_common::{Code, Error, Result};
-use std::time::{Duration, Instant};
 
-/// How long a running dataserver may need to find a restored metaserver. Its connection to the former one at the same
-/// address ends only with QUIC's idle timeout of 10 s, because the new one has another key for stateless resets.
-const RECONNECT_WITHIN: Duration = Duration::from_secs(20);
-
-impl Service {
-    /// Whether deletion is suspended until an admin confirms a restore.
-    pub(crate) fn is_held(&self) -> Result<bool> {
-        recovery::is_held(&*self.kv)
-    }
-
-    /// Refuses `what`, such as "removing a disk", while deletion is suspended.
-    pub(crate) fn check_not_held(&self, what: &str) -> Result<()> {
-        if !self.is_held()? {
-            return Ok(());
-        }
-        let text = format!(
-            "{what} must wait until the restore of the metadata is confirmed: see 'quarry metaserver restore-status'"
-        );
-        Err(Error::new(Code::Busy, text))
-    }
-
+impl ClusterService {
     pub(super) async fn recovery(&self, peer: &Peer, op: RecoveryOp) -> Result<RecoveryReply> {
         if !matches!(op, RecoveryOp::Supersede(_)) {
             self.consensus.read_barrier().await?;
@@ -114,24 +92,6 @@ impl Service {
         self.propose(Version::default(), Action::Recovery(change))
             .await
             .map(drop)
-    }
-
-    fn last_restore(&self) -> Result<RestoreRecord> {
-        recovery::last_restore(&*self.kv)?.ok_or_else(recovery::never_restored)
-    }
-
-    /// Whether a disk that may be running has not reported its chunks yet. Dataservers that the restored state does not know
-    /// get as long to connect as the others.
-    fn is_searching(&self, restore: &RestoreRecord) -> bool {
-        let unsearched = restore.unsearched(&self.map().topology);
-        let health = self.health();
-        let may_run = |disk: &DiskId| health.liveness(*disk) != DiskLiveness::Down;
-        let wait = match unsearched.is_empty() {
-            true => self.settings.down_after,
-            false => self.settings.down_after.max(RECONNECT_WITHIN),
-        };
-        restore.held
-            && (health.listens_for(Instant::now()) < wait || unsearched.iter().any(may_run))
     }
 
     fn recovery_status(&self) -> Result<RecoveryStatus> {

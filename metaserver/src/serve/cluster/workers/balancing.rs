@@ -3,7 +3,7 @@
 use crate::controller::Planner;
 use crate::controller::balance::{Conditions, Space, next_command, survey};
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
 use crate::state::map_state::balance::{Change, is_paused, pace};
@@ -26,7 +26,7 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// What the balancer shares with status requests.
 #[derive(Debug, Default)]
-pub(in crate::serve) struct Shared(Mutex<State>);
+pub(in crate::serve::cluster) struct Shared(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -60,7 +60,7 @@ impl Shared {
 
 /// The balancer of one leadership. It runs in the placement loop, ahead of the planner, so that no group starts moving to
 /// a target that is about to change.
-pub(in crate::serve) struct Balancer {
+pub(super) struct Balancer {
     worker: Worker,
     /// The most groups that were left to move since there last were none.
     groups: u64,
@@ -69,8 +69,8 @@ pub(in crate::serve) struct Balancer {
 }
 
 impl Balancer {
-    pub(in crate::serve) fn start(service: &Service) -> Balancer {
-        *service.balancing.lock() = State::default();
+    pub(super) fn start(service: &ClusterService) -> Balancer {
+        *service.state.balancing.lock() = State::default();
         Balancer {
             worker: service.workers.register("balance", Pace::OnDemand),
             groups: 0,
@@ -80,15 +80,11 @@ impl Balancer {
     }
 
     /// Responds to changes of the disks. Returns whether the planner's limits have changed.
-    pub(in crate::serve) async fn round(
-        &mut self,
-        service: &Service,
-        planner: &mut Planner,
-    ) -> bool {
+    pub(super) async fn round(&mut self, service: &ClusterService, planner: &mut Planner) -> bool {
         let map = service.map();
         let (space, all_heard) = measure(service, &map);
         {
-            let mut state = service.balancing.lock();
+            let mut state = service.state.balancing.lock();
             state.space.clone_from(&space);
             state.delay = planner.delay();
         }
@@ -107,7 +103,7 @@ impl Balancer {
             self.failed_at = done.is_none().then(Instant::now);
         }
         if self.reported_at.elapsed() >= EVERY {
-            self.report(&service.balancing.survey(&service.map()));
+            self.report(&service.state.balancing.survey(&service.map()));
         }
         planner.set_limits(&space, mode == BalanceMode::Held)
     }
@@ -130,7 +126,7 @@ fn has_data(map: &ClusterMap) -> bool {
 }
 
 /// The space on the disks, and whether the leader knows of each whether it is up.
-fn measure(service: &Service, map: &ClusterMap) -> (Space, bool) {
+fn measure(service: &ClusterService, map: &ClusterMap) -> (Space, bool) {
     let servers = service
         .health()
         .servers_with(map, &HashMap::new(), Instant::now());
@@ -140,12 +136,12 @@ fn measure(service: &Service, map: &ClusterMap) -> (Space, bool) {
         .clone()
         .map(|disk| (disk.disk, &disk.report))
         .collect();
-    let space = service.balancing.lock().space.after(map, &reports);
+    let space = service.state.balancing.lock().space.after(map, &reports);
     (space, disks.all(|disk| disk.serves != Liveness::Unknown))
 }
 
 /// Splits each pool as far as it needs, and then chooses its targets.
-async fn rebalance(service: &Service, space: &Space, mode: BalanceMode) -> Result<()> {
+async fn rebalance(service: &ClusterService, space: &Space, mode: BalanceMode) -> Result<()> {
     let paused = mode == BalanceMode::Paused;
     let planned_for = service.map();
     let pools: Vec<PoolId> = planned_for.topology.pools.keys().copied().collect();
@@ -169,11 +165,11 @@ async fn rebalance(service: &Service, space: &Space, mode: BalanceMode) -> Resul
         }
     }
     // If the conditions have changed since, which a split does too, the next round checks the targets again.
-    service.balancing.lock().planned = Some(Conditions::of(&planned_for, space, paused));
+    service.state.balancing.lock().planned = Some(Conditions::of(&planned_for, space, paused));
     Ok(())
 }
 
-impl Service {
+impl ClusterService {
     fn balance_mode(&self) -> Result<BalanceMode> {
         Ok(if !self.offers(Feature::Rebalancing)? {
             BalanceMode::NeedsUpgrade
@@ -191,7 +187,7 @@ impl Service {
         // A new cluster is balanced once, when the last of its dataservers has registered.
         let is_complete = map.topology.servers.len() >= self.settings.dataservers_wanted;
         let runs = matches!(mode, BalanceMode::On | BalanceMode::Paused);
-        let state = self.balancing.lock();
+        let state = self.state.balancing.lock();
         let conditions = Conditions::of(map, &state.space, mode == BalanceMode::Paused);
         runs && (is_complete || has_data(map)) && state.planned != Some(conditions)
     }
@@ -220,12 +216,12 @@ impl Service {
         // Read again: targets that were chosen just now are not in the earlier map.
         let map = self.map();
         let planning = is_due || map.topology.changed_at != before.topology.changed_at;
-        let mut pools = self.balancing.survey(&map).to_vec();
+        let mut pools = self.state.balancing.survey(&map).to_vec();
         if planning || mode != BalanceMode::On {
             // The targets are not the best that the balancer can find.
             pools.iter_mut().for_each(|pool| pool.limit = None);
         }
-        let delay = self.balancing.lock().delay;
+        let delay = self.state.balancing.lock().delay;
         Ok(BalanceStatus {
             mode,
             pace: pace(&*self.kv)?,

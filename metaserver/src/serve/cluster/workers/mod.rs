@@ -1,7 +1,27 @@
 //! The background tasks of shard 0, each with the requests that control it.
 
-pub(in crate::serve) mod balancing;
+pub(super) mod balancing;
 pub(in crate::serve) mod members;
+pub(in crate::serve) mod placement;
 pub(in crate::serve) mod reports;
-pub(in crate::serve) mod retirement;
-pub(in crate::serve) mod rotation;
+mod retirement;
+mod rotation;
+
+use super::ClusterService;
+use super::recovery::fencing::fence_former;
+use crate::serve::{place, reconcile_members};
+use quarry_common::task::Stop;
+use retirement::complete_removals;
+use rotation::rotate_keys;
+use std::sync::Arc;
+
+impl ClusterService {
+    /// Starts the tasks that only the leader of shard 0 runs.
+    pub(in crate::serve) fn spawn_workers(&self, part: &Stop) {
+        part.spawn_cancellable("placement", place(Arc::clone(&self.shard)));
+        part.spawn_cancellable("drain", complete_removals(self.clone()));
+        part.spawn_cancellable("keys", rotate_keys(self.clone()));
+        part.spawn_cancellable("members", reconcile_members(Arc::clone(&self.shard)));
+        part.spawn_cancellable("fencing", fence_former(self.clone()));
+    }
+}

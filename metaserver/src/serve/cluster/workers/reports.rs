@@ -1,6 +1,7 @@
 //! Collects the servers' reports on their background work. The leader keeps the latest one of each server in memory.
 
-use crate::serve::Service;
+use crate::serve::ShardService;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::map_state::balance;
 use quarry_common::identity::{PeerName, Role};
@@ -32,7 +33,7 @@ type Key = (ServerRole, ServerId);
 
 /// The latest report of each server.
 #[derive(Default)]
-pub(in crate::serve) struct Reports {
+pub(in crate::serve::cluster) struct Reports {
     servers: BTreeMap<Key, (Instant, ServerReport)>,
     /// Computed once per interval, because it visits every disk.
     activity: ClusterActivity,
@@ -66,7 +67,10 @@ impl Reports {
 }
 
 /// Sends this metaserver's report to the leader, or tidies the reports if it leads. Runs until it is dropped.
-pub(crate) async fn report_workers(service: Arc<Service>) {
+pub(crate) async fn report_workers(service: Arc<ShardService>) {
+    let Some(service) = service.cluster() else {
+        return;
+    };
     loop {
         tokio::time::sleep(REPORT_EVERY).await;
         if service.is_serving() {
@@ -83,16 +87,9 @@ pub(crate) async fn report_workers(service: Arc<Service>) {
     }
 }
 
-impl Service {
+impl ClusterService {
     fn reports(&self) -> MutexGuard<'_, Reports> {
-        lock(&self.worker_reports)
-    }
-
-    /// Whether any dataserver has served clients lately. Only the leader of shard 0 knows.
-    pub(in crate::serve) fn has_clients(&self) -> bool {
-        let reports = self.reports();
-        let mut all = reports.servers.values();
-        all.any(|(at, report)| report.has_clients && at.elapsed() < BUSY_FOR)
+        lock(&self.state.worker_reports)
     }
 
     fn own_report(&self) -> ServerReport {
@@ -106,7 +103,7 @@ impl Service {
         ServerReport {
             workers,
             has_clients: false,
-            refusals: self.queues.refusals.report(),
+            refusals: self.refusals().report(),
             traffic: Traffic::default(),
         }
     }
@@ -185,6 +182,18 @@ impl Service {
 fn has_long_text(worker: &WorkerReport) -> bool {
     let error = worker.last_error.as_ref();
     worker.name.len() > TEXT_LEN_MAX || error.is_some_and(|error| error.text.len() > TEXT_LEN_MAX)
+}
+
+impl ShardService {
+    /// Whether any dataserver has served clients lately. Only the leader of shard 0 knows.
+    pub(in crate::serve) fn cluster_has_clients(&self) -> bool {
+        let Some(state) = &self.cluster else {
+            return false;
+        };
+        let reports = lock(&state.worker_reports);
+        let mut all = reports.servers.values();
+        all.any(|(at, report)| report.has_clients && at.elapsed() < BUSY_FOR)
+    }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use crate::controller::retirement::{Outlook, due_removal, share_of};
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::shards::sizes::GroupSizes;
 use crate::state::command::Action;
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant};
 const EVERY: Duration = Duration::from_millis(500);
 
 /// Removes the disks and dataservers that are to be removed as soon as they are drained, forever.
-pub async fn complete_removals(service: Arc<Service>) {
+pub(super) async fn complete_removals(service: ClusterService) {
     let worker = service.workers.register("drain", Pace::Every(EVERY));
     loop {
         worker.tick().await;
@@ -41,7 +41,7 @@ struct Current {
     map: Arc<ClusterMap>,
 }
 
-impl Service {
+impl ClusterService {
     pub(in crate::serve::cluster) async fn retirement(
         &self,
         peer: &Peer,
@@ -114,7 +114,7 @@ impl Service {
         let servers = self
             .health()
             .servers_with(map, &HashMap::new(), Instant::now());
-        Outlook::new(map, servers, self.scrub_reports.bad_replicas())
+        Outlook::new(map, servers, self.state.scrub_reports.bad_replicas())
     }
 
     /// The disks of a device, or an error that says whether it was removed.
@@ -234,7 +234,7 @@ impl Service {
     }
 
     /// Tells the failure detector which dataservers are in maintenance. Called before it marks any disk out.
-    pub(in crate::serve) fn follow_maintenance(&self) -> Result<()> {
+    pub(super) fn follow_maintenance(&self) -> Result<()> {
         let windows = self.open_windows(&retirement::plans(&*self.kv)?);
         self.health().set_maintenance(windows);
         Ok(())

@@ -1,6 +1,6 @@
 //! The leader's task that rotates the capability and receipt keys, and the admin requests about them.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::command::Action;
 use crate::state::rotation::{self, Change, RotationRecord};
@@ -12,7 +12,6 @@ use quarry_common::token::Key;
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::keys::{KeyStatus, KeysOp};
 use quarry_common::worker::Pace;
-use std::sync::Arc;
 use std::time::Duration;
 
 /// The interval between checks.
@@ -31,12 +30,12 @@ const KEYS_DAILY_MAX: usize = 8;
 const KEYS_MAX: usize = 64;
 
 /// Rotates the keys, forever. An error aborts the pass, and the next pass resumes from the state.
-pub async fn rotate_keys(service: Arc<Service>) {
+pub(super) async fn rotate_keys(service: ClusterService) {
     let worker = service.workers.register("key rotation", Pace::Every(EVERY));
     worker.run(|| pass(&service)).await;
 }
 
-async fn pass(service: &Service) -> Result<()> {
+async fn pass(service: &ClusterService) -> Result<()> {
     if !service.offers(Feature::KeyRotation)? {
         return Ok(());
     }
@@ -71,7 +70,7 @@ fn is_due(record: &RotationRecord, now: Nanos) -> bool {
     (is_old && count < KEYS_DAILY_MAX) || (record.requested && count < KEYS_MAX)
 }
 
-impl Service {
+impl ClusterService {
     /// Answers a request about the keys.
     pub(in crate::serve::cluster) async fn keys(
         &self,

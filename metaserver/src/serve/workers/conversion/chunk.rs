@@ -3,7 +3,7 @@
 //! Until that command the source is untouched, so a failure at any step leaves only garbage.
 
 use super::pool_of;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::serve::workers::merging::replicated_pool;
 use crate::serve::workers::own_session::Ids;
 use crate::shards::link::join_all;
@@ -29,7 +29,7 @@ const IDS_TRIED_MAX: usize = 256;
 /// A chunk with its pool.
 type Chunk = (PoolId, ChunkId);
 
-impl Service {
+impl ShardService {
     /// Converts chunks concurrently, and returns an error for each that failed.
     pub(super) async fn convert_batch(self: &Arc<Self>, candidates: &[Candidate]) -> Vec<Error> {
         let (mut ids, mut failures) = (Ids::default(), Vec::new());

@@ -5,7 +5,7 @@
 
 use super::has_erasure_pool;
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::ShardService;
 use crate::state::command::Action;
 use crate::state::policies::{
     self, Change, Page, PassRecord, PoliciesRecord, Position, Query, Selector,
@@ -43,7 +43,7 @@ const SERVERS_PER_CHUNK: usize = 4;
 const BATCH_CHUNKS_MAX: usize = 16;
 
 /// Converts this shard's chunks until it is dropped. It does nothing in a cluster without erasure pools.
-pub(in crate::serve) async fn convert(service: Arc<Service>) {
+pub(in crate::serve) async fn convert(service: Arc<ShardService>) {
     while !has_erasure_pool(&service.map()) {
         tokio::time::sleep(EVERY).await;
     }
@@ -68,7 +68,7 @@ enum Next {
 }
 
 struct Converter {
-    service: Arc<Service>,
+    service: Arc<ShardService>,
     /// A change of the policies starts a pass earlier.
     next_pass_at: Instant,
     failure_rest: Duration,

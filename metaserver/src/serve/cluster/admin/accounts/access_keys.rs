@@ -1,6 +1,6 @@
 //! Lists access keys, and derives their secrets for gateways and admins.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::serve::requests::protected::Protected;
 use crate::state::accounts::{self, AccessKeyRecord};
@@ -16,7 +16,7 @@ use std::collections::HashSet;
 /// A secret is this many bytes in hexadecimal, which gives it the 40 characters that S3 tools expect.
 const SECRET_LEN: usize = 20;
 
-impl Service {
+impl ClusterService {
     /// The keys of `user`, or all keys that the peer may see.
     pub(super) fn access_keys(&self, peer: &Peer, user: Option<&str>) -> Result<Vec<AccessKey>> {
         let own = peer.user()?;

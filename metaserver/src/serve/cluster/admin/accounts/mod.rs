@@ -3,20 +3,19 @@
 mod access_keys;
 mod revocation;
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
 use crate::state::accounts;
 use crate::state::command::Action;
 use crate::state::map_state::users;
 use quarry_common::Result;
-use quarry_common::identity::{Identity, PeerName, USER_VALID};
+use quarry_common::identity::{PeerName, USER_VALID};
 use quarry_common::version::Feature;
 use quarry_common::wire::meta::User;
 use quarry_common::wire::meta::account::{AccountChange, AccountOp, AccountReply};
 use quarry_common::wire::meta::admin::AdminReply;
-use std::time::Duration;
 
-impl Service {
+impl ClusterService {
     pub(super) async fn account(&self, peer: &Peer, op: AccountOp) -> Result<AccountReply> {
         match op {
             AccountOp::Groups => {
@@ -109,16 +108,5 @@ impl Service {
             pem: identity.to_pem().to_owned(),
             metaservers: metaservers.into_iter().collect(),
         })
-    }
-
-    /// Issues a certificate that earlier revocations of the name do not cover, whatever the clock says.
-    pub(in crate::serve) fn issue_unrevoked(
-        &self,
-        name: &PeerName,
-        valid: Duration,
-    ) -> Result<Identity> {
-        let revoked_until = accounts::revoked_until(&*self.kv, name.role, name.id())?;
-        self.authority
-            .issue_after(name, valid, self.clock.now().into(), revoked_until)
     }
 }

@@ -2,10 +2,9 @@
 
 use crate::controller::count;
 use crate::raft::blocking;
-use crate::serve::{Service, lookup};
-use crate::state::command::Action;
+use crate::serve::cluster::ClusterService;
+use crate::serve::lookup;
 use crate::state::keys::SystemKey;
-use crate::state::{accounts, session};
 use quarry_common::identity::Role;
 use quarry_common::ids::{DiskId, ServerId};
 use quarry_common::wire::meta::Liveness;
@@ -14,7 +13,7 @@ use quarry_common::{Code, Error, Result};
 use std::collections::HashSet;
 use std::time::Instant;
 
-impl Service {
+impl ClusterService {
     /// Checks the conditions for revoking a server that the state machine cannot see.
     pub(super) fn check_revocation(&self, change: &AccountChange) -> Result<()> {
         match *change {
@@ -90,23 +89,6 @@ impl Service {
             _ => {}
         }
         self.announce_copies().await;
-        Ok(())
-    }
-
-    /// Ends the sessions that a user opened before the latest revocation, which releases their locks and uncommitted
-    /// chunks. If this is interrupted, their leases expire instead.
-    pub(in crate::serve) async fn end_revoked_sessions(&self, name: &str) -> Result<()> {
-        let revoked_at = accounts::last_revoked(&*self.kv, Role::User, name)?;
-        let mut sessions = blocking(|| session::all(&*self.kv))?;
-        sessions.retain(|(_, record)| record.user == name && Some(record.opened) < revoked_at);
-        for (session, _) in sessions {
-            let end = Action::EndSession {
-                session,
-                lost: true,
-            };
-            self.propose(Default::default(), end).await?;
-            self.handle_ended(session)?;
-        }
         Ok(())
     }
 }

@@ -40,7 +40,7 @@ impl Clients {
     }
 
     /// Lists a connection, unless it is that of a server or of a dashboard.
-    pub(in crate::serve) fn add(&self, peer: &Arc<Peer>) -> Option<Listed<'_>> {
+    pub(super) fn add(&self, peer: &Arc<Peer>) -> Option<Listed<'_>> {
         if peer.name.role != Role::User || peer.connection.peer_credential().is_delegated() {
             return None;
         }
@@ -52,7 +52,7 @@ impl Clients {
     }
 
     /// The connections with the most requests, of one user or of all.
-    pub(in crate::serve) fn list(&self, only: Option<&str>) -> DashboardReply {
+    pub(in crate::serve::cluster::admin) fn list(&self, only: Option<&str>) -> DashboardReply {
         let table = self.table();
         let visible = table.open.iter();
         let visible =

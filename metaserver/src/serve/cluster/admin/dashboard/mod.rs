@@ -4,41 +4,31 @@ mod clients;
 mod samples;
 
 use crate::raft::blocking;
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use crate::serve::requests::caller::Peer;
+use crate::serve::shards::reports::SCHEDULES_LEN_MAX;
 use crate::serve::shards::{Call, SHORT_CALL};
 use crate::state::accounts;
-use crate::state::read::{self, PathEnd};
-use crate::state::schedules::schedules;
 use quarry_common::time::Nanos;
 use quarry_common::wire::meta::Caller;
 use quarry_common::wire::meta::dashboard::{
-    DashboardOp, DashboardReply, LinkIssuer, ListedSchedule, SCHEDULES_MAX,
+    DashboardOp, DashboardReply, LinkIssuer, SCHEDULES_MAX,
 };
-use quarry_common::{Code, Result, codec};
+use quarry_common::{Result, codec};
 use std::sync::{Arc, Mutex, OnceLock};
 
-/// A list of schedules ends after this many bytes of paths and messages.
-const SCHEDULES_LEN_MAX: usize = 1 << 20;
-
-/// Holds the dashboard of this process once it has started. It outlives a restart of the [`Service`].
+/// Holds the dashboard of this process once it has started. It outlives a restart of the [`ClusterService`].
 pub(crate) type DashboardSlot = Arc<OnceLock<Arc<dyn LinkIssuer>>>;
 
 /// A metaserver's in-memory state for dashboards.
 #[derive(Default)]
-pub(in crate::serve) struct DashboardState {
-    local: DashboardSlot,
-    pub(in crate::serve) clients: clients::Clients,
+pub(in crate::serve::cluster) struct DashboardState {
+    pub(in crate::serve::cluster) local: DashboardSlot,
+    clients: clients::Clients,
     history: Mutex<samples::History>,
 }
 
-impl Service {
-    /// Lets users log in to the dashboard in `slot`.
-    pub(crate) fn with_dashboard(mut self, slot: DashboardSlot) -> Service {
-        self.dashboard.local = slot;
-        self
-    }
-
+impl ClusterService {
     pub(super) async fn dashboard_op(
         &self,
         peer: &Peer,
@@ -52,7 +42,7 @@ impl Service {
             DashboardOp::Link => {
                 let is_admin = self.caller(peer, None, &[])?.superuser;
                 let credential = peer.connection.peer_credential();
-                let dashboard = self.dashboard.local.get();
+                let dashboard = self.state.dashboard.local.get();
                 let link = dashboard.map(|dashboard| dashboard.link(credential, is_admin));
                 Ok(DashboardReply::Link(link.transpose()?))
             }
@@ -64,7 +54,7 @@ impl Service {
             DashboardOp::Clients => {
                 let is_admin = self.caller(peer, None, &[])?.superuser;
                 let only = (!is_admin).then_some(peer.user()?);
-                Ok(self.dashboard.clients.list(only))
+                Ok(self.state.dashboard.clients.list(only))
             }
             DashboardOp::Schedules => {
                 let caller = self.caller(peer, None, &[])?;
@@ -107,36 +97,8 @@ impl Service {
         Ok(DashboardReply::Schedules { schedules, more })
     }
 
-    /// This shard's schedules in directories that `caller` may enter.
-    pub(in crate::serve) fn visible_schedules(&self, caller: &Caller) -> Result<DashboardReply> {
-        let view = self.kv.view();
-        let (mut listed, mut len, mut more) = (Vec::new(), 0, false);
-        for (dir, number, record) in schedules(&*view, None)? {
-            let path = match self.path_of(dir) {
-                Err(error) if error.code == Code::NotFound => continue,
-                path => path?,
-            };
-            // The final dot makes the walk check the directory itself too.
-            let (inside, end) = (
-                [&path[..], b"/."].concat(),
-                PathEnd::Existing { follow: false },
-            );
-            if !caller.superuser && read::resolve(&*view, caller, &inside, end).is_err() {
-                continue;
-            }
-            if listed.len() == SCHEDULES_MAX || len > SCHEDULES_LEN_MAX {
-                more = true;
-                break;
-            }
-            len += path.len() + record.failed.as_ref().map_or(0, String::len);
-            let has_backup = record.backed_up != number;
-            listed.push(ListedSchedule {
-                path,
-                backed_up: has_backup.then(|| record.backed_up.time()),
-                schedule: record.told(dir, number),
-            });
-        }
-        let schedules = listed;
-        Ok(DashboardReply::Schedules { schedules, more })
+    /// Lists a user's connection on the dashboard until the result is dropped.
+    pub(in crate::serve) fn list_client(&self, peer: &Arc<Peer>) -> Option<clients::Listed<'_>> {
+        self.state.dashboard.clients.add(peer)
     }
 }

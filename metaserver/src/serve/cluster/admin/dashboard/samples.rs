@@ -1,6 +1,6 @@
 //! Combines the leader's request counters and the dataservers' reports into a history of the cluster's load.
 
-use crate::serve::Service;
+use crate::serve::cluster::ClusterService;
 use quarry_common::sync::lock;
 use quarry_common::time::Nanos;
 use quarry_common::trace::Class;
@@ -80,9 +80,9 @@ fn sum_of(reports: &[Traffic]) -> Sample {
     sample
 }
 
-impl Service {
+impl ClusterService {
     pub(super) fn load_history(&self) -> MutexGuard<'_, History> {
-        lock(&self.dashboard.history)
+        lock(&self.state.dashboard.history)
     }
 
     /// Adds a sample from the dataservers' current reports.
@@ -96,8 +96,8 @@ impl Service {
         };
         let counters = Counters {
             at: Instant::now(),
-            reads: self.requests.latency(Class::Read),
-            writes: self.requests.latency(Class::Write),
+            reads: self.request_metrics.latency(Class::Read),
+            writes: self.request_metrics.latency(Class::Write),
         };
         self.load_history().push(sample, counters);
     }

@@ -1,0 +1,150 @@
+//! Answers the requests about redundancy policies and the progress of conversion.
+
+use crate::serve::cluster::ClusterService;
+use crate::serve::requests::caller::Peer;
+use crate::serve::workers::conversion::{has_erasure_pool, pool_of};
+use crate::serve::workers::merging::replicated_pool;
+use crate::shards::link::join_all;
+use crate::state::command::Action;
+use crate::state::conversion::Totals;
+use crate::state::policies::{self, Change, PassRecord, Query};
+use crate::state::shards;
+use quarry_common::ids::{InodeId, ShardId, Uid, Version};
+use quarry_common::version::Feature;
+use quarry_common::wire::meta::convert::{
+    ConvertOp, ConvertReply, ConvertState, ConvertStatus, DirectoryPolicy, RedundancyPolicy,
+};
+use quarry_common::{Code, Error, Result};
+use std::collections::BTreeMap;
+
+impl ClusterService {
+    /// Answers a client's request about conversion.
+    pub(super) async fn convert_op(&self, peer: &Peer, op: ConvertOp) -> Result<ConvertReply> {
+        self.consensus.read_barrier().await?;
+        let change = match op {
+            ConvertOp::Status => return self.convert_status().await.map(ConvertReply::Status),
+            ConvertOp::Policy(dir) => return self.policy_of(dir).await.map(ConvertReply::Policy),
+            ConvertOp::SetPolicy { dir, policy } => {
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
+                let (owner, _) = self.find_directory(dir).await?;
+                let caller = self.caller(peer, None, &[])?;
+                if caller.uid != owner && !caller.superuser {
+                    let text = "only the directory's owner or an admin may set its redundancy";
+                    return Err(Error::new(Code::NotPermitted, text));
+                }
+                if let Some(RedundancyPolicy::Erasure { scheme, .. }) = policy {
+                    pool_of(&self.map(), scheme)?;
+                }
+                Change::Set {
+                    dir,
+                    policy,
+                    convert_back: false,
+                    // This only tidies up, so a shard without a leader must not prevent the change.
+                    remove: self.obsolete_policies(None).await.unwrap_or_default(),
+                }
+            }
+            ConvertOp::ToReplicas(dir) => {
+                self.check_admin(peer)?;
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
+                self.find_directory(dir).await?;
+                Change::Set {
+                    dir,
+                    policy: Some(RedundancyPolicy::Replicas),
+                    convert_back: has_erasure_pool(&self.map()),
+                    remove: self.obsolete_policies(Some(dir)).await?,
+                }
+            }
+            ConvertOp::SetPace(percent) => {
+                self.check_admin(peer)?;
+                self.require(Feature::ErasureCodingAndQuotas, "erasure coding")?;
+                Change::SetPace(percent)
+            }
+        };
+        let action = Action::Policies(change);
+        self.propose(Version::default(), action).await?;
+        Ok(ConvertReply::Done)
+    }
+
+    /// The owner of a directory, and the directories from it up to the root.
+    async fn find_directory(&self, dir: InodeId) -> Result<(Uid, Vec<InodeId>)> {
+        let mut found = None;
+        if dir.shard().0 < shards::count(&*self.kv)? {
+            found = self.query_shard(dir.shard(), Query::Directory(dir)).await?;
+        }
+        found.ok_or_else(|| Error::new(Code::Stale, "the directory has been removed"))
+    }
+
+    async fn policy_of(&self, dir: InodeId) -> Result<Option<DirectoryPolicy>> {
+        let record = policies::policies(&*self.kv)?;
+        if record.rules.is_empty() {
+            return Ok(None);
+        }
+        let (_, ancestors) = self.find_directory(dir).await?;
+        let nearest = record.nearest(&ancestors);
+        Ok(nearest.map(|(dir, rule)| DirectoryPolicy {
+            dir,
+            policy: rule.policy,
+        }))
+    }
+
+    /// The directories with a policy that no longer exist, or lie within `within`.
+    async fn obsolete_policies(&self, within: Option<InodeId>) -> Result<Vec<InodeId>> {
+        let mut by_shard: BTreeMap<ShardId, Vec<InodeId>> = BTreeMap::new();
+        for dir in policies::policies(&*self.kv)?.rules.into_keys() {
+            by_shard.entry(dir.shard()).or_default().push(dir);
+        }
+        let mut calls = Vec::new();
+        for (shard, dirs) in by_shard {
+            calls.push(self.query_shard::<Vec<InodeId>>(shard, Query::Obsolete { dirs, within }));
+        }
+        let found: Result<Vec<_>> = join_all(calls).await.into_iter().collect();
+        Ok(found?.concat())
+    }
+
+    async fn convert_status(&self) -> Result<ConvertStatus> {
+        let (record, map) = (policies::policies(&*self.kv)?, self.map());
+        let mut status = ConvertStatus {
+            pace_percent: record.pace_percent,
+            policies: record.listed(),
+            ..ConvertStatus::default()
+        };
+        let mut calls = Vec::new();
+        if has_erasure_pool(&map) {
+            for shard in (0..shards::count(&*self.kv)?).map(ShardId) {
+                calls.push(self.query_shard::<(PassRecord, Totals)>(shard, Query::Progress));
+            }
+        }
+        let mut passes = Vec::new();
+        for answer in join_all(calls).await {
+            let (mut pass, totals) = answer?;
+            status.converted_chunks += totals.chunks;
+            status.converted_bytes += totals.bytes;
+            status.fragment_bytes += totals.fragment_bytes;
+            status.due_bytes += pass.due_bytes;
+            status.waiting_bytes += pass.waiting_bytes;
+            status.failed_chunks += pass.failed_chunks;
+            status.last_error = status.last_error.or(pass.last_error.take());
+            passes.push(pass);
+        }
+        let replicas = map.pool(replicated_pool(&map)?)?.redundancy.members();
+        let replicated = status.converted_bytes.saturating_mul(replicas as u64);
+        status.saved_bytes = replicated.saturating_sub(status.fragment_bytes);
+        for (dir, rule) in &record.rules {
+            if passes.iter().any(|pass| rule.converts_back(pass)) {
+                status.converting_back.push(*dir);
+            }
+        }
+        let has_work =
+            |pass: &PassRecord| pass.next.is_some() || pass.policies_at != record.changed_at;
+        status.state = if self.is_held()? {
+            ConvertState::Held
+        } else if record.pace_percent == 0 {
+            ConvertState::Paused
+        } else if passes.iter().any(has_work) || !status.converting_back.is_empty() {
+            ConvertState::Converting
+        } else {
+            ConvertState::Idle
+        };
+        Ok(status)
+    }
+}

@@ -1,0 +1,47 @@
+//! Prepares a new leader of shard 0, and creates the cluster's state if there is none.
+
+use super::ClusterService;
+use crate::config::ClusterSeed;
+use crate::serve::leadership::BootstrapOptions;
+use crate::state::command::{Action, Bootstrap};
+use quarry_common::Result;
+use quarry_common::ids::{KeyNumber, ServerId};
+use quarry_common::token::Key;
+use quarry_common::version::FeatureLevel;
+
+/// The undelete period of a new cluster in seconds: one day.
+const UNDELETE_FOR: u32 = 24 * 3600;
+
+impl ClusterService {
+    pub(in crate::serve) async fn begin_first_shard(
+        &self,
+        bootstrap_options: &BootstrapOptions,
+    ) -> Result<()> {
+        self.load_map()?;
+        let members = self.voters();
+        match (self.map().topology.pools.len(), &bootstrap_options.seed) {
+            // Nobody has led before.
+            (0, Some(seed)) => {
+                let begin = Action::BootstrapAt(bootstrap(seed, members), FeatureLevel::LATEST);
+                self.change_map(begin).await?;
+            }
+            _ => self.invalidations.table().handle_lead(),
+        }
+        self.follow_members().await?;
+        self.load_map()
+    }
+}
+
+fn bootstrap(seed: &ClusterSeed, metaservers: Vec<(ServerId, String)>) -> Bootstrap {
+    Bootstrap {
+        cluster: seed.cluster,
+        metaservers,
+        pool: seed.pool(),
+        capability_key: Key {
+            number: KeyNumber(1),
+            secret: rand::random(),
+        },
+        users: seed.users.clone(),
+        undelete: UNDELETE_FOR,
+    }
+}

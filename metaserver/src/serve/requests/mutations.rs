@@ -1,0 +1,145 @@
+//! The steps around the proposal of a mutation: checks before it, and invalidation and signing after it.
+
+use super::caller::Peer;
+use super::publishing::Mutation;
+use crate::serve::{ShardService, lookup};
+use crate::state::command::Reply;
+use crate::state::keys::SystemKey;
+use crate::state::ops::grant_range;
+use crate::state::read;
+use quarry_common::ids::{ChunkId, PoolId, Version};
+use quarry_common::token::{Access, Capability};
+use quarry_common::trace::{self, Phase};
+use quarry_common::wire::meta::{OpReply, RangeGrant, Shown, Watched, shown_by_op};
+use quarry_common::{Code, Error, Result};
+use std::sync::Arc;
+
+impl ShardService {
+    /// Changes something, and returns when all who had it cached were told, or their watches have ended: whoever hears of the
+    /// change from who made it sees it, wherever it is.
+    pub(super) async fn mutate_and_invalidate(
+        self: &Arc<Self>,
+        peer: &Peer,
+        mutation: Mutation,
+        watched: &mut Option<Watched>,
+    ) -> Result<Reply> {
+        let (request, watch) = ((mutation.session, mutation.number), peer.watch());
+        let op = watch.map(|_| mutation.op.clone());
+        self.invalidations.table().begin(watch, request);
+        let reply = match self.check_lock(request, &mutation.op).await {
+            Ok(()) => self.mutate_anywhere(peer, mutation).await,
+            Err(refused) => Err(refused),
+        };
+        let told = self.invalidations.table().told(request);
+        if let Some(mut told) = told {
+            let _timer = trace::phase(Phase::Invalidate);
+            while told.changed().await.is_ok() {}
+        }
+        let (mut shown, mut after) = (Vec::new(), Vec::new());
+        if let (Some(op), Ok(Reply::Op(reply))) = (&op, &reply) {
+            shown = shown_by_op(op, reply);
+            // Of a state after the change: what others have changed since the answer says.
+            let changed = self.invalidations.table().changed_here(request);
+            match read::attrs(&*self.kv.view(), &changed) {
+                Ok(attrs) => after = attrs,
+                // They are asked for then, and the state will not be served for long.
+                Err(error) => tracing::warn!(%error, "cannot read the changed inodes"),
+            }
+            // Who has removed something does not want to hear of its end.
+            after.retain(|attr| attr.links > 0);
+        }
+        shown.extend(
+            after
+                .iter()
+                .map(|attr| Shown::Inode(attr.inode, Some(attr))),
+        );
+        let known = self.invalidations.table().finish(request, &shown);
+        let known = known.map(|known| Watched { after, ..known });
+        // What was refused has changed nothing, whenever that was.
+        let is_refused = reply
+            .as_ref()
+            .is_err_and(|error| error.code != Code::UnknownOutcome);
+        if !is_refused || known.is_some() {
+            *watched = known;
+        }
+        reply
+    }
+
+    /// The version that a client claims to have seen, capped at this shard's newest. A client sends each shard only that
+    /// shard's versions, so a greater one is false, and would move the time of all later changes ahead.
+    pub(super) fn seen(&self, claimed: Version) -> Result<Version> {
+        let last = lookup::number(&*self.kv, SystemKey::LastVersion)?;
+        Ok(claimed.min(Version(last)))
+    }
+
+    /// Adds what the state machine leaves out of replies: the right to write a range, or what was made.
+    pub(super) fn complete(&self, peer: &Peer, reply: OpReply) -> Result<OpReply> {
+        Ok(match reply {
+            OpReply::Range(RangeGrant { range, .. }) => {
+                let key = self.capability_key()?;
+                let last = ChunkId(range.first.0 + u64::from(range.count.max(1)) - 1);
+                let chunks = range.first..=last;
+                let capability = Capability::issue(
+                    &key,
+                    &peer.certificate,
+                    Access::Write,
+                    range.pool,
+                    chunks,
+                    self.capability_expiry(),
+                );
+                OpReply::Range(RangeGrant { range, capability })
+            }
+            OpReply::List(replies) => {
+                let replies = replies.into_iter().map(|reply| self.complete(peer, reply));
+                OpReply::List(replies.collect::<Result<_>>()?)
+            }
+            OpReply::Delegation(reply) => OpReply::Delegation(self.sign_openings(peer, reply)),
+            OpReply::Made { attr, opening } => OpReply::Made {
+                attr,
+                opening: self.sign(peer, opening),
+            },
+            other => other,
+        })
+    }
+
+    /// Whether a pool can be written, and whether this is the first time. Before a pool is in use its members are placed
+    /// anew with every dataserver that comes; afterwards they stay. So the first chunk waits until all that are expected
+    /// have come.
+    pub(in crate::serve) fn check_grant(&self, id: PoolId) -> Result<bool> {
+        let map = self.map();
+        let pool = map.pool(id)?;
+        if pool.in_use {
+            let least = pool.redundancy.min_members();
+            let rows = map.rows.get(&id).map_or(&[][..], Vec::as_slice);
+            return match rows.iter().any(|row| row.present() < least) {
+                true => Err(grant_range::too_few(&map.topology, pool)),
+                false => Ok(false),
+            };
+        }
+        let removed = crate::state::map_state::retirement::removed_servers(&*self.kv)?;
+        let here = map.topology.servers.len() + removed.len();
+        if here >= self.settings.dataservers_wanted {
+            return Ok(true);
+        }
+        let text = format!(
+            "only {here} of {} dataservers have registered: start the others before writing the first file",
+            self.settings.dataservers_wanted
+        );
+        Err(Error::new(Code::TooFewDisks, text))
+    }
+
+    /// Refuses a client's request for chunk ids of an erasure pool.
+    pub(super) fn check_replicated(&self, id: PoolId) -> Result<()> {
+        match self.map().topology.pools.get(&id) {
+            Some(pool) if pool.redundancy.scheme().is_some() => {
+                let text = format!(
+                    "pool '{}' is erasure-coded and accepts no writes: write to the replicated pool, and let a \
+                     policy convert the files ('quarry policy set')",
+                    pool.name
+                );
+                Err(Error::new(Code::Invalid, text))
+            }
+            Some(_) | None => Ok(()),
+        }
+    }
+}
