@@ -13,6 +13,7 @@ use crate::state::recovery::{Change, Restore, unused_metaserver};
 use crate::state::{accounts, copies};
 use quarry_common::identity::{Authority, Identity, PeerName, SERVER_VALID, USER_VALID};
 use quarry_common::ids::{ServerId, ShardId, Version};
+use quarry_common::task::BoxFuture;
 use quarry_common::time::{Nanos, rounded};
 use quarry_common::version::FeatureLevel;
 use quarry_common::wire::meta::recovery::Incarnation;
@@ -55,6 +56,18 @@ pub struct Restored {
 /// `Exists` if `dir` does; `Configuration` if the clock is behind the source; `ChecksumMismatch` if the source is damaged;
 /// IO errors.
 pub async fn restore(source: &Source, plan: &RestorePlan, dir: &Path) -> Result<Restored> {
+    restore_boxed(source, plan, dir).await
+}
+
+fn restore_boxed<'a>(
+    source: &'a Source,
+    plan: &'a RestorePlan,
+    dir: &'a Path,
+) -> BoxFuture<'a, Result<Restored>> {
+    Box::pin(write_incarnation(source, plan, dir))
+}
+
+async fn write_incarnation(source: &Source, plan: &RestorePlan, dir: &Path) -> Result<Restored> {
     let header = &source.header;
     let now = Nanos::now();
     let behind = header.taken_at.since(now);

@@ -12,6 +12,7 @@ use quarry_common::net::Endpoint;
 use quarry_common::task::Stop;
 use quarry_common::{Code, Error, Result};
 use std::net::SocketAddr;
+use std::pin::Pin;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -39,29 +40,34 @@ pub(super) struct Supervisor {
     thread: Option<JoinHandle<()>>,
 }
 
+/// Boxed, so that it is compiled only in this crate. It is `Sync` because the public future that awaits it is.
+type Starting = Pin<Box<dyn Future<Output = Result<(Supervisor, SocketAddr)>> + Send + Sync>>;
+
 impl Supervisor {
     /// Returns the metaserver's address when it takes part in its group, or has begun to wait for space or a rebuild.
-    pub(super) async fn start(setup: Setup) -> Result<(Supervisor, SocketAddr)> {
-        let stop = Stop::new();
-        let (started, address) = oneshot::channel();
-        let (ended, stopped) = oneshot::channel();
-        let attempts = Attempts {
-            setup,
-            stop: stop.clone(),
-            started: Some(started),
-        };
-        let thread = std::thread::Builder::new()
-            .name("metaserver".to_owned())
-            .stack_size(STACK_LEN)
-            .spawn(move || drop(ended.send(attempts.supervise())))
-            .map_err(|error| no_threads().with_source(error))?;
-        let supervisor = Supervisor {
-            stop,
-            stopped,
-            thread: Some(thread),
-        };
-        let address = address.await.map_err(|_| panicked())??;
-        Ok((supervisor, address))
+    pub(super) fn start(setup: Setup) -> Starting {
+        Box::pin(async move {
+            let stop = Stop::new();
+            let (started, address) = oneshot::channel();
+            let (ended, stopped) = oneshot::channel();
+            let attempts = Attempts {
+                setup,
+                stop: stop.clone(),
+                started: Some(started),
+            };
+            let thread = std::thread::Builder::new()
+                .name("metaserver".to_owned())
+                .stack_size(STACK_LEN)
+                .spawn(move || drop(ended.send(attempts.supervise())))
+                .map_err(|error| no_threads().with_source(error))?;
+            let supervisor = Supervisor {
+                stop,
+                stopped,
+                thread: Some(thread),
+            };
+            let address = address.await.map_err(|_| panicked())??;
+            Ok((supervisor, address))
+        })
     }
 
     pub(super) async fn stop(mut self) -> Result<()> {
