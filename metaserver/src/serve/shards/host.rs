@@ -2,24 +2,15 @@
 
 use crate::kv::KvRead;
 use crate::serve::ShardService;
-use crate::shards::commit::{self, FaultPoint};
+use crate::shards::commit;
 use crate::shards::link::{BoxFuture, Host};
 use crate::state::command::{Action, Reply};
 use bytes::Bytes;
 use quarry_common::Result;
 use quarry_common::ids::{RequestNumber, SessionId, ShardId, Version};
 use quarry_common::wire::meta::txn::InDoubt;
-use std::path::PathBuf;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
-
-/// The directory in which drills arm fault points. The first coordinator that reaches a point with a file there renames
-/// the file to `POINT.held`, writes its process id into it, and waits until it is removed.
-static FAULT_POINTS: LazyLock<Option<PathBuf>> =
-    LazyLock::new(|| std::env::var_os("QUARRY_TEST_FAULT_POINTS").map(PathBuf::from));
-
-/// How often a held coordinator checks whether it is released.
-const RELEASE_POLL: Duration = Duration::from_millis(20);
 
 /// Recovers and forgets this shard's transactions until it is dropped.
 pub(in crate::serve) async fn finish_transactions(service: Arc<ShardService>) {
@@ -112,20 +103,8 @@ impl Host for ShardService {
         Box::pin(self.handle_plane(request))
     }
 
-    fn reach(&self, point: FaultPoint) -> BoxFuture<'_, ()> {
-        Box::pin(async move {
-            let Some(dir) = &*FAULT_POINTS else { return };
-            let (armed, held) = (
-                dir.join(point.to_string()),
-                dir.join(format!("{point}.held")),
-            );
-            let pid = std::process::id().to_string();
-            if std::fs::rename(armed, &held).is_ok() && std::fs::write(&held, pid).is_ok() {
-                tracing::warn!(%point, "a test holds this coordinator");
-                while held.exists() {
-                    tokio::time::sleep(RELEASE_POLL).await;
-                }
-            }
-        })
+    #[cfg(debug_assertions)]
+    fn reach(&self, point: commit::FaultPoint) -> BoxFuture<'_, ()> {
+        Box::pin(super::fault_point::reach(point))
     }
 }

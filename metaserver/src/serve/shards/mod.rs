@@ -8,6 +8,8 @@
 mod calls;
 pub(super) mod copies;
 pub(super) mod exports;
+#[cfg(debug_assertions)]
+mod fault_point;
 mod hold;
 pub(super) mod host;
 mod members;
