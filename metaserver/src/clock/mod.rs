@@ -19,7 +19,7 @@ use quarry_common::ids::Version;
 use quarry_common::sync::{read_lock, write_lock};
 use quarry_common::time::Nanos;
 use quarry_common::version::FeatureLevel;
-use std::sync::{Arc, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, RwLock};
 use std::time::{Duration, Instant};
 
 /// One metaserver's view of the cluster's time. Followers maintain it too, so it is right when they are elected.
@@ -59,7 +59,7 @@ impl ClusterClock {
 
     /// The cluster's time. It equals the wall clock unless that is wrong or has just stepped.
     pub fn now(&self) -> Nanos {
-        read(&self.guard).now(self.reading())
+        read_lock(&self.guard).now(self.reading())
     }
 
     /// The later of the cluster's time and the wall clock. Capabilities expire a lifetime after it, so that dataservers
@@ -71,19 +71,27 @@ impl ClusterClock {
     /// The cluster's time without its forward steps of the last two hours. For lifetimes that a step must not cut
     /// short.
     pub fn steady(&self) -> Nanos {
-        read(&self.guard).steady(self.reading())
+        read_lock(&self.guard).steady(self.reading())
     }
 
     /// The time to write into the next log entry.
     pub fn entry_time(&self) -> Nanos {
-        let (guard, ages, reading) = (read(&self.guard), read(&self.ages), self.reading());
+        let (guard, ages, reading) = (
+            read_lock(&self.guard),
+            read_lock(&self.ages),
+            self.reading(),
+        );
         let now = guard.now(reading);
         ages.entry_time(reading.elapsed, now)
     }
 
     /// All versions below the result are at least `age` old, even if versions are ahead of the cluster's time.
     pub fn version_before(&self, age: Duration) -> Version {
-        let (guard, ages, reading) = (read(&self.guard), read(&self.ages), self.reading());
+        let (guard, ages, reading) = (
+            read_lock(&self.guard),
+            read_lock(&self.ages),
+            self.reading(),
+        );
         let by_clock = guard.steady(reading).micros();
         let by_clock = by_clock.saturating_sub(u64::try_from(age.as_micros()).unwrap_or(u64::MAX));
         Version(by_clock).max(ages.before(reading.elapsed, age))
@@ -91,18 +99,22 @@ impl ClusterClock {
 
     /// Whether the time may be far off. Nothing is deleted because of its age until the other servers have settled that.
     pub fn is_in_doubt(&self) -> bool {
-        read(&self.guard).is_in_doubt()
+        read_lock(&self.guard).is_in_doubt()
     }
 
     /// Whether the time is in doubt and has not been compared with any other server's yet.
     pub(crate) fn is_unchecked(&self) -> bool {
-        read(&self.guard).is_unchecked()
+        read_lock(&self.guard).is_unchecked()
     }
 
     /// Records the newest version in the state. `age_max` is the greatest age that [`ClusterClock::version_before`] is
     /// asked for.
     pub(crate) fn handle_version(&self, last: Version, level: FeatureLevel, age_max: Duration) {
-        let (guard, mut ages, reading) = (read(&self.guard), write(&self.ages), self.reading());
+        let (guard, mut ages, reading) = (
+            read_lock(&self.guard),
+            write_lock(&self.ages),
+            self.reading(),
+        );
         let now = guard.now(reading);
         ages.record(reading.elapsed, last, age_max);
         ages.track_lead(reading.elapsed, now, last, level);
@@ -110,7 +122,7 @@ impl ClusterClock {
 
     /// Follows small corrections of the wall clock. Returns whether to poll the other servers now.
     pub(crate) fn tick(&self) -> bool {
-        write(&self.guard).tick(self.reading())
+        write_lock(&self.guard).tick(self.reading())
     }
 
     /// Converts a peer's offset from the wall clock, as just measured, into an entry of a [`Poll`].
@@ -121,7 +133,7 @@ impl ClusterClock {
 
     /// Takes the other servers' clocks into account. Returns by how many nanoseconds the cluster's time stepped.
     pub(crate) fn handle_poll(&self, poll: &Poll) -> i64 {
-        write(&self.guard).handle_poll(self.reading(), poll)
+        write_lock(&self.guard).handle_poll(self.reading(), poll)
     }
 
     fn reading(&self) -> Reading {
@@ -130,14 +142,6 @@ impl ClusterClock {
             wall: Nanos::now(),
         }
     }
-}
-
-fn read<T>(lock: &RwLock<T>) -> RwLockReadGuard<'_, T> {
-    read_lock(&lock)
-}
-
-fn write<T>(lock: &RwLock<T>) -> RwLockWriteGuard<'_, T> {
-    write_lock(&lock)
 }
 
 fn nanos(duration: Duration) -> i64 {
