@@ -44,7 +44,7 @@ impl Host for Leader<'_> {
             if shard.0 as usize >= states.len() {
                 return Err(Error::new(Code::Unreachable, "the shard is down"));
             }
-            intershard::handle(&Leader { shard, states }, &request).await
+            link::handle(&Leader { shard, states }, &request).await
         })
     }
 
